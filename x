@@ -26,11 +26,13 @@ usage() {
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
+./x clients [ARGS]   only the tests of the gateway, of copy and of the Python package (arguments: those of pytest)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
+./x peers gateways   measure the S3 gateway, copy and the Python package (options: ./x peers gateways --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
@@ -132,6 +134,30 @@ setup_tests() {
   export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
 }
 
+# The Python programs of cli/tests/clients, in an environment of their own.
+setup_clients() {
+  packages python3-venv openssl rclone restic
+  local wanted=cli/tests/clients/requirements.txt
+  cmp -s $wanted "$tools/clients/requirements.txt" && return 0
+  say "installing the S3 clients for Python (once)"
+  python3 -m venv --clear "$tools/clients"
+  "$tools/clients/bin/pip" install --quiet -r $wanted
+  cp $wanted "$tools/clients"
+}
+
+test_clients() {
+  setup_clients
+  cargo build --release --locked --workspace --lib --bins --example delayed_s3
+  # `pip install ./python` would compile the client a second time, with other features.
+  local site=$CARGO_TARGET_DIR/python
+  rm -rf "$site"
+  mkdir -p "$site/globalfs.dist-info"
+  cp -r python/globalfs "$site"
+  cp "${binary%/*}/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
+  { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
+  GLOBALFS_BINARY=$binary PYTHONPATH=$site PATH=$tools/clients/bin:$PATH python -B -m pytest cli/tests/clients "$@"
+}
+
 build() { cargo build --release --locked --bin globalfs; }
 
 lint_rust() {
@@ -201,7 +227,7 @@ peers_on_s3() { # script, options
     *" -h "* | *" --help "*) ;;
     *)
       setup_build
-      packages iproute2 redis-server
+      packages iproute2 redis-server curl
       cargo build --release --locked --workspace --bin globalfs --example delayed_s3
       ;;
   esac
@@ -210,7 +236,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | history) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | history | gateways) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)
@@ -232,6 +258,7 @@ case $command in
   lint) setup_build; lint ;;
   check) setup_tests; lint_rust; cargo nextest run --release --locked --workspace --profile check "$@" ;;
   unit) setup_tests; cargo nextest run --release --locked --workspace -E 'not binary(e2e)' "$@" ;;
+  clients) setup_tests; test_clients "$@" ;;
   peers) peers "$@" ;;
   copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
@@ -242,12 +269,16 @@ case $command in
     if [ $# -eq 0 ]; then
       say "formatting and lints"
       lint
+      say "building"
+      # All at once, so that no processor waits for the last crate of a step.
+      cargo build --release --locked --workspace --lib --bins --tests --examples
       say "alerting rules, and the examples in documentation comments, which nextest leaves out"
       promtool test rules packaging/prometheus/alerts_test.yml
       cargo test --release --locked --workspace --doc
     fi
     say "tests"
     cargo nextest run --release --locked --workspace "$@"
+    [ $# -gt 0 ] || test_clients
     ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;

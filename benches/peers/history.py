@@ -6,9 +6,7 @@ own, and is gone afterwards.
 """
 
 import argparse
-import json
 import os
-import re
 import shutil
 import signal
 import statistics
@@ -16,19 +14,19 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import s3_options
-from processes import Failed, run, start, tell, wait_for
+from figures import Figures, compare, expect, long_run, peak_mib, timed
+from processes import run, start, wait_for
 from s3_systems import GlobalFS, JuiceFS, System
 
 EXAMPLES = """examples:
   ./x peers history --juicefs ~/bin/juicefs       about a quarter of an hour
   ./x peers history --only updates --before ~/bin/globalfs-old --json"""
 
-LONG_SECONDS = 3600
 # Above the inline limit, so that each file of either system refers to an object.
 TREE_FILE_BYTES = 8192
 TREE_DIRECTORIES, FILES_PER_DIRECTORY = 10, 100
@@ -39,23 +37,10 @@ UPDATES: dict[str, Callable[[Path], object]] = {
     "unlink": Path.unlink,
 }
 
-# Each figure with its row and column.
-Figures = Iterator[tuple[str, str, float]]
-
-
-def timed(work: Callable[..., object], *arguments: object) -> float:
-    began = time.monotonic()
-    work(*arguments)
-    return time.monotonic() - began
-
 
 def overwrite(file: Path) -> None:
     with file.open("r+b") as opened:
         opened.write(os.urandom(1024))
-
-
-def long_run(*command: object) -> str:
-    return str(run(*command, timeout=LONG_SECONDS))
 
 
 def updates(chosen: argparse.Namespace) -> Figures:
@@ -107,10 +92,10 @@ def snapshot_ms(system: GlobalFS, prefix: str) -> float:
     return 1000 * statistics.median(timed(system.command, "snapshot", "create", "/", f"{prefix}{n}") for n in range(21))
 
 
-def pauses(system: GlobalFS, files: list[Path]) -> Figures:
+def pauses(system: GlobalFS, files: list[Path], turns: int) -> Figures:
     """Both rows have a command running beside the updates, because on few processors that alone slows them."""
     latencies: dict[str, list[float]] = {"list": [], "create": []}
-    for turn in range(100):
+    for turn in range(turns):
         for action, spent in latencies.items():
             name = [f"pause{turn}"] if action == "create" else []
             command = threading.Thread(target=system.command, args=("snapshot", action, "/", *name))
@@ -143,15 +128,6 @@ def changes(system: GlobalFS, files: list[Path]) -> Figures:
     yield "longest delay of the feed, s", system.name, max(delays)
 
 
-def expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Failed(f"found {found} instead of {wanted} {what}")
-
-
-def peak_mib(pid: int) -> float:
-    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
-
-
 def tree_of_globalfs(system: GlobalFS, doublings: int) -> Figures:
     name, total = system.name, f"{FIRST_FILES << doublings:,} files"
     command = [system.binary, "--config", system.config]
@@ -163,7 +139,7 @@ def tree_of_globalfs(system: GlobalFS, doublings: int) -> Figures:
         yield f"back up {total}, s", name, timed(long_run, *command, "backup", "on", "--key-saved")
         yield from changes(system, files)
         yield f"snapshot of {total}, ms", name, snapshot_ms(system, "large")
-        yield from pauses(system, files)
+        yield from pauses(system, files, 10 * doublings)
         used, content = os.statvfs(root), files[0].read_bytes()
     time.sleep(10)
     yield "peak memory of the metadata server, MiB", name, peak_mib(system.node)
@@ -196,22 +172,21 @@ def tree(chosen: argparse.Namespace) -> Figures:
         yield from tree_of_juicefs(JuiceFS(chosen.inside, chosen.juicefs, chosen.server), doublings)
 
 
-PARTS = {"updates": updates, "tree": tree}
+def regions(chosen: argparse.Namespace) -> Figures:
+    data = chosen.inside / "regions"
+    cluster = start(chosen.inside / "regions.log", chosen.globalfs, "up", "--data", data, "--wan", "geo3")
+    wait_for("the cluster of three regions", (data / "mnt/us/us").is_dir)
+    run(chosen.globalfs, "history", "on", data / "mnt/us")
+    seconds = [timed(run, chosen.globalfs, "snapshot", "create", data / "mnt/us", f"s{number}") for number in range(7)]
+    yield "snapshot over `geo3`, s", "GlobalFS", statistics.median(seconds)
+    cluster.terminate()
+    cluster.wait()
 
 
-def compare(chosen: argparse.Namespace) -> None:
-    tables: dict[str, dict[str, dict[str, float]]] = {}
-    for part in chosen.only.split(","):
-        for row, column, figure in PARTS[part](chosen):
-            tell(f"{column}, {row}: {figure:,.2f}")
-            tables.setdefault(part, {}).setdefault(row, {})[column] = round(figure, 2 if figure < 100 else None)
-    if chosen.json:
-        print(json.dumps({"schema": 1, "scale": chosen.scale, **tables}))
-    else:
-        print("\n\n".join(s3_options.table(part, rows) for part, rows in tables.items()))
+PARTS = {"updates": updates, "regions": regions, "tree": tree}
 
 
 if __name__ == "__main__":
     parser = s3_options.parser("history", __doc__, EXAMPLES, PARTS, "the updates and the tree's doublings (at most 14)")
     parser.add_argument("--before", type=s3_options.executable, metavar="BINARY", help="another build of globalfs")
-    sys.exit(s3_options.main(parser, compare))
+    sys.exit(s3_options.main(parser, lambda chosen: compare(chosen, PARTS, chosen)))

@@ -84,6 +84,10 @@ pub enum Command {
     Replicate(commands::replicate::ReplicateArgs),
     /// Run a cache node, or add, list and remove cache nodes
     Cache(commands::cache::CacheArgs),
+    /// Serve directories as S3 buckets, or manage the keys for that
+    Gateway(commands::gateway::GatewayArgs),
+    /// Copy a tree between a local directory, a foreign bucket and the file system, without a mount
+    Copy(commands::copy::CopyArgs),
     /// Load files into the cache before they are read
     Warmup(commands::warmup::WarmupArgs),
     /// Rewrite files that are fragmented or waste space in the buckets
@@ -124,6 +128,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
     let service = match &cli.command {
         Command::Node(args) => args.is_service(),
         Command::Cache(args) => args.is_service(),
+        Command::Gateway(args) => args.is_service(),
         command => matches!(command, Command::Mount(_) | Command::Replicate(_) | Command::Csi(_)),
     };
     telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
@@ -154,6 +159,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Data(args) => commands::data::run(globals, &args),
         Command::Replicate(args) => commands::replicate::run(globals, &args),
         Command::Cache(args) => commands::cache::run(globals, &args),
+        Command::Gateway(args) => commands::gateway::run(globals, args),
+        Command::Copy(args) => commands::copy::run(globals, args),
         Command::Warmup(args) => commands::warmup::run(&args),
         Command::Compact(args) => commands::compact::run(globals, &args),
         Command::Region(args) => commands::region::run(globals, &args),

@@ -29,7 +29,8 @@ static REGION: OnceLock<String> = OnceLock::new();
 pub fn init(format: LogFormat, default: &str) {
     let chosen = std::env::var(EnvFilter::DEFAULT_ENV).ok().filter(|chosen| EnvFilter::try_new(chosen).is_ok());
     // Warnings about the configuration, such as a key that others can read, show unless the filter names `cluster`.
-    let filter = EnvFilter::new(format!("cluster=warn,{}", chosen.as_deref().unwrap_or(default)));
+    // The S3 library would log every 404 as an error, and signatures at lower levels.
+    let filter = EnvFilter::new(format!("cluster=warn,s3s=off,{}", chosen.as_deref().unwrap_or(default)));
     // An unwritable log (a full disk) must not stop a node, and the library panics when it reports such an error.
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
     // Log each enabled span's duration when it closes.

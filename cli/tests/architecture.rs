@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The product's crates: name, directory, and the crates that it may use.
-const CRATES: [(&str, &str, &[&str]); 15] = [
+const CRATES: [(&str, &str, &[&str]); 18] = [
     ("multicast", "multicast", &[]),
     ("datastore", "datastore", &[]),
     ("net", "common/net", &[]),
@@ -24,8 +24,11 @@ const CRATES: [(&str, &str, &[&str]); 15] = [
     ("maintenance-core", "services/maintenance/core", &["multicast", "metadata"]),
     ("maintenance", "services/maintenance", &["maintenance-core"]),
     ("admin", "services/admin", &["fs-fuse", "maintenance"]),
-    ("daemons", "services/daemons", &["fs-fuse", "maintenance", "admin"]),
-    ("globalfs", "cli", &["fs-fuse", "maintenance", "admin", "daemons"]),
+    ("gateway", "services/gateway", &[]),
+    ("bulk-copy", "services/copy", &[]),
+    ("globalfs-python", "python", &["fs-client"]),
+    ("daemons", "services/daemons", &["fs-fuse", "maintenance", "admin", "gateway"]),
+    ("globalfs", "cli", &["fs-fuse", "maintenance", "admin", "gateway", "bulk-copy", "daemons"]),
 ];
 /// The services and the command line may also use these.
 const BASE: [&str; 7] = ["multicast", "metadata", "net", "datastore", "cluster", "partition-replica", "fs-client"];
@@ -93,11 +96,11 @@ fn crates_depend_only_along_the_arrows() {
 }
 
 #[test]
-fn library_links_neither_fuse_nor_rocksdb() {
-    let used = dependencies("fs-client", 100);
+fn library_and_python_package_link_neither_fuse_nor_rocksdb() {
+    let used = dependencies("globalfs-python", 100);
     assert!(used.contains("quinn"), "indirect dependencies are missing from {used:?}");
     for banned in ["fuser", "rocksdb", "librocksdb-sys", "clap", "indicatif"] {
-        assert!(!used.contains(banned), "fs-client depends on {banned}");
+        assert!(!used.contains(banned), "fs-client or the Python package depends on {banned}");
     }
 }
 

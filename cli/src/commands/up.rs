@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use daemons::supervise::child::Kind;
-use daemons::up::{self, Running, Stage, UpPlan};
+use daemons::up::{self, Gateway, Running, Stage, UpPlan};
 use serde_json::json;
 
 use super::mount_options::{Durability, OptionList};
@@ -25,6 +25,7 @@ use crate::output::{Table, bold, green, say};
   globalfs up --regions us,eu --nodes-per-region 3
   globalfs up -o create=immediate,deadline=10s   options of the mounts: see `globalfs mount --help`
   globalfs up --console 8400                     with the console at http://localhost:8400/
+  globalfs up --gateway 9000                     with an S3 endpoint, whose keys it prints
   globalfs up --json                             print one line of JSON when the cluster is ready
 
 While the cluster runs, try `globalfs status`, `globalfs wan cut us eu` and `globalfs explain PATH`. Logs are in \
@@ -58,6 +59,9 @@ pub struct UpArgs {
     /// Serve the console from the first node on this loopback port
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     console: Option<u16>,
+    /// Serve the directories of the first region as S3 buckets on this loopback port
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    gateway: Option<u16>,
     /// When ready, print one line of JSON instead of tables
     #[arg(long)]
     json: bool,
@@ -79,6 +83,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
         mount_options: args.options,
         has_journals,
         console: args.console,
+        gateway: args.gateway,
         ignored_config: globals.config.clone(),
         logs_json: globals.log_format == LogFormat::Json,
     };
@@ -136,7 +141,7 @@ fn announce(running: Running<'_>, json: bool, console: Option<u16>) -> Result {
     Ok(())
 }
 
-fn as_json(Running { children, layout, cluster }: Running<'_>) -> serde_json::Value {
+fn as_json(Running { children, layout, cluster, gateway }: Running<'_>) -> serde_json::Value {
     let child = |kind: &Kind, name: &str| {
         children.iter().find(|child| child.spec.kind == *kind && child.spec.name == name).and_then(|child| child.pid)
     };
@@ -161,13 +166,18 @@ fn as_json(Running { children, layout, cluster }: Running<'_>) -> serde_json::Va
             })
         })
         .collect();
+    let gateway = gateway.map(|Gateway { endpoint, buckets_in, key }| {
+        json!({
+            "endpoint": endpoint, "buckets_in": buckets_in, "access_key": key.access_key, "secret_key": key.secret_key,
+        })
+    });
     json!({
         "schema": 1, "ready": true, "pid": std::process::id(), "data": layout.data, "config": cluster.file,
-        "wan": cluster.wan, "nodes": nodes, "mounts": mounts,
+        "wan": cluster.wan, "nodes": nodes, "mounts": mounts, "gateway": gateway,
     })
 }
 
-fn as_table(Running { children, layout, cluster }: Running<'_>, note: &str) -> String {
+fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &str) -> String {
     let mut table = Table::new(["process", "region", "pid", "where"]).right(&[2]);
     for child in children {
         let place = match &child.spec.kind {
@@ -176,6 +186,7 @@ fn as_table(Running { children, layout, cluster }: Running<'_>, note: &str) -> S
                 .iter()
                 .find(|node| node.name == child.spec.name)
                 .map_or_else(String::new, |node| node.address.clone()),
+            Kind::Gateway => gateway.map_or_else(String::new, |gateway| bold(&gateway.endpoint)),
             Kind::Mount { point } => bold(&point.display().to_string()),
         };
         let pid = child.pid.map_or_else(|| "-".into(), |pid| pid.to_string());
@@ -187,6 +198,13 @@ fn as_table(Running { children, layout, cluster }: Running<'_>, note: &str) -> S
     }
     text.push_str(&format!("configuration {}, logs {}\n", cluster.file.display(), layout.data.join("log").display()));
     text.push_str(note);
+    if let Some(Gateway { endpoint, buckets_in, key }) = gateway {
+        text.push_str(&format!(
+            "each directory in {buckets_in} is a bucket; for S3 clients:\n  export AWS_ENDPOINT_URL={endpoint} \
+             AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}\n",
+            key.access_key, key.secret_key
+        ));
+    }
     let mounts = match cluster.regions.len() {
         1 => "the mount answers".to_owned(),
         mounts => format!("{mounts} mounts answer"),

@@ -10,10 +10,21 @@ use tokio::sync::mpsc;
 
 use crate::error::Result;
 
+/// Enough for a disk or a network file system.
+const BLOCKING_THREADS_MAX: usize = 64;
+
 /// The runtime for any command that talks to nodes.
 pub fn runtime() -> Result<Runtime> {
     allow_open_files();
     Ok(net::runtime("globalfs").context("starting the runtime")?)
+}
+
+/// A runtime on all processors, for commands that move or hash much data.
+pub fn parallel_runtime() -> Result<Runtime> {
+    allow_open_files();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.max_blocking_threads(BLOCKING_THREADS_MAX).thread_name("globalfs").enable_all();
+    Ok(builder.build().context("starting the runtime")?)
 }
 
 /// Raises the limit on open files to the hard limit: logs, tables and caches may exceed the soft one.

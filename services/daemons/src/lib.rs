@@ -1,10 +1,12 @@
-//! The processes that keep running: nodes, mounts, cache nodes, replicators, the CSI driver and the embedded cluster.
+//! The processes that keep running: nodes, mounts, cache nodes, replicators, gateways, the CSI driver and the embedded
+//! cluster.
 //!
 //! Each takes a plan and a [`program::Program`], and runs until a signal arrives. None parses arguments or prints.
 
 pub mod cache;
 mod console;
 pub mod csi;
+pub mod gateway;
 pub mod http;
 pub mod mount;
 pub mod node;

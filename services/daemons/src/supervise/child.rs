@@ -32,6 +32,8 @@ const MESSAGE_PREFIX: &str = "globalfs: ";
 pub enum Kind {
     /// Hosts replicas.
     Node,
+    /// Serves S3.
+    Gateway,
     /// Mounts the volume.
     Mount {
         /// The mount point.
@@ -44,7 +46,7 @@ pub enum Kind {
 pub struct Spec {
     /// The name in messages and file names: `us-1`, `mount-us`.
     pub name: String,
-    /// Node or mount.
+    /// Its role.
     pub kind: Kind,
     /// Its region.
     pub region: String,

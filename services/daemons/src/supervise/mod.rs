@@ -75,7 +75,7 @@ impl Supervisor {
         self.children.push(ChildState { spec: spec.clone(), pid: None, ready: false, was_ready: false, ended: None });
         let (stop, tasks) = match spec.kind {
             Kind::Node => (self.stop_nodes.subscribe(), &mut self.nodes),
-            Kind::Mount { .. } => (self.stop_mounts.subscribe(), &mut self.mounts),
+            Kind::Mount { .. } | Kind::Gateway => (self.stop_mounts.subscribe(), &mut self.mounts),
         };
         // The runtime has one thread, so the main thread starts every child.
         tasks.spawn(child::keep(number, spec, self.sender.clone(), stop, self.program.clone()));
@@ -134,7 +134,7 @@ impl Supervisor {
             .iter()
             .filter_map(|child| match &child.spec.kind {
                 Kind::Mount { point } => Some(point.clone()),
-                Kind::Node => None,
+                Kind::Node | Kind::Gateway => None,
             })
             .collect();
         let progress = &self.program.progress;

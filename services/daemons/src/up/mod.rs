@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use gateway::keys::{self, Key};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -49,6 +50,8 @@ pub struct UpPlan {
     pub has_journals: bool,
     /// The loopback port at which the first node serves the console.
     pub console: Option<u16>,
+    /// The loopback port of an S3 gateway in the first region.
+    pub gateway: Option<u16>,
     /// A configuration that the user has named. It causes a warning unless it is the one in `data`.
     pub ignored_config: Option<PathBuf>,
     /// The children write their logs as JSON.
@@ -64,6 +67,18 @@ pub struct Running<'a> {
     pub layout: &'a Layout,
     /// The cluster's configuration.
     pub cluster: &'a Cluster,
+    /// The gateway, if one was asked for.
+    pub gateway: Option<&'a Gateway>,
+}
+
+/// What a client of the embedded cluster's gateway needs.
+pub struct Gateway {
+    /// Its URL.
+    pub endpoint: String,
+    /// The directory in the volume that has its buckets.
+    pub buckets_in: String,
+    /// The first of its keys.
+    pub key: Key,
 }
 
 /// A moment in the life of an embedded cluster.
@@ -167,7 +182,9 @@ async fn bring_up_and_keep(
         pump_until(supervisor, place_all(cluster, program)).await?;
     }
     pump_until(supervisor, await_placements(layout, cluster)).await?;
-    on_stage(Stage::Ready(Running { children: supervisor.children(), layout, cluster }))?;
+    let gateway = plan.gateway.map(|port| start_gateway(supervisor, plan, layout, cluster, port)).transpose()?;
+    wait_ready(supervisor, |kind| *kind == Kind::Gateway, None, program).await?;
+    on_stage(Stage::Ready(Running { children: supervisor.children(), layout, cluster, gateway: gateway.as_ref() }))?;
     loop {
         supervisor.next().await?;
     }
@@ -298,6 +315,29 @@ fn mount_spec(plan: &UpPlan, layout: &Layout, cluster: &Cluster, region: &str) -
         pid_file: layout.pid_file(&name),
         name,
     }
+}
+
+fn start_gateway(
+    supervisor: &mut Supervisor,
+    plan: &UpPlan,
+    layout: &Layout,
+    cluster: &Cluster,
+    port: u16,
+) -> Result<Gateway> {
+    let (file, region, name) = (layout.data.join("gateway.keys"), cluster.regions[0].name.clone(), "gateway");
+    let known = if file.exists() { keys::load(&file)?.into_iter().next() } else { None };
+    let key = known.clone().unwrap_or_else(|| Key::generate("admin"));
+    if known.is_none() {
+        keys::add(&file, &key)?;
+    }
+    let buckets_in = format!("/{region}");
+    let options = [name, "--region", &region, "--listen", &port.to_string(), "--buckets-in", &buckets_in];
+    let mut args = options.map(OsString::from).to_vec();
+    args.extend(["--keys".into(), file.into(), "--config".into(), cluster.file.clone().into()]);
+    log_format(plan, &mut args);
+    let (log, pid_file) = (layout.log(name), layout.pid_file(name));
+    supervisor.start(Spec { name: name.into(), kind: Kind::Gateway, region, args, log, pid_file });
+    Ok(Gateway { endpoint: format!("http://127.0.0.1:{port}"), buckets_in, key })
 }
 
 fn log_format(plan: &UpPlan, args: &mut Vec<OsString>) {

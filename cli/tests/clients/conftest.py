@@ -1,0 +1,54 @@
+"""The gateway, `globalfs copy` and the Python package, with real clients. `./x clients` runs these tests."""
+
+import os
+
+import pytest
+from machines import Cluster, Gateway
+
+# No client may find other endpoints or keys than a test gives it.
+for name in [name for name in os.environ if name.startswith(("AWS_", "GLOBALFS_")) or name.lower().endswith("_proxy")]:
+    if name != "GLOBALFS_BINARY":
+        del os.environ[name]
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
+os.umask(0o022)
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"))
+    try:
+        cluster.found()
+        yield cluster
+        cluster.command("fsck", "--online")
+    finally:
+        cluster.stop()
+
+
+@pytest.fixture(scope="session")
+def gateway(cluster):
+    with Gateway(cluster, "eu", "--buckets-in", "/eu/s3") as gateway:
+        yield gateway
+
+
+@pytest.fixture(scope="session")
+def far_gateway(cluster):
+    with Gateway(cluster, "us", "--buckets-in", "/eu/s3") as gateway:
+        yield gateway
+
+
+@pytest.fixture
+def s3(gateway):
+    return gateway.s3
+
+
+@pytest.fixture
+def bucket(cluster, s3):
+    name = f"bucket-{next(cluster.numbers)}"
+    s3.create_bucket(Bucket=name)
+    return name
+
+
+@pytest.fixture
+def files(cluster, bucket):
+    """Gives the bucket's directory in a mount."""
+    return lambda: cluster.mounted(f"/eu/s3/{bucket}")

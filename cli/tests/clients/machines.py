@@ -1,0 +1,178 @@
+"""A cluster of three regions. Each process has a directory with only cluster.toml and its own certificate."""
+
+import itertools
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+BINARY = Path(os.environ["GLOBALFS_BINARY"])
+REGIONS = ["us", "eu", "ap"]
+MIB = 1 << 20
+
+
+def run(*command, code=0, **options):
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False, **options)
+    assert done.returncode == code, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done
+
+
+def eventually(what, check, seconds=60):
+    deadline = time.monotonic() + seconds
+    while not (found := check()):
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.05)
+    return found
+
+
+def free_port(kind=socket.SOCK_STREAM):
+    with socket.socket(type=kind) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+@contextmanager
+def refused(status, code):
+    with pytest.raises(ClientError) as caught:
+        yield
+    response = caught.value.response
+    assert (response["ResponseMetadata"]["HTTPStatusCode"], response["Error"]["Code"]) == (status, code), response
+
+
+def s3_client(endpoint, key, verify=None):
+    config = Config(signature_version="s3v4", retries={"total_max_attempts": 1}, max_pool_connections=300)
+    keys = {"aws_access_key_id": key["access_key"], "aws_secret_access_key": key["secret_key"]}
+    return boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=config, verify=verify, **keys)
+
+
+def read(s3, bucket, key, **options):
+    return s3.get_object(Bucket=bucket, Key=key, **options)["Body"].read()
+
+
+def keys_in(s3, bucket, operation="list_objects_v2", **options):
+    """Keys and common prefixes, in the order of the pages."""
+    found = []
+    for page in s3.get_paginator(operation).paginate(Bucket=bucket, **options):
+        keys = [one["Key"] for one in page.get("Contents", [])]
+        assert keys == sorted(keys)
+        found += sorted(keys + [one["Prefix"] for one in page.get("CommonPrefixes", [])])
+    return found
+
+
+class Gateway:
+    def __init__(self, cluster, region, *options):
+        self.machine = cluster.machine(f"client.{region}")
+        self.keys = Path(shutil.copy(cluster.operator / "gateway.keys", self.machine))
+        fixed = ["--region", region, "--keys", self.keys, "--listen", 0, "--metrics", 0]
+        self.process, ready = cluster.start(self.machine, "gateway", *fixed, *options)
+        self.endpoint, self.metrics, self.key = ready["endpoint"], ready["metrics"], cluster.key
+        self.port = int(self.endpoint.rsplit(":", 1)[1])
+        self.s3 = s3_client(self.endpoint, self.key)
+        self.variables = {
+            "AWS_ENDPOINT_URL": self.endpoint,
+            "AWS_ACCESS_KEY_ID": self.key["access_key"],
+            "AWS_SECRET_ACCESS_KEY": self.key["secret_key"],
+            "AWS_REGION": "us-east-1",
+        }
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.terminate()
+        self.process.wait()
+
+
+class Cluster:
+    """The bucket of `ap` has 8 MiB."""
+
+    def __init__(self, root):
+        self.root, self.operator, self.mount = root, root / "operator", root / "mount"
+        self.processes, self.nodes, self.numbers = [], {}, itertools.count()
+
+    def found(self):
+        run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", self.root / "buckets/{region}")
+        (self.root / "buckets/ap").mkdir(parents=True, exist_ok=True)
+        run("mount", "-t", "tmpfs", "-o", "size=8m,mode=700", "small", self.root / "buckets/ap")
+        config, wan = self.operator / "cluster.toml", self.root / "net.wan"
+        wan.write_text(f"regions {' '.join(REGIONS)}\nrtt * * 4ms\n")
+        text = re.sub(r"127.0.0.1:\d+", lambda _: f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}", config.read_text())
+        config.write_text(f'{text}[wan]\nfile = "{wan}"\n')
+        machines = {f"{region}-1": self.machine(f"node.{region}-1") for region in REGIONS}
+        for name, machine in machines.items():
+            self.nodes[name] = machine, self.spawn(machine, "node", "--name", name, "--found")
+        self.command("place", "apply")
+        self.command("history", "on", "/")
+        self.key = self.json(
+            "gateway", "key", "add", "test", "--keys", self.operator / "gateway.keys", "--owner", "7:8"
+        )
+        self.mount.mkdir()
+        self.start(
+            self.machine("client.us"), "mount", "--foreground", "--region", "us", "-o", "cache_size=0", self.mount
+        )
+
+    def machine(self, certificate):
+        machine = self.root / f"{certificate}-{next(self.numbers)}"
+        (machine / "tls").mkdir(parents=True)
+        for file in ["cluster.toml", "tls/ca.crt", f"tls/{certificate}.crt", f"tls/{certificate}.key"]:
+            shutil.copy(self.operator / file, machine / file)
+        return machine
+
+    def spawn(self, machine, *arguments):
+        command = [BINARY, "--config", "cluster.toml", *arguments, "--die-with", os.getpid()]
+        with (machine / "log").open("a") as log:
+            process = subprocess.Popen(list(map(str, command)), cwd=machine, stdout=subprocess.PIPE, stderr=log)
+        self.processes.append(process)
+        return process
+
+    def start(self, machine, *arguments):
+        process = self.spawn(machine, *arguments)
+        line = process.stdout.readline()
+        assert line.startswith(b"ready "), (machine / "log").read_text()
+        return process, json.loads(line.removeprefix(b"ready "))
+
+    def command(self, *arguments, **options):
+        """The operator has no mount, so paths in the mount become paths in the volume."""
+        arguments = [str(argument).removeprefix(str(self.mount)) for argument in arguments]
+        return run(BINARY, "--config", self.operator / "cluster.toml", *arguments, **options)
+
+    def json(self, *arguments):
+        return json.loads(self.command(*arguments, "--json").stdout)
+
+    def mounted(self, path):
+        """A path in the mount, which has then seen all that was acknowledged anywhere."""
+        run(BINARY, "sync", self.mount)
+        return self.mount / path.lstrip("/")
+
+    def blobs(self):
+        return {path.name for path in (self.root / "buckets").rglob("????-*-*")}
+
+    def status(self):
+        command = [BINARY, "--config", self.operator / "cluster.toml", "status", "--json"]
+        return json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
+
+    @contextmanager
+    def without_node(self, name):
+        machine, process = self.nodes[name]
+        process.kill()
+        process.wait()
+        try:
+            yield
+        finally:
+            self.nodes[name] = machine, self.start(machine, "node", "--name", name)[0]
+
+    def stop(self):
+        for process in reversed(self.processes):
+            process.terminate()
+            process.wait()
+        subprocess.run(["umount", "--lazy", self.root / "buckets/ap"], check=False)

@@ -1,0 +1,115 @@
+"""Gateways in several regions, with nodes that die and stores that fill up."""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from botocore.exceptions import ClientError
+from machines import MIB, Gateway, eventually, keys_in, read, refused
+
+
+def wins(call, **arguments):
+    try:
+        return bool(call(**arguments))
+    except ClientError as error:
+        if error.response["Error"]["Code"] != "PreconditionFailed":
+            raise
+        return False
+
+
+def test_hundreds_of_clients_in_two_regions_have_one_winner(s3, far_gateway, bucket, files):
+    def claim(number):
+        client = [s3, far_gateway.s3][number % 2]
+        return wins(client.put_object, Bucket=bucket, Key="locks/one", Body=str(number), IfNoneMatch="*")
+
+    with ThreadPoolExecutor(300) as pool:
+        winners = [str(number) for number, has_won in enumerate(pool.map(claim, range(300))) if has_won]
+    assert winners == [(files() / "locks/one").read_text()]
+
+
+def test_no_increment_is_lost_while_the_primary_is_killed(cluster):
+    done = []
+
+    def increment(s3):
+        for _ in range(15):
+            has_won = False
+            while not has_won:
+                old = s3.get_object(Bucket="shared", Key="counter")
+                new = str(int(old["Body"].read()) + 1)
+                has_won = wins(s3.put_object, Bucket="shared", Key="counter", Body=new, IfMatch=old["ETag"])
+            done.append(new)
+
+    cluster.mounted("/shared").mkdir()
+    (cluster.mount / "shared/counter").write_text("0")
+    primary = next(group["primary"] for group in cluster.status()["groups"] if group["name"] == "global")
+    export = ["--bucket", "shared=/shared"]
+    with Gateway(cluster, "eu", *export) as one, Gateway(cluster, "us", *export) as other, ThreadPoolExecutor() as pool:
+        running = pool.map(increment, [one.s3, other.s3] * 2)
+        eventually("some increments", lambda: len(done) >= 5)
+        with cluster.without_node(primary):
+            assert len(done) < 60
+            list(running)
+    assert cluster.mounted("/shared/counter").read_text() == "60"
+
+
+def test_far_gateway_sees_each_write_at_once(cluster, s3, far_gateway, bucket):
+    s3.put_object(Bucket=bucket, Key="d/0")
+    assert keys_in(far_gateway.s3, bucket) == ["d/0"]
+    cluster.command("wan", "delay", "us", "eu", "200ms")
+    try:
+        for number in range(1, 6):
+            s3.put_object(Bucket=bucket, Key="d/0", Body=str(number))
+            assert int(read(far_gateway.s3, bucket, "d/0")) == number
+            s3.put_object(Bucket=bucket, Key=f"d/{number}")
+            assert len(keys_in(far_gateway.s3, bucket)) == number + 1
+    finally:
+        cluster.command("wan", "delay", "us", "eu", "4ms")
+
+
+def test_without_the_source_only_causal_reads_go_on(cluster):
+    config = cluster.operator / "cluster.toml"
+    cluster.mounted("/ap/source").mkdir()
+    (cluster.mount / "ap/source/f").write_text("kept")
+    usual, export = config.read_text(), ["--bucket", "source=/ap/source"]
+    config.write_text(usual.replace('deadline = "30s"', 'deadline = "3s"'))
+    with (
+        Gateway(cluster, "us", *export) as strong,
+        Gateway(cluster, "us", *export, "--consistency", "causal") as causal,
+    ):
+        config.write_text(usual)
+        with cluster.without_node("ap-1"):
+            for call in strong.s3.get_object, causal.s3.put_object:
+                with refused(503, "ServiceUnavailable"):
+                    call(Bucket="source", Key="f")
+            assert read(causal.s3, "source", "f") == b"kept"
+
+
+@pytest.mark.parametrize("size", [MIB // 2, 3 * MIB])
+def test_full_quota_keeps_the_old_object(cluster, s3, size):
+    bucket = f"quota-{size}"
+    cluster.command("subvolume", "create", f"/eu/s3/{bucket}", "--bytes", "100KiB")
+    s3.put_object(Bucket=bucket, Key="f", Body=b"old")
+    for key in "f", "new/f":
+        with refused(403, "QuotaExceeded"):
+            s3.put_object(Bucket=bucket, Key=key, Body=bytes(size))
+    assert read(s3, bucket, "f") == b"old"
+    assert os.listdir(cluster.mounted(f"/eu/s3/{bucket}")) == ["f"]
+
+
+def test_full_store_keeps_the_old_object_and_gets_its_room_back(cluster, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="f", Body=b"old")
+    with Gateway(cluster, "ap", "--buckets-in", "/eu/s3") as small:
+        with refused(507, "InsufficientStorage"):
+            small.s3.put_object(Bucket=bucket, Key="f", Body=bytes(12 * MIB))
+        assert read(s3, bucket, "f") == b"old"
+        eventually("room", lambda: os.statvfs(cluster.root / "buckets/ap").f_bavail * 4096 > 7 * MIB)
+        small.s3.put_object(Bucket=bucket, Key="f", Body=bytes(2 * MIB))
+
+
+@pytest.mark.parametrize("size", [MIB // 2, 5 * MIB])
+def test_reply_waits_for_the_copies_of_a_policy(cluster, s3, bucket, files, size):
+    cluster.command("data", "set", files(), "--regions", "eu,us", "--sync", "1")
+    before = cluster.blobs()
+    s3.put_object(Bucket=bucket, Key="d/f", Body=bytes(size))
+    copied = [path for path in (cluster.root / "buckets/us").rglob("????-*-*") if path.name not in before]
+    assert sum(path.stat().st_size for path in copied) >= size

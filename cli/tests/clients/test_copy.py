@@ -1,0 +1,235 @@
+"""`globalfs copy` between local trees, a foreign bucket and the volume."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+import pytest
+from machines import BINARY, MIB, eventually, free_port, keys_in, read, run, s3_client
+
+
+@pytest.fixture(scope="module")
+def command(cluster):
+    return [BINARY, "--config", cluster.machine("client.eu") / "cluster.toml", "copy", "--region", "eu", "--json"]
+
+
+@pytest.fixture
+def copy(command):
+    return lambda *arguments, **options: json.loads(run(*command, *arguments, **options).stdout.splitlines()[-1])
+
+
+@pytest.fixture
+def target(cluster):
+    return f"/eu/copy-{next(cluster.numbers)}"
+
+
+@pytest.fixture
+def foreign(tmp_path, monkeypatch):
+    """An S3 server with a cloud's delays, and the bucket `foreign`."""
+    port, key = free_port(), {"access_key": "foreign", "secret_key": "foreign-secret"}
+    (tmp_path / "s3/foreign").mkdir(parents=True)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key["access_key"])
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", key["secret_key"])
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
+    with subprocess.Popen([BINARY.parent / "examples/delayed_s3", tmp_path / "s3", f"127.0.0.1:{port}"]) as server:
+        eventually("the S3 server", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
+        yield s3_client(f"http://127.0.0.1:{port}", key)
+        server.kill()
+
+
+def plant(root, *paths):
+    for path in paths:
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_bytes(os.fsencode(path))
+    return root
+
+
+def paths_in(root):
+    return sorted(str(path.relative_to(root)) for path in root.rglob("*") if not path.is_dir())
+
+
+def describe(root, times=("st_mtime_ns",)):
+    def one(path):
+        stat = path.lstat()
+        content = path.readlink() if path.is_symlink() else path.is_file() and (hash(path.read_bytes()), stat.st_nlink)
+        xattrs = {name: os.getxattr(path, name) for name in os.listxattr(path, follow_symlinks=False)}
+        return stat.st_mode, stat.st_uid, stat.st_gid, [getattr(stat, name) for name in times], content, xattrs
+
+    return {path.relative_to(root): one(path) for path in [root, *root.rglob("*")]}
+
+
+@pytest.fixture
+def tree(tmp_path):
+    tree = shutil.copytree(Path(__file__).parents[3] / "docs", tmp_path / "tree")
+    plant(tree, "a/b/c/deep", os.fsdecode(b"odd \xff\n"), "n" * 255, "owned")
+    (tree / "empty").mkdir(0o500)
+    (tree / "nothing").touch()
+    (tree / "large").write_bytes(os.urandom(9 * MIB + 1))
+    (tree / "a/hard").hardlink_to(tree / "large")
+    (tree / "a/link").symlink_to("/nowhere")
+    with (tree / "sparse").open("wb") as file:
+        os.pwrite(file.fileno(), b"middle", 10 * MIB)
+        file.truncate(20 * MIB)
+    os.chown(tree / "owned", 12, 34)
+    os.chmod(tree / "owned", 0o4750)
+    os.utime(tree / "owned", ns=(0, -1_500_000_001))
+    for path in "owned", "large", "a":
+        os.setxattr(tree / path, "user.note", b"\0value" * 20 * len(path))
+    run("setfacl", "-m", "u:5:r", tree / "nothing")
+    run("setfacl", "-d", "-m", "u:5:r", tree / "a")
+    return tree
+
+
+def test_tree_goes_in_across_and_out_with_all_it_has(cluster, copy, tree, target, tmp_path):
+    first = copy(tree, f"globalfs:{target}/in")
+    assert first["copied"] == len(paths_in(tree))
+    blobs = cluster.blobs()
+    copy(f"globalfs:{target}/in", f"globalfs:{target}/shared")
+    assert len(cluster.blobs() - blobs) == 0
+    copy(f"globalfs:{target}/shared", f"globalfs:/us{target}")
+    copy(f"globalfs:/us{target}", tmp_path / "out")
+    for result in cluster.mounted(f"{target}/in"), tmp_path / "out":
+        assert describe(result) == describe(tree)
+        assert (result / "sparse").stat().st_blocks * 512 < MIB
+    before = describe(cluster.mounted(f"{target}/in"), ["st_ctime_ns"])
+    assert copy(tree, f"globalfs:{target}/in", "--delete")["unchanged"] == first["copied"]
+    assert describe(cluster.mounted(f"{target}/in"), ["st_ctime_ns"]) == before
+    (tree / "owned").chmod(0o600)
+    (tree / "large").write_text("changed under both names")
+    (tree / "a/link").unlink()
+    (tree / "a/link").symlink_to("/another")
+    (tree / "a/b/c/deep").unlink()
+    for ends in (tree, f"globalfs:{target}/in"), (f"globalfs:{target}/in", tmp_path / "out"):
+        report = copy(*ends, "--delete")
+        assert (report["copied"], report["updated"], report["deleted"]) == (3, 1, 1)
+    assert describe(tmp_path / "out/a") == describe(tree / "a")
+
+
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL])
+def test_stopped_copy_leaves_whole_files_and_is_resumed(cluster, command, copy, target, tmp_path, stop):
+    tree = plant(tmp_path / "tree", *(f"{number % 7}/{number}" for number in range(1000)))
+    ends = [tree, f"globalfs:{target}"]
+    with subprocess.Popen([*command, *ends, "--verbose", "--parallel", "2"], stdout=subprocess.PIPE) as running:
+        for _ in range(30):
+            running.stdout.readline()
+        running.send_signal(stop)
+        running.communicate()
+    assert running.returncode == (130 if stop == signal.SIGINT else -stop)
+    root = cluster.mounted(target)
+    assert all((root / path).read_text() == path for path in paths_in(root))
+    report = copy(*ends)
+    assert report["copied"] > 0 and report["unchanged"] > 20
+    assert describe(cluster.mounted(target) / "3") == describe(tree / "3")
+    assert paths_in(root) == paths_in(tree)
+
+
+def test_filters_delete_and_dry_run(cluster, command, copy, target, tmp_path):
+    old = plant(tmp_path / "old", "gone/deep/x", "kept/y.tmp", "kept/z", "kind/file", "other", "cache/own")
+    new = plant(tmp_path / "new", "a.txt", "b.tmp", "kind", "other/file", "cache/c", "d/cache/e")
+    assert copy(old, f"globalfs:{target}", "--dry-run")["copied"] == 6 and not cluster.mounted(target).exists()
+    copy(old, f"globalfs:{target}")
+    arguments = [new, f"globalfs:{target}", "--exclude", "*.tmp", "--exclude", "/cache/"]
+    planned = run(*command, *arguments, "--delete", "--dry-run").stdout.splitlines()[:-1]
+    assert describe(cluster.mounted(target)) == describe(old)
+    assert sorted(run(*command, *arguments, "--delete", "--verbose").stdout.splitlines()[:-1]) == sorted(planned)
+    assert paths_in(cluster.mounted(target)) == ["a.txt", "cache/own", "d/cache/e", "kept/y.tmp", "kind", "other/file"]
+    assert sorted(failure["path"] for failure in copy(old, f"globalfs:{target}", code=6)["failures"]) == [
+        "kind",
+        "other",
+    ]
+    copy(new, tmp_path / "some", "--include", "*.txt", "--include", "d/")
+    assert paths_in(tmp_path / "some") == ["a.txt", "d/cache/e"]
+
+
+def test_single_files_and_a_snapshot_as_the_source(cluster, copy, target, tmp_path):
+    file = plant(tmp_path, "f") / "f"
+    for end in "/renamed", "", "/new/", "/renamed":
+        copy(file, f"globalfs:{target}{end}")
+    cluster.command("snapshot", "create", cluster.mounted(target), "before-removal")
+    shutil.rmtree(cluster.mounted(target) / "new")
+    assert copy(f"globalfs:{target}/.snapshots/before-removal", f"globalfs:{target}")["copied"] == 1
+    assert paths_in(cluster.mounted(target)) == ["f", "new/f", "renamed"]
+
+
+def test_foreign_bucket_in_both_directions(cluster, copy, foreign, target, tmp_path):
+    tree = plant(tmp_path / "tree", "a b/ü+%20#.txt", "c/d/e", "f")
+    (tree / "large").write_bytes(os.urandom(17 * MIB))
+    (tree / "link").symlink_to("f")
+    os.mkfifo(tree / "pipe")
+    foreign.put_object(Bucket="foreign", Key="in/put/surplus/x")
+    foreign.put_object(Bucket="foreign", Key="in/put-beside")
+    # An object from the same second as its file's last change is copied again.
+    time.sleep(1)
+    report = copy(tree, "s3://foreign/in/put", "--delete")
+    assert (report["copied"], report["ignored"], report["deleted"]) == (4, 2, 1)
+    assert copy(tree, "s3://foreign/in/put")["copied"] == 0
+    assert [copy("s3://foreign/in/put", f"globalfs:{target}")["copied"] for _ in range(2)] == [4, 0]
+    run("diff", "-r", "--exclude=link", "--exclude=pipe", tree, cluster.mounted(target))
+    copy(f"globalfs:{target}", "s3://foreign/out")
+    assert read(foreign, "foreign", "out/large") == (tree / "large").read_bytes()
+    assert len(keys_in(foreign, "foreign")) == 9
+
+
+def test_gateway_is_a_foreign_bucket_too(copy, gateway, s3, bucket, tmp_path):
+    for key in "good/f", "marker/", "bad/line\nbreak":
+        s3.put_object(Bucket=bucket, Key=key)
+    out = plant(tmp_path / "out", "precious")
+    report = copy(f"s3://{bucket}", out, "--delete", env=os.environ | gateway.variables, code=6)
+    assert [failure["path"] for failure in report["failures"]] == ["bad"]
+    assert paths_in(out) == ["good/f", "precious"] and (out / "marker").is_dir()
+
+
+def test_links_in_a_local_target_are_not_followed(copy, tmp_path):
+    outside, out = plant(tmp_path / "outside", "f"), plant(tmp_path / "out", ".globalfs-copy-leftover")
+    for name, to in ("dir", outside), ("file", outside / "f"), ("surplus", outside):
+        (out / name).symlink_to(to)
+    before = describe(outside)
+    copy(plant(tmp_path / "tree", "dir/f", "file"), out, code=6)
+    copy(tmp_path / "tree", out, "--delete")
+    assert describe(outside) == before and paths_in(out) == ["dir/f", "file"]
+
+
+def test_failures_are_listed_and_prevent_deletions(cluster, copy, target, tmp_path):
+    cluster.command("subvolume", "create", target, "--bytes", "1MiB")
+    plant(cluster.mounted(target), "precious", "large")
+    tree = plant(tmp_path / "tree", "small")
+    (tree / "large").write_bytes(bytes(2 * MIB))
+    [failure] = copy(tree, f"globalfs:{target}", "--delete", code=6)["failures"]
+    assert failure["path"] == "large" and "quota" in failure["error"].lower()
+    assert sorted(path.read_text() for path in cluster.mounted(target).iterdir()) == ["large", "precious", "small"]
+
+
+def test_file_that_keeps_changing_is_reported(cluster, copy, target, tmp_path):
+    def change():
+        while not done.is_set():
+            os.utime(tmp_path / "busy", ns=(0, time.time_ns()))
+
+    (tmp_path / "busy").write_bytes(bytes(200 * MIB))
+    done = threading.Event()
+    threading.Thread(target=change).start()
+    try:
+        assert "keeps changing" in copy(tmp_path, f"globalfs:{target}", code=6)["failures"][0]["error"]
+    finally:
+        done.set()
+    assert os.listdir(cluster.mounted(target)) == []
+
+
+def test_dangerous_plans_are_refused(cluster, command, foreign, tmp_path):
+    for arguments, text in [
+        (["globalfs:/eu", "globalfs:/eu/inner"], "inside"),
+        ([tmp_path / "s3", tmp_path, "--delete"], "would delete the source"),
+        ([tmp_path, cluster.root / "buckets/eu/x"], "keeps its blobs"),
+        (["globalfs:/eu/missing", tmp_path, "--delete"], "does not exist"),
+        (["s3://foreign/missing", tmp_path, "--delete"], "does not exist"),
+        (["globalfs:/eu/../us", tmp_path], "without `..`"),
+        (["ftp://somewhere/x", tmp_path], "s3://"),
+        ([tmp_path, "globalfs:/eu/x", "--exclude", "[a"], "write a pattern"),
+    ]:
+        assert text in run(*command, *arguments, code=2).stderr
+    assert "name it as globalfs:" in run(BINARY, "copy", "eu", "globalfs:/eu/x", cwd=cluster.mount, code=2).stderr

@@ -1,0 +1,217 @@
+"""The Python package."""
+
+import errno
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import fsspec
+import pandas
+import pyarrow.parquet
+import pytest
+from fsspec.tests import abstract
+from machines import BINARY, MIB, run
+
+
+@pytest.fixture(scope="module")
+def options(cluster):
+    options = {"config": str(cluster.machine("client.eu") / "cluster.toml"), "region": "eu"}
+    yield options
+    fsspec.filesystem("globalfs", **options).disconnect()
+
+
+@pytest.fixture
+def fs(options):
+    return fsspec.filesystem("globalfs", **options)
+
+
+@pytest.fixture
+def far(cluster):
+    far = fsspec.filesystem("globalfs", config=cluster.machine("client.us") / "cluster.toml", region="us")
+    yield far
+    far.disconnect()
+
+
+@pytest.fixture
+def root(cluster, fs):
+    root = f"/eu/python-{next(cluster.numbers)}"
+    fs.mkdir(root)
+    return root
+
+
+class TestFsspecSuite(
+    abstract.AbstractCopyTests,
+    abstract.AbstractGetTests,
+    abstract.AbstractPutTests,
+    abstract.AbstractOpenTests,
+    abstract.AbstractPipeTests,
+    abstract.AbstractFixtures,
+):
+    @pytest.fixture
+    def fs(self, options):
+        return fsspec.filesystem("globalfs", **options)
+
+    @pytest.fixture
+    def fs_path(self, root):
+        return root
+
+
+def test_files_seek_and_read_ranges(cluster, fs, root):
+    content, path = os.urandom(9 * MIB), f"{root}/new/f"
+    with fs.open(f"globalfs:/{path}", "wb") as file:
+        for piece in content[:5], b"", memoryview(content[5:-7]), bytearray(content[-7:]):
+            file.write(piece)
+    assert cluster.mounted(path).read_bytes() == fs.cat(path) == content
+    for start, end in (1, 5 * MIB), (-9, None), (5, 2), (20 * MIB, None):
+        assert fs.cat_file(path, start, end) == content[start:end]
+    with fs.open(path) as file:
+        fs.pipe(path, b"replaced\n")
+        assert file.seek(-3, os.SEEK_END) == len(content) - 3
+        assert (file.read(1 << 60), file.read()) == (content[-3:], b"")
+    with fs.open(path, "a") as file:
+        file.write("appended\n")
+    assert list(fs.open(path, "r")) == ["replaced\n", "appended\n"]
+
+
+@pytest.mark.parametrize(("mode", "content"), [("w", "new"), ("wb", bytes(3 * MIB))], ids=["text", "large"])
+def test_replacement_is_atomic_and_keeps_the_mode(cluster, fs, root, mode, content):
+    path = f"{root}/f"
+    cluster.mounted(path).write_text("old")
+    cluster.mounted(path).chmod(0o600)
+    fs.await_token(run(BINARY, "clock", "get", cluster.mount).stdout)
+    with pytest.raises(KeyError), fs.open(path, mode) as file:
+        file.write(content)
+        raise KeyError
+    with fs.transaction:
+        with fs.open(path, mode) as file:
+            file.write(content)
+        assert fs.cat(f"{root}/*") == {path: b"old"}
+    assert (fs.size(path), fs.info(path)["mode"]) == (len(content), 0o600)
+
+
+def test_conditional_writers_in_two_regions_lose_no_update(fs, far, root):
+    def increment(through):
+        while True:
+            try:
+                with through.open(path) as old:
+                    return through.pipe_file(path, b"%d" % (int(old.read()) + 1), if_version=old.version)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+
+    fs.pipe(path := f"{root}/counter", b"0")
+    far.await_token(fs.clock_token())
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, [fs, far] * 10))
+    fs.await_token(far.clock_token())
+    assert fs.cat(path) == b"20"
+
+
+def test_errors_are_the_usual_ones(fs, options, root):
+    fs.pipe(file := f"{root}/f", b"")
+    for call, number in [
+        (lambda: fs.cat(f"{root}/missing"), errno.ENOENT),
+        (lambda: fs.open(root), errno.EISDIR),
+        (lambda: fs.open(root, "wb"), errno.EISDIR),
+        (lambda: fs.ls(f"{file}/x"), errno.ENOTDIR),
+        (lambda: fs.mkdir(root), errno.EEXIST),
+        (lambda: fs.rmdir(root), errno.ENOTEMPTY),
+        (lambda: fs.touch(f"{root}/{'x' * 256}"), errno.ENAMETOOLONG),
+        (lambda: fs.touch(f"{root}/a\0"), errno.EINVAL),
+    ]:
+        with pytest.raises(type(OSError(number, ""))) as caught:
+            call()
+        assert caught.value.errno == number and root in caught.value.filename
+    for wrong, text in (
+        ({"region": "mars"}, "mars"),
+        ({"config": "/none.toml"}, "none.toml"),
+        ({"region": None}, "REGION"),
+    ):
+        with pytest.raises(ValueError, match=text):
+            fsspec.filesystem("globalfs", **options | wrong).ls("/")
+    with pytest.raises(ValueError, match="token"):
+        fs.await_token("nonsense")
+
+
+def test_long_listing_is_sorted_and_a_move_is_a_rename(fs, root):
+    paths = [f"{root}/d/{number}" for number in range(1100)]
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(fs.touch, paths))
+    assert fs.ls(f"{root}/d") == sorted(paths)
+    ino = fs.info(paths[0])["ino"]
+    fs.mv(f"{root}/d", f"/us{root}", recursive=True)
+    assert fs.info(f"/us{root}/0")["ino"] == ino and fs.ls(root) == []
+
+
+def test_pandas_and_pyarrow(cluster, fs, options, root):
+    frame = pandas.DataFrame({"n": range(50_000), "part": [n % 2 for n in range(50_000)]})
+    frame.to_csv(f"globalfs://{root}/f.csv.gz", index=False, storage_options=options)
+    assert pandas.read_csv(f"globalfs://{root}/f.csv.gz", storage_options=options).equals(frame)
+    frame.to_parquet(f"globalfs://{root}/table", partition_cols=["part"], storage_options=options)
+    found = pyarrow.parquet.read_table(f"{root}/table", filesystem=fs, filters=[("part", "=", 1), ("n", "<", 6)])
+    assert sorted(found["n"].to_pylist()) == [1, 3, 5]
+    assert sorted(pandas.read_parquet(cluster.mounted(f"{root}/table"))["n"]) == list(frame["n"])
+
+
+def work(fs, file, path):
+    fs.pipe(path, file.read(3))
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_workers_connect_anew_and_leave_the_parents_files_alone(cluster, fs, root, method):
+    fs.pipe(f"{root}/input", bytes(MIB) + b"end")
+    with fs.open(f"{root}/input") as file, fs.open(f"{root}/unfinished", "wb") as unfinished:
+        unfinished.write(bytes(2 * MIB))
+        file.seek(MIB)
+        context = multiprocessing.get_context(method)
+        workers = [context.Process(target=work, args=(fs, file, f"{root}/out/{number}")) for number in range(2)]
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join()
+        assert [worker.exitcode for worker in workers] == [0, 0]
+        assert [path.read_bytes() for path in cluster.mounted(f"{root}/out").iterdir()] == [file.read()] * 2
+        assert not cluster.mounted(f"{root}/unfinished").exists()
+    assert pickle.loads(pickle.dumps(fs)).size(f"{root}/unfinished") == 2 * MIB
+
+
+def test_waiting_call_releases_the_gil_hears_ctrl_c_and_times_out(cluster, options):
+    fs = fsspec.filesystem("globalfs", **options, deadline=3, linearizable=True)
+    fs.ls("/ap")
+    with cluster.without_node("ap-1"):
+        # With the GIL held, the timer could not run before the timeout.
+        previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+        threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGINT]).start()
+        began = time.monotonic()
+        with pytest.raises(KeyboardInterrupt):
+            fs.ls("/ap")
+        assert time.monotonic() - began < 3
+        signal.signal(signal.SIGINT, previous)
+        for call in fs.exists, fs.find:
+            with pytest.raises(OSError) as caught:
+                call("/ap")
+            assert caught.value.errno in (errno.ETIMEDOUT, errno.EHOSTUNREACH)
+    fs.disconnect()
+
+
+def test_snapshots_and_the_feed(cluster, fs, far, root):
+    fs.pipe({f"{root}/moved": b"1", f"{root}/gone": b"2"})
+    cluster.command("snapshot", "create", cluster.mounted(root), "for-python")
+    feed = far.watch(root)
+    fs.rm(f"{root}/gone")
+    fs.mv(f"{root}/moved", f"{root}/here")
+    fs.pipe(f"{root}/new", b"3")
+    changes = [next(feed) for _ in range(3)]
+    expected = [("removed", f"{root}/gone"), ("renamed", f"{root}/here"), ("created", f"{root}/new")]
+    assert [(change.kind, change.path) for change in changes] == expected
+    assert feed.poll() == []
+    assert next(fs.watch(root, changes[0].cursor)).renamed_from == f"{root}/moved"
+    past = fs.at("for-python")
+    assert past.cat(f"{root}/*") == {f"{root}/gone": b"2", f"{root}/moved": b"1"}
+    assert "for-python" in fs.snapshots()
+    with pytest.raises(OSError, match="Read-only"):
+        past.touch(f"{root}/x")

@@ -1,0 +1,288 @@
+//! Compares directories, and starts the work on their entries.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use metadata::types::NAME_BYTES_MAX;
+use tokio::task::JoinSet;
+
+use crate::file::FileCopy;
+use crate::state::{Action, State};
+use crate::tree::{Dir, Entry, Kind, TEMPORARY_PREFIX, descend};
+
+const DIRECTORIES_AT_ONCE: usize = 256;
+const REMOVALS_AT_ONCE: usize = 256;
+/// A listing with fewer entries does not count against [`State::listings`].
+const SMALL_LISTING: usize = 1024;
+const PATH_BYTES_MAX: usize = 4096;
+
+/// A directory by its parent. It is opened only when its turn has come.
+#[derive(Clone)]
+pub struct Place {
+    pub parent: Dir,
+    /// `None` stands for `parent` itself.
+    pub entry: Option<Entry>,
+}
+
+impl Place {
+    pub async fn open(&self) -> io::Result<Dir> {
+        match &self.entry {
+            Some(entry) => self.parent.enter(entry).await,
+            None => Ok(self.parent.clone()),
+        }
+    }
+}
+
+/// A directory of the source, and its copy.
+pub struct Job {
+    /// From the top.
+    pub path: Bytes,
+    pub source: Place,
+    /// `None` if a dry run would have to create it.
+    pub target: Option<Place>,
+    pub is_new: bool,
+}
+
+/// The entries of a directory that the source lacks.
+struct Surplus {
+    path: Bytes,
+    entries: Vec<Entry>,
+    /// The source's directory, whose time the copy gets again.
+    original: Option<Entry>,
+}
+
+/// The result of the work on one entry.
+enum Step {
+    Unchanged,
+    Changed,
+    Created(Box<Job>),
+}
+
+fn join(path: &[u8], name: &Bytes) -> Bytes {
+    if path.is_empty() { name.clone() } else { [path, name].join(&b'/').into() }
+}
+
+pub async fn copy_tree(state: &Arc<State>, top: Job) {
+    let (mut waiting, mut running, mut surpluses) = (vec![top], JoinSet::new(), Vec::new());
+    loop {
+        // Depth first, because a waiting directory keeps its parent open.
+        while running.len() < DIRECTORIES_AT_ONCE
+            && state.check_running().is_ok()
+            && let Some(job) = waiting.pop()
+        {
+            let state = state.clone();
+            running.spawn(async move { state.check(&job.path, job.run(&state).await) });
+        }
+        let Some(ended) = running.join_next().await else { break };
+        if let Some((below, surplus)) = state.check(b"", ended.map_err(Into::into)).flatten() {
+            waiting.extend(below);
+            surpluses.extend(surplus);
+        }
+    }
+    // A file that has failed may be one of these under a new name.
+    if state.report.lock().failed > 0 && !surpluses.is_empty() {
+        return state.progress.warn("--delete was not applied, because some paths have failed");
+    }
+    let remove = |surplus: Surplus| async move { _ = state.check(&surplus.path.clone(), surplus.remove(state).await) };
+    stream::iter(surpluses).for_each_concurrent(DIRECTORIES_AT_ONCE, remove).await;
+}
+
+impl Job {
+    /// Returns the subdirectories, which exist but have yet to be filled.
+    async fn run(&self, state: &Arc<State>) -> io::Result<(Vec<Job>, Option<Surplus>)> {
+        let turn = state.listings.acquire().await;
+        state.check_running()?;
+        let from = self.source.open().await?;
+        let into = futures::future::OptionFuture::from(self.target.as_ref().map(Place::open)).await.transpose()?;
+        let list_target =
+            async { if let (Some(into), false) = (&into, self.is_new) { into.list().await } else { Ok(Vec::new()) } };
+        let (entries, old) = tokio::try_join!(from.list(), list_target)?;
+        let _turn = (entries.len() + old.len() > SMALL_LISTING).then_some(turn);
+        // In a bucket, a name can be an object and a prefix at once.
+        let mut old: BTreeMap<_, _> =
+            old.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
+        let (mut below, mut work) = (Vec::new(), Vec::new());
+        for entry in self.choose(state, entries) {
+            let (path, mut take) =
+                (join(&self.path, &entry.name), |is_directory| old.remove(&(entry.name.clone(), is_directory)));
+            let (old, obstacle) =
+                (take(entry.is_directory()), state.is_posix.then(|| take(!entry.is_directory())).flatten());
+            let item = FileCopy { from: from.clone(), entry, into: into.clone(), path, old };
+            match item.entry.is_directory() {
+                true if item.old.is_some() => below.push(Job::below(item, false)),
+                false if item.is_settled(state) => {}
+                _ => work.push((item, obstacle.map(Box::new))),
+            }
+        }
+        state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
+        let mut has_changed = self.work_on(state, work, &mut below).await?;
+        let Some(into) = into else { return Ok((below, None)) };
+        let (leftovers, entries): (Vec<_>, _) =
+            old.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
+        if !state.options.dry_run {
+            for leftover in &leftovers {
+                has_changed |= into.remove(leftover).await.is_ok();
+            }
+            state.check(&self.path, self.finish(state, has_changed).await);
+        }
+        let surplus = Surplus { path: self.path.clone(), entries, original: self.source.entry.clone() };
+        Ok((below, Some(surplus).filter(|surplus| state.options.delete && !surplus.entries.is_empty())))
+    }
+
+    fn below(FileCopy { from, entry, into, path, old }: FileCopy, is_new: bool) -> Job {
+        let target = into.zip(old).map(|(parent, old)| Place { parent, entry: Some(old) });
+        Job { path, source: Place { parent: from, entry: Some(entry) }, target, is_new }
+    }
+
+    /// Applies the filter, and reports the names that the target must not be given.
+    fn choose(&self, state: &State, mut entries: Vec<Entry>) -> Vec<Entry> {
+        entries.sort_by(|one, other| (&one.name, other.is_directory()).cmp(&(&other.name, one.is_directory())));
+        let mut previous = Bytes::new();
+        entries.retain(|entry @ Entry { name, .. }| {
+            let path = join(&self.path, name);
+            if !state.options.filter.admits(&path, entry.is_directory())
+                || name.starts_with(TEMPORARY_PREFIX.as_bytes())
+            {
+                return false;
+            }
+            let problem = if matches!(&name[..], b"" | b"." | b"..") || name.iter().any(|byte| b"/\0".contains(byte)) {
+                "this cannot be the name of a file".into()
+            } else if path.len() > PATH_BYTES_MAX || (state.is_posix && name.len() > NAME_BYTES_MAX) {
+                format!("a name may have {NAME_BYTES_MAX} bytes, and a path {PATH_BYTES_MAX}")
+            } else if std::mem::replace(&mut previous, name.clone()) == name && state.is_posix {
+                "this object has the name of a directory: rename it in its bucket".into()
+            } else {
+                return true;
+            };
+            state.check::<()>(&path, Err(io::Error::new(io::ErrorKind::InvalidFilename, problem))).is_some()
+        });
+        entries
+    }
+
+    /// True if the directory may have changed.
+    async fn work_on(
+        &self,
+        state: &Arc<State>,
+        work: Vec<(FileCopy, Option<Box<Entry>>)>,
+        below: &mut Vec<Job>,
+    ) -> io::Result<bool> {
+        let (mut tasks, mut has_changed) = (JoinSet::new(), false);
+        let mut note = |ended: Result<Option<Step>, tokio::task::JoinError>| {
+            let step = state.check(&self.path, ended.map_err(Into::into)).flatten();
+            has_changed |= !matches!(step, Some(Step::Unchanged));
+            if let Some(Step::Created(job)) = step {
+                below.push(*job);
+            }
+        };
+        for (item, obstacle) in work {
+            let (Ok(turn), state) = (state.turn(item.bytes_to_copy()).await, state.clone()) else { break };
+            tasks.spawn(async move {
+                let (_turn, path) = (turn, item.path.clone());
+                state.check(&path, bring(&state, item, obstacle).await)
+            });
+            while let Some(ended) = tasks.try_join_next() {
+                note(ended);
+            }
+        }
+        while let Some(ended) = tasks.join_next().await {
+            note(ended);
+        }
+        state.check_running().map(|()| has_changed)
+    }
+
+    /// Sets the attributes last, because new entries change the time. A top that existed keeps its own.
+    async fn finish(&self, state: &State, has_changed: bool) -> io::Result<()> {
+        let (Some(original), Some(Place { parent, entry: Some(copy) })) = (&self.source.entry, &self.target) else {
+            return Ok(());
+        };
+        let is_equal = !has_changed && parent.is_as_new(copy, original) && parent.has_attributes(copy, original);
+        if !state.is_posix || original.owner.is_none() || (!self.is_new && (is_equal || self.path.is_empty())) {
+            return Ok(());
+        }
+        parent.set_attributes(copy, original, self.source.parent.xattrs(original).await?).await
+    }
+}
+
+async fn bring(state: &State, mut item: FileCopy, obstacle: Option<Box<Entry>>) -> io::Result<Step> {
+    if let (Some(obstacle), Some(into)) = (obstacle, &item.into) {
+        let kind = if obstacle.is_directory() { "a directory" } else { "a file or link" };
+        if !state.options.delete || !remove(state, into, item.path.clone(), *obstacle).await {
+            return Err(io::Error::other(format!("the target has {kind} of this name: remove it, or use --delete")));
+        }
+    }
+    if !item.entry.is_directory() {
+        return Ok(if item.run(state).await? { Step::Changed } else { Step::Unchanged });
+    }
+    if let Some(into) = item.into.as_ref().filter(|_| !state.options.dry_run) {
+        item.old = Some(into.make_directory(&item.entry.name, item.entry.owner).await?);
+    }
+    if state.is_posix {
+        state.did(Action::Create, &item.path);
+    }
+    Ok(Step::Created(Box::new(Job::below(item, true))))
+}
+
+impl Surplus {
+    async fn remove(self, state: &State) -> io::Result<()> {
+        let Some(top) = &state.top else { return Ok(()) };
+        state.check_running()?;
+        remove_all(state, &descend(top, &self.path).await?, &self.path, self.entries).await;
+        let has_time = state.is_posix && !state.options.dry_run && !self.path.is_empty();
+        let Some(original) = self.original.filter(|original| has_time && original.owner.is_some()) else {
+            return Ok(());
+        };
+        let parent = descend(top, &self.path[..self.path.len() - original.name.len()]).await?;
+        let copy = parent.lookup(&original.name).await?.ok_or(io::ErrorKind::NotFound)?;
+        if parent.is_as_new(&copy, &original) {
+            Ok(())
+        } else {
+            parent.set_attributes(&copy, &original, Vec::new()).await
+        }
+    }
+}
+
+/// True if none of the entries is left.
+async fn remove_all(state: &State, dir: &Dir, path: &Bytes, entries: Vec<Entry>) -> bool {
+    let (directories, files): (Vec<_>, _) = entries.into_iter().partition(Entry::is_directory);
+    let mut is_empty = true;
+    // Directories take turns, or the work under way would multiply with each level.
+    for (entries, at_once) in [(files, REMOVALS_AT_ONCE), (directories, 1)] {
+        let mut removals = stream::iter(entries)
+            .map(|entry| remove(state, dir, join(path, &entry.name), entry))
+            .buffer_unordered(at_once);
+        while let Some(is_gone) = removals.next().await {
+            is_empty &= is_gone;
+        }
+    }
+    is_empty
+}
+
+/// Removes an entry with all below it, except for what the filter leaves out. True if it is gone.
+fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        let removed = async {
+            state.check_running()?;
+            if path.len() > PATH_BYTES_MAX {
+                return Err(rustix::io::Errno::NAMETOOLONG.into());
+            }
+            if entry.kind == Kind::Directory {
+                let inner = dir.enter(&entry).await?;
+                if !remove_all(state, &inner, &path, inner.list().await?).await {
+                    return Ok(false);
+                }
+            }
+            if !state.options.dry_run {
+                dir.remove(&entry).await?;
+            }
+            if state.is_posix || !entry.is_directory() {
+                state.did(Action::Delete, &path);
+            }
+            Ok(true)
+        };
+        state.options.filter.admits(&path, entry.is_directory()) && state.check(&path, removed.await) == Some(true)
+    })
+}

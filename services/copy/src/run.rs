@@ -1,0 +1,230 @@
+//! Checks a plan, opens its two ends, and watches over the copy.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
+use cluster::progress::Progress;
+use datastore::{BucketConfig, ForeignBucket};
+use fs_client::connect::{self, client_failure};
+use fs_client::{Client, ConnectOptions};
+
+use crate::file::FileCopy;
+use crate::job::{Job, Place, copy_tree};
+use crate::location::{Location, Root};
+use crate::state::{Options, Report, State};
+use crate::tree::{Dir, Entry, Owner, bucket, local, volume};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The time that the files under way get to clean up after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What to copy where.
+pub struct Plan {
+    /// A file, or a directory whose entries are copied.
+    pub source: Location,
+    /// Created if it is missing.
+    pub target: Location,
+    /// Needed if either is in the volume. Its buckets are protected in any case.
+    pub cluster: Option<Cluster>,
+    /// This machine's region; needed as the cluster is, unless that has only one.
+    pub region: Option<String>,
+    /// The name of the client certificate; by default the region's.
+    pub identity: Option<String>,
+    /// How to reach foreign buckets. Its URL is ignored.
+    pub buckets: BucketConfig,
+    /// How to copy.
+    pub options: Options,
+}
+
+/// Copies until all is done or a signal arrives. Failures of single paths are in the report.
+pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
+    plan.check()?;
+    let runtime = process::parallel_runtime()?;
+    let done = runtime.block_on(async {
+        let Some(client) = plan.connect().await? else { return plan.copy(None, progress).await };
+        connect::finish(&client, plan.copy(Some(&client), progress).await).await
+    });
+    runtime.shutdown_timeout(STOP_TIMEOUT);
+    done
+}
+
+fn invalid(problem: String) -> Failure {
+    Failure::new(ErrorKind::InvalidInput, problem)
+}
+
+fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let Failure { kind, error } = error.into();
+        Failure { kind, error: error.context(location.to_string()) }
+    }
+}
+
+impl Plan {
+    fn check(&self) -> Result {
+        let Plan { source, target, .. } = self;
+        if source.contains(target) {
+            return Err(invalid(format!(
+                "{target} is inside {source}, or is the same: choose a target outside the source"
+            )));
+        }
+        if self.options.delete && target.contains(source) {
+            return Err(invalid(format!("--delete would delete the source, because {source} is inside {target}")));
+        }
+        for region in self.cluster.iter().flat_map(|cluster| &cluster.regions) {
+            let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else { continue };
+            let touches = |end: &Location, goes_below| own.contains(end) || (goes_below && end.contains(&own));
+            if touches(source, true) || touches(target, self.options.delete) {
+                let name = &region.name;
+                return Err(invalid(format!(
+                    "the copy would touch {own}, where region {name} keeps its blobs: choose other paths, and name the \
+                     cluster's files as globalfs:/PATH"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn connect(&self) -> Result<Option<Client>> {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| self.source.is_in_volume() || self.target.is_in_volume())
+        else {
+            return Ok(None);
+        };
+        let region = match (&self.region, &cluster.region_names()[..]) {
+            (Some(region), _) | (None, [region]) => region.clone(),
+            (None, all) => {
+                return Err(invalid(format!("name this machine's region with --region: {}", all.join(", "))));
+            }
+        };
+        let options =
+            ConnectOptions::of_program("copy", region.clone(), self.identity.clone()).memory(self.options.memory / 2);
+        let client = Client::from_config(&cluster.file, options).await.map_err(client_failure)?;
+        client.check_publish_level().await.map_err(client_failure)?;
+        if self.target.is_in_volume() && client.fs().is_read_only() {
+            return Err(Failure::new(
+                ErrorKind::NotPermitted,
+                format!("region {region} is a mirror: copy in a region that can write"),
+            ));
+        }
+        Ok(Some(client))
+    }
+
+    /// A directory at or above the location, and the names from there on.
+    async fn open<'a>(&self, location: &'a Location, client: Option<&Client>) -> Result<(Dir, &'a [Bytes])> {
+        let names = &location.names[..];
+        match (&location.root, client) {
+            (Root::Local, _) => Ok((local::root()?, names)),
+            (Root::Volume, Some(client)) => Ok((volume::root(client).await.map_err(client_failure)?, names)),
+            (Root::Volume, None) => Err(invalid(format!("{location} needs a cluster: pass --config"))),
+            (Root::Bucket(url), _) => {
+                let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), ..self.buckets.clone() });
+                // A key may have no right to list the prefixes further up.
+                let (above, last) = names.split_at(names.len().saturating_sub(1));
+                Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above), last))
+            }
+        }
+    }
+
+    async fn copy(&self, client: Option<&Client>, progress: &Progress) -> Result<Report> {
+        let (root, names) = self.open(&self.source, client).await?;
+        let (source, []) = follow(root, names).await.map_err(at(&self.source))? else {
+            return Err(invalid(format!("{} does not exist: check the path", self.source)));
+        };
+        let file = source.entry.clone().filter(|entry| !entry.is_directory());
+        let (root, names) = self.open(&self.target, client).await?;
+        let (mut found, mut missing) = follow(root, names).await.map_err(at(&self.target))?;
+        // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
+        let mut new_name = None;
+        if file.is_some() && !self.target.is_directory {
+            let replaced = found.entry.take_if(|entry| !entry.is_directory()).map(|entry| entry.name);
+            new_name = replaced.or_else(|| missing.split_off_last().cloned());
+        }
+        let owner = source.entry.as_ref().and_then(|entry| entry.owner).filter(|_| file.is_none());
+        let (target, top) = self.make_directories(found, missing, owner).await.map_err(at(&self.target))?.unzip();
+        let is_posix = !matches!(self.target.root, Root::Bucket(_));
+        let state = Arc::new(State::new(self.options.clone(), progress, top, is_posix));
+        let work = async {
+            match file {
+                None => {
+                    copy_tree(&state, Job { path: Bytes::new(), source, target, is_new: !missing.is_empty() }).await
+                }
+                Some(entry) => {
+                    let name = new_name.unwrap_or_else(|| entry.name.clone());
+                    state.check(&name, copy_file(&state, source.parent, entry, name.clone()).await);
+                }
+            }
+            if let Some(top) = state.top.as_ref().filter(|_| !self.options.dry_run) {
+                state.check(b"", top.sync().await);
+            }
+        };
+        watch(&state, work).await
+    }
+
+    /// Returns the last directory, unless a dry run would have to create it.
+    async fn make_directories(
+        &self,
+        mut place: Place,
+        missing: &[Bytes],
+        owner: Option<Owner>,
+    ) -> io::Result<Option<(Place, Dir)>> {
+        if place.entry.as_ref().is_some_and(|entry| !entry.is_directory()) {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
+        if self.options.dry_run && !missing.is_empty() {
+            return Ok(None);
+        }
+        for (count, name) in (1..).zip(missing) {
+            let parent = place.open().await?;
+            place = Place {
+                entry: Some(parent.make_directory(name, owner.filter(|_| count == missing.len())).await?),
+                parent,
+            };
+        }
+        place.open().await.map(|dir| Some((place, dir)))
+    }
+}
+
+/// Follows names as far as they exist, and returns the others.
+async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])> {
+    let mut place = Place { parent: root, entry: None };
+    while let Some((name, rest)) = names.split_first() {
+        let parent = place.open().await?;
+        let Some(entry) = parent.lookup(name).await? else { break };
+        (place, names) = (Place { parent, entry: Some(entry) }, rest);
+    }
+    Ok((place, names))
+}
+
+async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
+    let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
+    let file = FileCopy { from, entry, into: state.top.clone(), path, old };
+    if state.options.filter.admits(&file.entry.name, false) && !file.is_settled(state) {
+        state.expect_bytes(file.bytes_to_copy());
+        file.run(state).await?;
+    }
+    Ok(())
+}
+
+/// Shows the progress of the work, and stops it at a signal.
+async fn watch(state: &State, work: impl Future<Output = ()>) -> Result<Report> {
+    let (mut signals, mut work) = (process::signals()?, std::pin::pin!(work));
+    let interrupted = loop {
+        tokio::select! {
+            () = &mut work => break false,
+            _ = signals.recv() => break true,
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                let Report { copied, unchanged, .. } = *state.report.lock();
+                state.counter.set_subject(format_args!("{copied} copied, {unchanged} unchanged"));
+            }
+        }
+    };
+    if interrupted {
+        state.stop();
+        let _ = tokio::time::timeout(STOP_TIMEOUT, work).await;
+    }
+    Ok(Report { interrupted, ..state.report.lock().clone() })
+}

@@ -1,0 +1,195 @@
+//! What the tasks of one copy share.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use cluster::progress::{Counter, Progress};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+
+use crate::filter::Filter;
+use crate::tree::{Dir, Identity};
+
+const FAILURES_LISTED_MAX: usize = 1000;
+/// After so many failures without a success between them, a side is probably full or unreachable.
+const FAILURES_IN_A_ROW_MAX: u64 = 1000;
+/// Directories whose listings are in memory at once, not counting small ones.
+const LISTINGS_MAX: usize = 32;
+/// The memory of a large file: its pieces that are being read, or the parts that are being sent.
+const FILE_KIB_MAX: u64 = 32 << 10;
+
+/// How to copy.
+#[derive(Clone)]
+pub struct Options {
+    /// The paths to copy.
+    pub filter: Filter,
+    /// Deletes what the source lacks.
+    pub delete: bool,
+    /// Only reports what would be done.
+    pub dry_run: bool,
+    /// Most files at once.
+    pub parallel: u16,
+    /// In bytes. Half is for the files under way, and half for the cluster's client.
+    pub memory: u64,
+    /// Hears of each change.
+    pub on_action: Option<OnAction>,
+}
+
+/// Gets an action and its path from the top.
+pub type OnAction = Arc<dyn Fn(Action, &str) + Send + Sync>;
+
+/// A change of the target.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// A file or a link is written.
+    Copy,
+    /// A directory is created.
+    Create,
+    /// A file gets another mode or owner.
+    Update,
+    /// A file or a directory is deleted.
+    Delete,
+}
+
+/// What a copy has done, or would do.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Report {
+    /// Files and links that were written.
+    pub copied: u64,
+    /// The size of those files.
+    pub bytes: u64,
+    /// New directories.
+    pub directories: u64,
+    /// Files that only got another mode or owner.
+    pub updated: u64,
+    /// Files that the target had already.
+    pub unchanged: u64,
+    /// Files and directories.
+    pub deleted: u64,
+    /// Special files, and symbolic links that a bucket cannot hold.
+    pub ignored: u64,
+    /// The number of paths that have failed.
+    pub failed: u64,
+    /// The first of them.
+    pub failures: Vec<FailedPath>,
+    /// A signal has ended the copy early.
+    pub interrupted: bool,
+}
+
+/// A file or directory that was not copied or deleted.
+#[derive(Clone, Debug, Serialize)]
+pub struct FailedPath {
+    /// From the top.
+    pub path: String,
+    /// The cause.
+    pub error: String,
+}
+
+pub(crate) struct State {
+    pub options: Options,
+    pub progress: Progress,
+    pub counter: Counter,
+    pub report: Mutex<Report>,
+    /// The target's top, unless a dry run would have to create it.
+    pub top: Option<Dir>,
+    /// The target has links, modes and directories.
+    pub is_posix: bool,
+    pub listings: Semaphore,
+    /// Where the files with several names were first copied to.
+    pub linked: Mutex<HashMap<Identity, Arc<OnceCell<Bytes>>>>,
+    /// In KiB.
+    memory: Arc<Semaphore>,
+    found_bytes: AtomicU64,
+    failures_in_a_row: AtomicU64,
+    is_stopped: AtomicBool,
+}
+
+impl Options {
+    fn files_kib(&self) -> u64 {
+        (self.memory >> 11).clamp(FILE_KIB_MAX.max(self.parallel.into()), u32::MAX.into())
+    }
+}
+
+impl State {
+    pub fn new(options: Options, progress: &Progress, top: Option<Dir>, is_posix: bool) -> State {
+        State {
+            memory: Arc::new(Semaphore::new(options.files_kib() as usize)),
+            options,
+            progress: progress.clone(),
+            counter: progress.count("bytes"),
+            report: Mutex::default(),
+            top,
+            is_posix,
+            listings: Semaphore::new(LISTINGS_MAX),
+            linked: Mutex::default(),
+            found_bytes: AtomicU64::new(0),
+            failures_in_a_row: AtomicU64::new(0),
+            is_stopped: AtomicBool::new(false),
+        }
+    }
+
+    /// Waits until a file of this size may start. Each counts with at least its share, which bounds their number.
+    pub async fn turn(&self, size: u64) -> io::Result<OwnedSemaphorePermit> {
+        let kib =
+            (size >> 10).min(FILE_KIB_MAX).max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
+        self.memory.clone().acquire_many_owned(kib as u32).await.map_err(|_| io::ErrorKind::Interrupted.into())
+    }
+
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.memory.close();
+    }
+
+    pub fn check_running(&self) -> io::Result<()> {
+        if self.is_stopped.load(Ordering::Relaxed) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+    }
+
+    pub fn expect_bytes(&self, bytes: u64) {
+        self.counter.set_total(self.found_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes));
+    }
+
+    pub fn did(&self, action: Action, path: &[u8]) {
+        self.failures_in_a_row.store(0, Ordering::Relaxed);
+        let mut report = self.report.lock();
+        *match action {
+            Action::Copy => &mut report.copied,
+            Action::Create => &mut report.directories,
+            Action::Update => &mut report.updated,
+            Action::Delete => &mut report.deleted,
+        } += 1;
+        if let Some(on_action) = &self.options.on_action {
+            on_action(action, &String::from_utf8_lossy(path));
+        }
+    }
+
+    /// Reports a failure, unless it comes from stopping.
+    pub fn check<T>(&self, path: &[u8], result: io::Result<T>) -> Option<T> {
+        let error = match result {
+            Ok(value) => return Some(value),
+            Err(_) if self.check_running().is_err() => return None,
+            Err(error) => error,
+        };
+        // These belong to single files, of which a tree may have any number.
+        let is_own = matches!(
+            error.kind(),
+            io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
+        );
+        let path = String::from_utf8_lossy(if path.is_empty() { b"." } else { path }).into_owned();
+        self.progress.warn(format_args!("{path:?}: {error}"));
+        let mut report = self.report.lock();
+        report.failed += 1;
+        if report.failures.len() < FAILURES_LISTED_MAX {
+            report.failures.push(FailedPath { path, error: error.to_string() });
+        }
+        if !is_own && self.failures_in_a_row.fetch_add(1, Ordering::Relaxed) + 1 == FAILURES_IN_A_ROW_MAX {
+            self.progress.warn(format_args!("stopping after {FAILURES_IN_A_ROW_MAX} failures in a row"));
+            self.stop();
+        }
+        None
+    }
+}

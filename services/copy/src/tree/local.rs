@@ -1,0 +1,362 @@
+//! A directory of this machine.
+
+use std::any::Any;
+use std::fs::File;
+use std::io::{ErrorKind, Result};
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use metadata::validate::XATTR_VALUE_BYTES_MAX;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Stat, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+
+use super::{
+    Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, Reader, Writer, Xattrs, dense, is_portable,
+    temporary_name,
+};
+
+/// A file up to this size is read when it is opened, which saves a change of threads.
+const SMALL_BYTES: u64 = 256 << 10;
+const SET_ID_BITS: u16 = 0o6000;
+
+/// Opened with `O_PATH`, which needs no permission to read it.
+#[derive(Clone)]
+struct Local(Arc<OwnedFd>);
+
+pub fn root() -> Result<Dir> {
+    Ok(Arc::new(Local(fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?.into())))
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+fn entry(name: Bytes, stat: &Stat) -> Entry {
+    let kind = match FileType::from_raw_mode(stat.st_mode) {
+        FileType::RegularFile => Kind::File,
+        FileType::Directory => Kind::Directory,
+        FileType::Symlink => Kind::Symlink,
+        _ => Kind::Special,
+    };
+    Entry {
+        name,
+        kind,
+        size: stat.st_size as u64,
+        modified: i128::from(stat.st_mtime) * NS_PER_SECOND + i128::from(stat.st_mtime_nsec),
+        changed: i128::from(stat.st_ctime) * NS_PER_SECOND + i128::from(stat.st_ctime_nsec),
+        owner: Some(Owner { uid: stat.st_uid, gid: stat.st_gid, mode: (stat.st_mode & 0o7777) as u16 }),
+        shared: (kind == Kind::File && stat.st_nlink > 1).then_some((stat.st_dev, stat.st_ino)),
+        ..Entry::default()
+    }
+}
+
+fn times(original: &Entry) -> Timestamps {
+    let (seconds, ns) = (original.modified.div_euclid(NS_PER_SECOND), original.modified.rem_euclid(NS_PER_SECOND));
+    Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT },
+        last_modification: Timespec { tv_sec: seconds as _, tv_nsec: ns as _ },
+    }
+}
+
+/// The owner to set, which only root can.
+fn ids(owner: Option<Owner>) -> Option<(Option<Uid>, Option<Gid>)> {
+    let known = |id| Some(id).filter(|id| *id != u32::MAX);
+    owner
+        .filter(|_| geteuid().is_root())
+        .map(|owner| (known(owner.uid).map(Uid::from_raw), known(owner.gid).map(Gid::from_raw)))
+}
+
+/// False if the file system or the user's rights do not allow it, which cp(1) accepts too.
+fn where_allowed(result: rustix::io::Result<()>) -> Result<bool> {
+    match result {
+        Err(Errno::PERM | Errno::OPNOTSUPP) => Ok(false),
+        result => Ok(result.map(|()| true)?),
+    }
+}
+
+fn apply(file: &File, original: &Entry, xattrs: &Xattrs) -> Result<()> {
+    let has_owner = ids(original.owner).map_or(Ok(false), |(uid, gid)| where_allowed(fs::fchown(file, uid, gid)))?;
+    for (name, value) in xattrs {
+        where_allowed(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))?;
+    }
+    if let Some(Owner { mode, .. }) = original.owner {
+        // With another owner, these bits would lend the wrong user's rights.
+        let mode = if has_owner || original.is_directory() { mode } else { mode & !SET_ID_BITS };
+        where_allowed(fs::fchmod(file, Mode::from_raw_mode(mode.into())))?;
+    }
+    Ok(fs::futimens(file, &times(original))?)
+}
+
+fn xattrs_of(file: &File) -> Result<Xattrs> {
+    let sized = |get: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
+        let attempt = |buffer: &mut [u8]| get(buffer).map(|len| Bytes::copy_from_slice(&buffer[..len]));
+        match attempt(&mut [0; 256]) {
+            Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_VALUE_BYTES_MAX]),
+            value => value,
+        }
+    };
+    let names = match sized(&|buffer| fs::flistxattr(file, buffer)) {
+        Err(Errno::OPNOTSUPP) => Bytes::new(),
+        names => names?,
+    };
+    let read = |name| Ok((names.slice_ref(name), sized(&|buffer| fs::fgetxattr(file, name, buffer))?));
+    names.split(|byte| *byte == 0).filter(|name| is_portable(name)).map(read).collect()
+}
+
+fn data_of(file: &File, stat: &Stat) -> Result<Vec<Range<u64>>> {
+    let (size, mut data) = (stat.st_size as u64, Vec::<Range<u64>>::new());
+    if stat.st_blocks as u64 * 512 >= size {
+        return Ok(dense(size));
+    }
+    loop {
+        match fs::seek(file, SeekFrom::Data(data.last().map_or(0, |last| last.end))) {
+            Ok(start) if start < size => {
+                data.push(start..fs::seek(file, SeekFrom::Hole(start))?.clamp(start + 1, size))
+            }
+            Ok(_) | Err(Errno::NXIO) => return Ok(data),
+            Err(_) => return Ok(dense(size)),
+        }
+    }
+}
+
+impl Local {
+    /// Runs `work` for a name on a thread that may block.
+    async fn with<T: Send + 'static>(
+        &self,
+        name: &Bytes,
+        work: impl FnOnce(&Local, Bytes) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (dir, name) = (self.clone(), name.clone());
+        blocking(move || work(&dir, name)).await
+    }
+
+    /// Follows no link, and does not wait for a pipe that has taken a file's place.
+    fn open_at(&self, name: &[u8], flags: OFlags, mode: u16) -> Result<File> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        Ok(fs::openat(&self.0, name, flags, Mode::from_raw_mode(mode.into()))?.into())
+    }
+
+    fn stat(&self, name: Bytes) -> Result<Option<Entry>> {
+        match fs::statat(&self.0, &name[..], AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => Ok(None),
+            stat => Ok(Some(entry(name, &stat?))),
+        }
+    }
+
+    fn set_owner(&self, name: &[u8], owner: Option<Owner>) -> Result<bool> {
+        ids(owner).map_or(Ok(false), |(uid, gid)| {
+            where_allowed(fs::chownat(&self.0, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW))
+        })
+    }
+
+    fn temporary(&self) -> Temporary {
+        Temporary { dir: self.clone(), name: temporary_name() }
+    }
+}
+
+/// A name that is removed when this is dropped, unless it was renamed.
+struct Temporary {
+    dir: Local,
+    name: Bytes,
+}
+
+impl Temporary {
+    fn rename(&self, to: &[u8]) -> Result<()> {
+        Ok(fs::renameat(&self.dir.0, &self.name[..], &self.dir.0, to)?)
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _ = fs::unlinkat(&self.dir.0, &self.name[..], AtFlags::empty());
+    }
+}
+
+#[async_trait]
+impl Directory for Local {
+    async fn list(&self) -> Result<Vec<Entry>> {
+        let list = |dir: &Local, itself: Bytes| {
+            let mut entries = Vec::new();
+            for found in fs::Dir::new(dir.open_at(&itself, OFlags::DIRECTORY, 0)?)? {
+                let name = Bytes::copy_from_slice(found?.file_name().to_bytes());
+                if name != "." && name != ".." {
+                    entries.extend(dir.stat(name)?);
+                }
+            }
+            Ok(entries)
+        };
+        self.with(&".".into(), list).await
+    }
+
+    async fn lookup(&self, name: &Bytes) -> Result<Option<Entry>> {
+        self.with(name, Local::stat).await
+    }
+
+    async fn enter(&self, entry: &Entry) -> Result<Dir> {
+        let opened =
+            self.with(&entry.name, |dir, name| dir.open_at(&name, OFlags::PATH | OFlags::DIRECTORY, 0)).await?;
+        Ok(Arc::new(Local(Arc::new(opened.into()))))
+    }
+
+    async fn open(&self, listed: &Entry) -> Result<Opened> {
+        let open = |dir: &Local, name: Bytes| {
+            let file = dir.open_at(&name, OFlags::RDONLY, 0)?;
+            let stat = fs::fstat(&file)?;
+            let entry = Some(entry(name, &stat)).filter(|entry| entry.kind == Kind::File).ok_or(Errno::STALE)?;
+            let (xattrs, data, source) =
+                (xattrs_of(&file)?, data_of(&file, &stat)?, Source { file, entry: entry.clone() });
+            let reader: Box<dyn Reader> = match entry.size <= SMALL_BYTES {
+                true => Box::new(source.read_now(0..entry.size)?),
+                false => Box::new(Arc::new(source)),
+            };
+            Ok(Opened { entry, xattrs, data, reader })
+        };
+        self.with(&listed.name, open).await
+    }
+
+    async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry> {
+        let make = move |dir: &Local, name: Bytes| {
+            match fs::mkdirat(
+                &dir.0,
+                &name[..],
+                Mode::from_raw_mode(owner.map_or(0o777, |owner| owner.mode | 0o700).into()),
+            ) {
+                Ok(()) => _ = dir.set_owner(&name, owner)?,
+                Err(Errno::EXIST) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+            Ok(dir.stat(name)?.filter(Entry::is_directory).ok_or(Errno::EXIST)?)
+        };
+        self.with(name, make).await
+    }
+
+    async fn create(&self, name: &Bytes, original: &Entry, xattrs: Xattrs) -> Result<Box<dyn Writer>> {
+        let original = original.clone();
+        let create = move |dir: &Local, name| {
+            let (temporary, mode) = (dir.temporary(), if original.owner.is_some() { 0o600 } else { 0o666 });
+            let file = dir.open_at(&temporary.name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?;
+            Ok(Arc::new(NewFile { file, temporary, name, original, xattrs }))
+        };
+        Ok(Box::new(self.with(name, create).await?))
+    }
+
+    async fn remove(&self, entry: &Entry) -> Result<()> {
+        let flags = if entry.is_directory() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        self.with(&entry.name, move |dir, name| Ok(fs::unlinkat(&dir.0, &name[..], flags)?)).await
+    }
+
+    fn has_attributes(&self, copy: &Entry, original: &Entry) -> bool {
+        copy.owner.zip(original.owner).is_none_or(|(copy, original)| {
+            copy == original || ((copy.mode ^ original.mode) & !SET_ID_BITS == 0 && !geteuid().is_root())
+        })
+    }
+
+    async fn xattrs(&self, entry: &Entry) -> Result<Xattrs> {
+        self.with(&entry.name, |dir, name| xattrs_of(&dir.open_at(&name, OFlags::RDONLY, 0)?)).await
+    }
+
+    async fn set_attributes(&self, copy: &Entry, original: &Entry, xattrs: Xattrs) -> Result<()> {
+        let original = original.clone();
+        self.with(&copy.name, move |dir, name| apply(&dir.open_at(&name, OFlags::RDONLY, 0)?, &original, &xattrs)).await
+    }
+
+    async fn read_link(&self, entry: &Entry) -> Result<Bytes> {
+        self.with(&entry.name, |dir, name| Ok(fs::readlinkat(&dir.0, &name[..], [])?.into_bytes().into())).await
+    }
+
+    async fn symlink(&self, name: &Bytes, target: Bytes, original: &Entry) -> Result<()> {
+        let (owner, times) = (original.owner, times(original));
+        let make = move |dir: &Local, name: Bytes| {
+            let link = dir.temporary();
+            fs::symlinkat(&target[..], &dir.0, &link.name[..])?;
+            dir.set_owner(&link.name, owner)?;
+            fs::utimensat(&dir.0, &link.name[..], &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            link.rename(&name)
+        };
+        self.with(name, make).await
+    }
+
+    async fn link(&self, name: &Bytes, dir: &dyn Directory, existing: &Bytes) -> Result<()> {
+        let (other, existing) =
+            ((dir as &dyn Any).downcast_ref::<Local>().ok_or(Errno::XDEV)?.clone(), existing.clone());
+        let make = move |dir: &Local, name: Bytes| {
+            let link = dir.temporary();
+            fs::linkat(&other.0, &existing[..], &dir.0, &link.name[..], AtFlags::empty())?;
+            link.rename(&name)
+        };
+        self.with(name, make).await
+    }
+
+    async fn sync(&self) -> Result<()> {
+        self.with(&".".into(), |dir, itself| Ok(fs::syncfs(dir.open_at(&itself, OFlags::DIRECTORY, 0)?)?)).await
+    }
+}
+
+struct Source {
+    file: File,
+    entry: Entry,
+}
+
+impl Source {
+    fn read_now(&self, range: Range<u64>) -> Result<Bytes> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let read = self.file.read_exact_at(&mut bytes, range.start);
+        let now = entry(Bytes::new(), &fs::fstat(&self.file)?);
+        match (now.size, now.modified) == (self.entry.size, self.entry.modified) {
+            true => read.map(|()| bytes.into()),
+            false => Err(ErrorKind::StaleNetworkFileHandle.into()),
+        }
+    }
+}
+
+#[async_trait]
+impl Reader for Arc<Source> {
+    async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let source = self.clone();
+        blocking(move || source.read_now(range)).await
+    }
+
+    fn reads_at_once(&self) -> usize {
+        2
+    }
+}
+
+#[async_trait]
+impl Reader for Bytes {
+    async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        Ok(self.slice(range.start as usize..range.end as usize))
+    }
+}
+
+struct NewFile {
+    file: File,
+    temporary: Temporary,
+    name: Bytes,
+    original: Entry,
+    xattrs: Xattrs,
+}
+
+#[async_trait]
+impl Writer for Arc<NewFile> {
+    async fn write(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
+        let new = self.clone();
+        blocking(move || new.file.write_all_at(&bytes, offset)).await
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        let new = self.clone();
+        let finish = move || {
+            if new.file.metadata()?.len() < new.original.size {
+                new.file.set_len(new.original.size)?;
+            }
+            apply(&new.file, &new.original, &new.xattrs)?;
+            new.temporary.rename(&new.name)
+        };
+        blocking(finish).await
+    }
+}

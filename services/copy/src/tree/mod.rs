@@ -1,0 +1,179 @@
+//! One interface to the three kinds of trees. It works on open directories and single names, so no path and no link
+//! can lead out of a tree.
+
+pub mod bucket;
+pub mod local;
+pub mod volume;
+
+use std::any::Any;
+use std::io::{ErrorKind, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fs_client::Attr;
+
+/// Begins the name of a file that is about to be renamed. The next run removes those that a killed one has left.
+pub const TEMPORARY_PREFIX: &str = ".globalfs-copy-";
+const NS_PER_SECOND: i128 = 1_000_000_000;
+
+pub type Dir = Arc<dyn Directory>;
+pub type Xattrs = Vec<(Bytes, Bytes)>;
+/// The numbers of a device and an inode.
+pub type Identity = (u64, u64);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Kind {
+    File,
+    #[default]
+    Directory,
+    Symlink,
+    Special,
+}
+
+/// Who owns a file, and who may use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u16,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Entry {
+    pub name: Bytes,
+    pub kind: Kind,
+    pub size: u64,
+    /// In nanoseconds since 1970.
+    pub modified: i128,
+    /// The last change of anything, which no program can set.
+    pub changed: i128,
+    /// `None` in a bucket.
+    pub owner: Option<Owner>,
+    /// For a file with several names.
+    pub shared: Option<Identity>,
+    /// In the volume.
+    attr: Option<Box<Attr>>,
+    /// In a bucket.
+    etag: Option<Box<str>>,
+}
+
+impl Entry {
+    pub fn is_directory(&self) -> bool {
+        self.kind == Kind::Directory
+    }
+}
+
+/// A file that is open for reading.
+pub struct Opened {
+    /// May be newer than the listing's.
+    pub entry: Entry,
+    pub xattrs: Xattrs,
+    /// All but its holes.
+    pub data: Vec<Range<u64>>,
+    pub reader: Box<dyn Reader>,
+}
+
+/// The methods with a default are those that a bucket lacks.
+#[async_trait]
+pub trait Directory: Any + Send + Sync {
+    async fn list(&self) -> Result<Vec<Entry>>;
+    async fn lookup(&self, name: &Bytes) -> Result<Option<Entry>>;
+    async fn enter(&self, entry: &Entry) -> Result<Dir>;
+    async fn open(&self, entry: &Entry) -> Result<Opened>;
+    /// The owner can write to it, whatever the mode.
+    async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry>;
+    /// Begins a file that will have the size and attributes of `original`.
+    async fn create(&self, name: &Bytes, original: &Entry, xattrs: Xattrs) -> Result<Box<dyn Writer>>;
+    /// Removes a file or an empty directory.
+    async fn remove(&self, entry: &Entry) -> Result<()>;
+
+    /// True if the times say that `copy`, which is here, was made from the present `original`.
+    fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
+        copy.modified == original.modified
+    }
+
+    /// False if [`Directory::set_attributes`] would change the owner or the mode.
+    fn has_attributes(&self, _copy: &Entry, _original: &Entry) -> bool {
+        true
+    }
+
+    async fn xattrs(&self, _entry: &Entry) -> Result<Xattrs> {
+        Ok(Xattrs::new())
+    }
+
+    async fn set_attributes(&self, _copy: &Entry, _original: &Entry, _xattrs: Xattrs) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    async fn read_link(&self, _entry: &Entry) -> Result<Bytes> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces a file of that name, as does the next.
+    async fn symlink(&self, _name: &Bytes, _target: Bytes, _original: &Entry) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    /// Gives a further name to a file in a directory of the same tree.
+    async fn link(&self, _name: &Bytes, _dir: &dyn Directory, _existing: &Bytes) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    /// Makes all changes of the tree durable.
+    async fn sync(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[async_trait]
+pub trait Reader: Send + Sync {
+    /// Fails with [`ErrorKind::StaleNetworkFileHandle`] if the file has changed since it was opened.
+    async fn read(&self, range: Range<u64>) -> Result<Bytes>;
+
+    /// More than one if nothing else reads ahead.
+    fn reads_at_once(&self) -> usize {
+        1
+    }
+}
+
+/// A file that appears when it is finished.
+#[async_trait]
+pub trait Writer: Send {
+    /// Offsets ascend, and gaps are holes.
+    async fn write(&mut self, offset: u64, bytes: Bytes) -> Result<()>;
+    async fn finish(&mut self) -> Result<()>;
+
+    /// Takes the whole content without reading it, if it can.
+    async fn share(&mut self, _source: &Opened) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Removes what dropping it would leave.
+    async fn abort(&mut self) {}
+}
+
+pub async fn descend(top: &Dir, path: &[u8]) -> Result<Dir> {
+    let mut dir = top.clone();
+    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        dir = dir.enter(&dir.lookup(&Bytes::copy_from_slice(name)).await?.ok_or(ErrorKind::NotFound)?).await?;
+    }
+    Ok(dir)
+}
+
+fn temporary_name() -> Bytes {
+    format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into()
+}
+
+/// The data of a file without holes.
+fn dense(size: u64) -> Vec<Range<u64>> {
+    Vec::from_iter((size > 0).then_some(0..size))
+}
+
+/// False for the xattrs that belong to one file system or machine, such as SELinux labels.
+fn is_portable(name: &[u8]) -> bool {
+    ["user.", "trusted.", "security.capability", "system.posix_acl_"]
+        .iter()
+        .any(|start| name.starts_with(start.as_bytes()))
+}

@@ -1,0 +1,288 @@
+//! Accepts connections, and passes their requests to `s3s`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cluster::error::{ErrorKind, OrKind, Result};
+use fs_client::Client;
+use futures::future::BoxFuture;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use hyper::server::conn::http1;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::RwLock;
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{HttpResponse, S3Error, S3Result, s3_error};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::access::{Keys, OperationName};
+use super::body::{BoundedBody, XML_BYTES_MAX};
+use super::meters::Meters;
+use super::supported;
+use super::tls::{Tls, TlsFiles};
+use crate::error::refuse;
+use crate::keys;
+use crate::s3::{Api, Backlog};
+use crate::store::buckets::{Exports, Store};
+
+/// A connection's buffer, which also limits the headers of a request.
+const BUFFER_BYTES: usize = 128 << 10;
+/// So many connections beyond the limit get a 503, if they ask within the time. Further ones are closed at once.
+const REFUSALS_MAX: u64 = 256;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The time that running requests get after a stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a gateway serves, and to whom.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Where to listen.
+    pub address: SocketAddr,
+    /// The file of [`keys`].
+    pub keys: PathBuf,
+    /// Without these, it serves plain HTTP.
+    pub tls: Option<TlsFiles>,
+    /// The buckets.
+    pub exports: Exports,
+    /// Reads may miss the latest writes through other gateways and mounts.
+    pub is_causal: bool,
+    /// Most connections at once.
+    pub connections_max: u32,
+    /// A client that neither sends nor receives for so long is disconnected.
+    pub stall_timeout: Duration,
+}
+
+/// A gateway that listens, and does not answer yet.
+pub struct Server {
+    /// With the port that the kernel has chosen for 0.
+    pub address: SocketAddr,
+    listener: TcpListener,
+    store: Arc<Store>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    settings: Settings,
+    service: S3Service,
+    keys: Keys,
+    tls: RwLock<Option<Tls>>,
+    backlogs: Arc<AtomicUsize>,
+    meters: Arc<Meters>,
+}
+
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+
+impl Server {
+    /// Checks the files and the directories, and binds the port.
+    pub async fn bind(client: Client, settings: Settings) -> Result<Server> {
+        let keys = Keys::default();
+        keys.replace(keys::load(&settings.keys)?);
+        let tls = RwLock::new(settings.tls.as_ref().map(TlsFiles::load).transpose()?);
+        let address = settings.address;
+        let listener = listen(address)
+            .or_kind_with(ErrorKind::Config, || format!("cannot listen on {address}; choose another address"))?;
+        let store = Arc::new(Store::open(client, settings.exports.clone(), settings.is_causal).await?);
+        let service = service(&store, &keys);
+        let shared =
+            Arc::new(Shared { settings, service, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
+        Ok(Server { address: listener.local_addr()?, listener, store, shared })
+    }
+
+    /// Its counters.
+    #[must_use]
+    pub fn meters(&self) -> Arc<Meters> {
+        self.shared.meters.clone()
+    }
+
+    /// Serves until `stop` completes. The result is boxed, so that it is compiled with this crate's optimisation.
+    #[must_use]
+    pub fn serve(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Server { listener, store, shared, .. } = self;
+            let stopping = watch::Sender::new(());
+            tokio::select! {
+                () = stop => {}
+                () = shared.accept(listener, &stopping) => {}
+                () = shared.keep_reloading("keys", Shared::reload_keys) => {}
+                () = shared.keep_reloading("certificate", Shared::reload_certificate) => {}
+                () = store.keep_removing_idle_uploads() => {}
+            }
+            stopping.send_replace(());
+            let _ = timeout(STOP_TIMEOUT, stopping.closed()).await;
+        })
+    }
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    // The default backlog would drop some of a job's connections when all its workers start.
+    socket.listen(4096)
+}
+
+#[inline(never)]
+fn service(store: &Arc<Store>, keys: &Keys) -> S3Service {
+    let mut config = S3Config::default();
+    config.xml_max_body_size = XML_BYTES_MAX;
+    let mut builder = S3ServiceBuilder::new(Api::new(store.clone()));
+    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    builder.set_auth(keys.clone());
+    builder.set_access(keys.clone());
+    builder.build()
+}
+
+impl Shared {
+    async fn keep_reloading(&self, what: &str, reload: fn(&Shared) -> Result) {
+        let mut reported = None;
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            let problem = reload(self).err().map(|failure| failure.message());
+            if problem.is_some() && problem != reported {
+                tracing::warn!(
+                    problem,
+                    "cannot reload the gateway's {what}; nothing changes until the file is corrected"
+                );
+            }
+            reported = problem;
+        }
+    }
+
+    fn reload_keys(&self) -> Result {
+        keys::load(&self.settings.keys).map(|keys| self.keys.replace(keys))
+    }
+
+    fn reload_certificate(&self) -> Result {
+        let Some(new) = self.settings.tls.as_ref().map(TlsFiles::load).transpose()? else { return Ok(()) };
+        // An unchanged one is kept, because it has the sessions that clients resume.
+        if let Some(old) = self.tls.write().as_mut().filter(|old| old.chain != new.chain) {
+            *old = new;
+        }
+        Ok(())
+    }
+
+    async fn accept(self: &Arc<Self>, listener: TcpListener, stopping: &watch::Sender<()>) {
+        let limit = u64::from(self.settings.connections_max);
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                // Out of descriptors, most likely.
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let (shared, stopping) = (self.clone(), stopping.subscribe());
+            let others = self.meters.connections.fetch_add(1, Ordering::Relaxed);
+            tokio::spawn(async move {
+                if others < limit {
+                    shared.converse(stream, true, stopping).await;
+                } else if others < limit + REFUSALS_MAX {
+                    let _ = timeout(REFUSAL_TIMEOUT, shared.converse(stream, false, stopping)).await;
+                }
+                shared.meters.connections.fetch_sub(1, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// Serves one connection. `None` if it fails, which is the client's business.
+    async fn converse(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        has_room: bool,
+        mut stopping: watch::Receiver<()>,
+    ) -> Option<()> {
+        let patience = self.settings.stall_timeout;
+        stream.set_nodelay(true).ok()?;
+        // The kernel then also ends a connection whose client does not read.
+        rustix::net::sockopt::set_tcp_user_timeout(&stream, patience.as_millis().min(i32::MAX as u128) as u32).ok()?;
+        let tls = self.tls.read().clone();
+        let transport: Box<dyn Transport> = match tls {
+            Some(tls) => Box::new(timeout(patience, tls.acceptor.accept(stream)).await.ok()?.ok()?),
+            None => Box::new(stream),
+        };
+        let service = hyper::service::service_fn(|request| {
+            // In a task of its own, so that a client that goes away interrupts no sequence of updates.
+            let (answer, meters) = (tokio::spawn(self.clone().answer(request, has_room)), self.meters.clone());
+            let count = move |frame: hyper::body::Frame<Bytes>| {
+                meters.sent_bytes.fetch_add(frame.data_ref().map_or(0, |bytes| bytes.len() as u64), Ordering::Relaxed);
+                frame
+            };
+            async {
+                Ok::<_, S3Error>(answer.await.map_err(S3Error::internal_error)??.map(|body| body.map_frame(count)))
+            }
+        });
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(patience).max_buf_size(BUFFER_BYTES).keep_alive(has_room);
+        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(transport), service));
+        tokio::select! {
+            ended = &mut connection => return ended.ok(),
+            _ = stopping.changed() => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await.ok()
+    }
+
+    async fn answer(self: Arc<Self>, mut request: Request<Incoming>, has_room: bool) -> S3Result<HttpResponse> {
+        let (began, uri, name) = (Instant::now(), request.uri().clone(), OperationName::default());
+        request.extensions_mut().insert(name.clone());
+        let mut response =
+            self.pass_on(request, has_room).await.or_else(|error| S3Error::from(error).to_http_response())?;
+        if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        // The content of an object is always a stream.
+        if let Some(xml) = response.body().bytes().filter(|xml| !xml.is_empty()).map(escape_controls) {
+            response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
+            *response.body_mut() = xml.into();
+        }
+        // Without the query, which may be a presigned URL's signature.
+        let (operation, path, status) =
+            (name.0.get().map_or("Unknown", String::as_str), uri.path(), response.status().as_u16());
+        match status {
+            500 => tracing::warn!(operation, path, "a request has failed; see the messages before this one"),
+            _ => tracing::debug!(operation, path, status, took = ?began.elapsed(), "answered a request"),
+        }
+        self.meters.record(operation, status, began.elapsed());
+        Ok(response)
+    }
+
+    async fn pass_on(&self, request: Request<Incoming>, has_room: bool) -> crate::error::Result<HttpResponse> {
+        let ((mut head, body), backlog) = (request.into_parts(), Backlog::new(self.backlogs.clone()));
+        let mut body = BoundedBody::new(&head, body, self.settings.stall_timeout, backlog.clone(), self.meters.clone());
+        if !has_room {
+            refuse!(
+                SlowDown,
+                "the gateway has its {} connections: use fewer, or raise --connections",
+                self.settings.connections_max
+            );
+        }
+        supported::check_authentication(&head.method, &head.uri, &head.headers)?;
+        body.expect_xml(&head)?;
+        head.extensions.insert(backlog);
+        let refusal = body.refusal.clone();
+        let answered = self.service.call(Request::from_parts(head, s3s::Body::http_body(body))).await;
+        refusal.lock().take().map_or(Ok(()), Err)?;
+        Ok(answered.map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?)
+    }
+}
+
+/// Writes control characters as references, as S3 does. A parser would turn a bare carriage return into a line feed.
+fn escape_controls(xml: Bytes) -> Bytes {
+    let is_control = |byte: &u8| *byte < b' ' && *byte != b'\n';
+    if !xml.iter().any(is_control) {
+        return xml;
+    }
+    xml.iter()
+        .flat_map(|byte| if is_control(byte) { format!("&#x{byte:x};").into_bytes() } else { vec![*byte] })
+        .collect()
+}

@@ -1,0 +1,116 @@
+//! Refuses what `s3s` would otherwise ignore, or would take for another operation.
+
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::{HeaderMap, Method, Uri};
+
+use crate::checksum::{self, Algorithm};
+use crate::error::{Result, refuse};
+use crate::s3::{parameter, parameters};
+
+const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
+
+/// The beginnings of the names of headers that ask for missing features, each with the values that ask for nothing.
+const FEATURES: [(&str, &[&str]); 16] = [
+    ("x-amz-acl", &["", "private", "bucket-owner-full-control"]),
+    ("x-amz-bucket-object-lock-enabled", &["false"]),
+    ("x-amz-copy-source-server-side-encryption", &[]),
+    ("x-amz-expected-bucket-owner", &[]),
+    ("x-amz-grant-", &[]),
+    ("x-amz-if-match-initiated-time", &[]),
+    ("x-amz-mfa", &[]),
+    ("x-amz-object-lock-", &[]),
+    ("x-amz-object-ownership", &["BucketOwnerEnforced"]),
+    ("x-amz-optional-object-attributes", &["RestoreStatus"]),
+    ("x-amz-rename-source", &[]),
+    ("x-amz-server-side-encryption", &[]),
+    ("x-amz-source-expected-bucket-owner", &[]),
+    ("x-amz-storage-class", &["", "STANDARD"]),
+    ("x-amz-website-redirect-location", &[]),
+    ("x-amz-write-offset-bytes", &[]),
+];
+
+/// The parameters of a presigned URL, in lower case. Some SDKs add the checksum of an empty body, which S3 ignores too.
+const OF_SIGNATURES: [&str; 13] = [
+    "x-amz-algorithm",
+    "x-amz-checksum-crc32",
+    "x-amz-checksum-mode",
+    "x-amz-content-sha256",
+    "x-amz-credential",
+    "x-amz-date",
+    "x-amz-expires",
+    "x-amz-sdk-checksum-algorithm",
+    "x-amz-security-token",
+    "x-amz-signature",
+    "x-amz-signedheaders",
+    "x-amz-user-agent",
+    "x-id",
+];
+
+/// The checks that must come before `s3s` looks at a request.
+pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result {
+    let has = |name, start: &str| {
+        headers.get_all(name).iter().any(|value| value.as_bytes().to_ascii_lowercase().starts_with(start.as_bytes()))
+    };
+    if method == Method::POST && has(CONTENT_TYPE, "multipart/form-data") {
+        refuse!(NotImplemented, "uploads by HTML forms are not supported: use a presigned PUT");
+    }
+    if has(AUTHORIZATION, "aws ") || parameter(uri, "Signature").is_some() {
+        refuse!(
+            NotImplemented,
+            "signatures of version 2 are not supported: use AWS4-HMAC-SHA256, which boto3 calls s3v4"
+        );
+    }
+    if parameter(uri, "X-Amz-Expires").is_some_and(|seconds| !matches!(seconds.parse(), Ok(1..=PRESIGNED_SECONDS_MAX)))
+    {
+        refuse!(AccessDenied, "a presigned URL must expire after 1 to {PRESIGNED_SECONDS_MAX} seconds");
+    }
+    Ok(())
+}
+
+/// Otherwise the holder of a presigned PUT could add `x-amz-copy-source`, and copy any object.
+pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
+    let signed = match parameter(uri, "X-Amz-Signature") {
+        Some(_) => parameter(uri, "X-Amz-SignedHeaders"),
+        None => headers.get(AUTHORIZATION).and_then(|value| {
+            Some(value.to_str().ok()?.rsplit_once("SignedHeaders=")?.1.split(',').next()?.trim().into())
+        }),
+    };
+    let is_signed = |name: &str| signed.as_deref().is_some_and(|list| list.split(';').any(|signed| signed == name));
+    let mut names = headers.keys().map(|name| name.as_str());
+    match names.find(|name| name.starts_with("x-amz-") && *name != "x-amz-content-sha256" && !is_signed(name)) {
+        Some(name) => refuse!(AccessDenied, "the header {name} must be among the signed ones"),
+        None => Ok(()),
+    }
+}
+
+pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result {
+    for (name, value) in headers {
+        let is_given = |harmless: &&str| value.as_bytes().eq_ignore_ascii_case(harmless.as_bytes());
+        if FEATURES.iter().any(|(start, harmless)| name.as_str().starts_with(start) && !harmless.iter().any(is_given)) {
+            refuse!(NotImplemented, "the gateway lacks the feature that the header {name} asks for: leave it out");
+        }
+        if let Some(rest) = name.as_str().strip_prefix(checksum::HEADER_PREFIX)
+            && !matches!(rest, "algorithm" | "mode" | "type")
+        {
+            Algorithm::parse(rest)?;
+        }
+    }
+    // These operations get all requests that match no other: `DELETE /bucket?new-feature` must not delete the bucket.
+    let known: Option<&[&str]> = match operation {
+        "PutObject" | "CopyObject" | "CreateBucket" | "DeleteBucket" => Some(&[]),
+        "DeleteObject" => Some(&["versionId"]),
+        "ListObjects" => Some(&["delimiter", "encoding-type", "marker", "max-keys", "prefix"]),
+        _ => None,
+    };
+    for (name, value) in parameters(uri) {
+        let lower = name.to_ascii_lowercase();
+        let is_unknown = known.map_or(lower.starts_with("x-amz-"), |known| !known.contains(&&*name));
+        if is_unknown && !OF_SIGNATURES.contains(&&*lower) {
+            refuse!(NotImplemented, "the gateway lacks the feature that the parameter {name:?} asks for");
+        }
+        if name == "versionId" {
+            crate::s3::check_version(Some(&value))?;
+        }
+    }
+    Ok(())
+}

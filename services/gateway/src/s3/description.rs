@@ -1,0 +1,130 @@
+//! What clients say about an object: content headers, user metadata, tags, and the one ACL that there is.
+
+use std::collections::BTreeMap;
+
+use hyper::HeaderMap;
+use metadata::op::XattrCondition;
+use s3s::S3Request;
+use s3s::dto::*;
+
+use super::{Answer, answer, owner};
+use crate::error::{Result, refuse};
+use crate::store::buckets::View;
+use crate::store::key::ObjectKey;
+use crate::store::object::{Object, Record};
+
+pub const CONTENT_HEADERS: [&str; 6] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
+/// Content headers and user metadata together.
+const METADATA_BYTES_MAX: usize = 8 << 10;
+const TAGS_MAX: usize = 10;
+const TAG_KEY_CHARS_MAX: usize = 128;
+const TAG_VALUE_CHARS_MAX: usize = 256;
+
+/// The description in a request that makes an object.
+pub fn describe(sent: &HeaderMap, metadata: Option<Metadata>, tagging: Option<String>) -> Result<Record> {
+    let mut headers = BTreeMap::new();
+    for name in CONTENT_HEADERS {
+        let Some(mut value) = sent.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()) else {
+            continue;
+        };
+        if name == "content-encoding" {
+            // That one describes the request, and not the object.
+            value = value
+                .split(',')
+                .filter(|coding| coding.trim() != "aws-chunked")
+                .collect::<Vec<_>>()
+                .join(",")
+                .trim()
+                .into();
+        }
+        headers.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
+    }
+    let metadata: BTreeMap<_, _> = metadata.into_iter().flatten().collect();
+    if headers.iter().chain(&metadata).map(|(name, value)| name.len() + value.len()).sum::<usize>() > METADATA_BYTES_MAX
+    {
+        refuse!(MetadataTooLarge, "content headers and user metadata may have {METADATA_BYTES_MAX} bytes together");
+    }
+    let tags = checked_tags(url::form_urlencoded::parse(tagging.unwrap_or_default().as_bytes()).into_owned())?;
+    Ok(Record { headers, metadata, tags, ..Record::default() })
+}
+
+fn checked_tags(pairs: impl Iterator<Item = (String, String)>) -> Result<BTreeMap<String, String>> {
+    let mut tags = BTreeMap::new();
+    for (key, value) in pairs {
+        let fits =
+            (1..=TAG_KEY_CHARS_MAX).contains(&key.chars().count()) && value.chars().count() <= TAG_VALUE_CHARS_MAX;
+        if !fits || tags.insert(key, value).is_some() || tags.len() > TAGS_MAX {
+            refuse!(
+                InvalidTag,
+                "an object may have {TAGS_MAX} tags, with different keys of 1 to {TAG_KEY_CHARS_MAX} characters and \
+                 values of up to {TAG_VALUE_CHARS_MAX}"
+            );
+        }
+    }
+    Ok(tags)
+}
+
+async fn object(view: &View, bucket: &str, key: &str) -> Result<Object> {
+    view.bucket(bucket).await?.object(&ObjectKey::parse(key)?).await
+}
+
+async fn set_tags(view: &View, bucket: &str, key: &str, tags: BTreeMap<String, String>) -> Result {
+    let Object { attr, record, .. } = object(view, bucket, key).await?;
+    view.set_record(&attr, &Record { tags, ..record }, XattrCondition::Any).await
+}
+
+pub async fn get_object_tagging(
+    view: View,
+    request: S3Request<GetObjectTaggingInput>,
+) -> Answer<GetObjectTaggingOutput> {
+    let tags = object(&view, &request.input.bucket, &request.input.key).await?.record.tags;
+    let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
+    answer(GetObjectTaggingOutput { tag_set, version_id: None })
+}
+
+pub async fn put_object_tagging(
+    view: View,
+    request: S3Request<PutObjectTaggingInput>,
+) -> Answer<PutObjectTaggingOutput> {
+    let PutObjectTaggingInput { bucket, key, tagging, .. } = request.input;
+    let tags = checked_tags(
+        tagging.tag_set.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default())),
+    )?;
+    set_tags(&view, &bucket, &key, tags).await?;
+    answer(PutObjectTaggingOutput::default())
+}
+
+pub async fn delete_object_tagging(
+    view: View,
+    request: S3Request<DeleteObjectTaggingInput>,
+) -> Answer<DeleteObjectTaggingOutput> {
+    set_tags(&view, &request.input.bucket, &request.input.key, BTreeMap::new()).await?;
+    answer(DeleteObjectTaggingOutput::default())
+}
+
+pub fn private_grants(view: &View) -> Option<Vec<Grant>> {
+    let Owner { id, display_name } = owner(view)?;
+    let grantee =
+        Grantee { id, display_name, type_: Type::from_static(Type::CANONICAL_USER), email_address: None, uri: None };
+    Some(vec![Grant { grantee: Some(grantee), permission: Some(Permission::from_static(Permission::FULL_CONTROL)) }])
+}
+
+/// ACLs in headers have been checked with all other headers.
+pub fn check_private(view: &View, policy: Option<AccessControlPolicy>) -> Result {
+    if policy.is_some_and(|policy| policy.grants != private_grants(view)) {
+        refuse!(NotImplemented, "the only ACL is `private`: give other users a key of their own, or a presigned URL");
+    }
+    Ok(())
+}
+
+pub async fn get_object_acl(view: View, request: S3Request<GetObjectAclInput>) -> Answer<GetObjectAclOutput> {
+    object(&view, &request.input.bucket, &request.input.key).await?;
+    answer(GetObjectAclOutput { grants: private_grants(&view), owner: owner(&view), ..Default::default() })
+}
+
+pub async fn put_object_acl(view: View, request: S3Request<PutObjectAclInput>) -> Answer<PutObjectAclOutput> {
+    object(&view, &request.input.bucket, &request.input.key).await?;
+    check_private(&view, request.input.access_control_policy)?;
+    answer(PutObjectAclOutput::default())
+}

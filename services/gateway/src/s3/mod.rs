@@ -1,0 +1,112 @@
+//! The operations. `s3s` answers all others with 501.
+
+mod buckets;
+mod description;
+mod listing;
+mod multipart;
+mod read;
+mod receive;
+mod write;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use hyper::Uri;
+use s3s::dto::*;
+use s3s::{S3, S3Request, S3Response, S3Result};
+use tokio::sync::Semaphore;
+
+use crate::error::{Result, refuse};
+use crate::keys::Key;
+use crate::store::buckets::{Store, View};
+
+pub use receive::Backlog;
+
+pub struct Api {
+    store: Arc<Store>,
+    downloads: Arc<Semaphore>,
+}
+
+/// What an operation gives to `s3s`.
+type Answer<T> = Result<S3Response<T>>;
+
+fn answer<T>(output: T) -> Answer<T> {
+    Ok(S3Response::new(output))
+}
+
+impl Api {
+    pub fn new(store: Arc<Store>) -> Api {
+        Api { store, downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)) }
+    }
+
+    fn view<T>(&self, request: &S3Request<T>) -> Result<View> {
+        let Some(key) = request.extensions.get::<Arc<Key>>() else { refuse!(AccessDenied) };
+        Ok(self.store.view(key.clone(), request.method.is_safe()))
+    }
+}
+
+macro_rules! operations {
+    ($($module:ident::$name:ident($input:ty $(, $state:ident)?) -> $output:ty;)*) => {
+        #[async_trait::async_trait]
+        impl S3 for Api {
+            $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
+                Ok($module::$name(self.view(&request)?, request $(, &self.$state)?).await?)
+            })*
+        }
+    };
+}
+
+operations! {
+    buckets::create_bucket(CreateBucketInput) -> CreateBucketOutput;
+    buckets::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
+    buckets::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
+    buckets::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    buckets::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
+    buckets::head_bucket(HeadBucketInput) -> HeadBucketOutput;
+    buckets::list_buckets(ListBucketsInput) -> ListBucketsOutput;
+    buckets::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
+    description::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
+    description::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
+    description::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
+    description::put_object_acl(PutObjectAclInput) -> PutObjectAclOutput;
+    description::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
+    listing::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput;
+    listing::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
+    listing::list_objects(ListObjectsInput) -> ListObjectsOutput;
+    listing::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
+    listing::list_parts(ListPartsInput) -> ListPartsOutput;
+    multipart::abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
+    multipart::complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
+    multipart::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
+    multipart::upload_part(UploadPartInput) -> UploadPartOutput;
+    multipart::upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
+    read::get_object(GetObjectInput, downloads) -> GetObjectOutput;
+    read::head_object(HeadObjectInput) -> HeadObjectOutput;
+    write::copy_object(CopyObjectInput) -> CopyObjectOutput;
+    write::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
+    write::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
+    write::put_object(PutObjectInput) -> PutObjectOutput;
+}
+
+pub fn parameters(uri: &Uri) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
+    url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes())
+}
+
+pub fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<Cow<'a, str>> {
+    parameters(uri).find(|(found, _)| found == name).map(|(_, value)| value)
+}
+
+/// The id of an object's only version.
+const VERSION: &str = "null";
+
+pub fn check_version(version: Option<&str>) -> Result {
+    if version.is_some_and(|version| version != VERSION) {
+        refuse!(NotImplemented, "objects have no versions: export a snapshot as a bucket to read an older state");
+    }
+    Ok(())
+}
+
+/// Every key sees itself as the owner of all that it can reach.
+fn owner(view: &View) -> Option<Owner> {
+    Some(Owner { id: Some(view.key.name.clone()), display_name: Some(view.key.name.clone()) })
+}

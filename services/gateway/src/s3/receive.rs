@@ -1,0 +1,106 @@
+//! Takes the body of a request into a draft.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::StreamExt;
+use hyper::StatusCode;
+use s3s::dto::StreamingBlob;
+use s3s::{S3Error, S3Request, s3_error};
+
+use crate::checksum::{Algorithm, Verifier};
+use crate::error::{Result, custom, refuse};
+use crate::store::object::Record;
+use crate::store::writing::Draft;
+
+/// Of one PUT or part, as in S3.
+const BODY_BYTES_MAX: u64 = 5 << 30;
+/// Each request may have this backlog, whatever the others have.
+const OWN_BACKLOG_BYTES: usize = 2 << 20;
+const BACKLOGS_BYTES_MAX: usize = 256 << 20;
+
+/// The bytes that `s3s` has read and not passed on. It holds a whole chunk of an `aws-chunked` body, however long.
+pub struct Backlog {
+    own: AtomicUsize,
+    all: Arc<AtomicUsize>,
+}
+
+impl Backlog {
+    pub fn new(all: Arc<AtomicUsize>) -> Arc<Backlog> {
+        Arc::new(Backlog { own: AtomicUsize::new(0), all })
+    }
+
+    pub fn add(&self, len: usize) -> Result {
+        let [own, all] = [&self.own, &*self.all].map(|count| count.fetch_add(len, Ordering::Relaxed) + len);
+        if own > OWN_BACKLOG_BYTES && all > BACKLOGS_BYTES_MAX {
+            refuse!(
+                SlowDown,
+                "the chunks under way exceed {} MiB: use smaller parts, or fewer at once",
+                BACKLOGS_BYTES_MAX >> 20
+            );
+        }
+        Ok(())
+    }
+
+    /// The chunks' headers, which are small, count until the request ends.
+    fn remove(&self, len: usize) {
+        for count in [&self.own, &*self.all] {
+            count.fetch_sub(len, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Backlog {
+    fn drop(&mut self) {
+        self.remove(self.own.load(Ordering::Relaxed));
+    }
+}
+
+/// Returns the ETag and the checksum, once all that the request says about the body is found true.
+pub async fn receive<T: Sync>(
+    request: &S3Request<T>,
+    body: Option<StreamingBlob>,
+    algorithm: Option<Algorithm>,
+    draft: &mut Draft<'_>,
+) -> Result<Record> {
+    let header = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
+    let length = header("x-amz-decoded-content-length").or(header("content-length")).and_then(|text| text.parse().ok());
+    let check_size = |len: u64| match len <= BODY_BYTES_MAX {
+        true => Ok(()),
+        false => Err(s3_error!(
+            EntityTooLarge,
+            "a body may have {} GiB: upload the object in smaller parts",
+            BODY_BYTES_MAX >> 30
+        )),
+    };
+    check_size(length.unwrap_or(0))?;
+    let mut verifier = Verifier::new(&request.headers, algorithm)?;
+    let mut body = body.unwrap_or_else(|| s3s::Body::empty().into());
+    while let Some(bytes) = body.next().await {
+        let bytes = bytes.map_err(|error| classify(&error.to_string()))?;
+        check_size(draft.len + bytes.len() as u64)?;
+        verifier.update(&bytes);
+        draft.write(&bytes).await?;
+        if let Some(backlog) = request.extensions.get::<Arc<Backlog>>() {
+            backlog.remove(bytes.len());
+        }
+    }
+    if let Some(length) = length.filter(|length| *length != draft.len) {
+        refuse!(IncompleteBody, "the body has {} bytes instead of {length}, so nothing was stored", draft.len);
+    }
+    let trailers = request.trailing_headers.as_ref().and_then(|trailers| trailers.take());
+    let (etag, checksum) = verifier.finish(&trailers.unwrap_or_default())?;
+    Ok(Record { etag: Some(etag), checksum, ..Record::default() })
+}
+
+/// By the text, because `s3s` does not export the types of these errors.
+fn classify(error: &str) -> S3Error {
+    if error.contains("Sha256Mismatch") {
+        let message = "the body does not match x-amz-content-sha256, so nothing was stored: send it again";
+        custom(StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch", message)
+    } else if error.contains("SignatureMismatch") {
+        s3_error!(SignatureDoesNotMatch, "a chunk of the body has a wrong signature, so nothing was stored")
+    } else {
+        s3_error!(IncompleteBody, "the body is cut short or malformed, so nothing was stored: {error}")
+    }
+}

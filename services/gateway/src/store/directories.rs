@@ -1,0 +1,95 @@
+//! The directories that come and go with the keys below them.
+
+use bytes::Bytes;
+use fs_client::fs::CreateOutcome;
+use fs_client::{Attr, Errno, FileKind};
+use metadata::op::{NewNode, XattrCondition};
+use metadata::publish::stamp;
+
+use super::buckets::{Bucket, View};
+use super::object::{Record, XATTR};
+use crate::error::{Result, obstacle};
+
+impl View {
+    pub async fn set_record(&self, inode: &Attr, record: &Record, condition: XattrCondition) -> Result {
+        match self.client().fs().attrs().set_xattr(inode.node(), XATTR, stamp(inode, &record.encode()), condition).await
+        {
+            Ok(()) | Err(Errno::EEXIST) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Returns an existing directory as it is. A new one gets the record, unless another request is quicker.
+    pub(super) async fn make_directory(&self, parent: &Attr, name: &Bytes, record: Option<&Record>) -> Result<Attr> {
+        match self.names().create(parent.node(), name, &self.new_entry(NewNode::Directory { placement: None })).await? {
+            CreateOutcome::New(dir) => {
+                if let Some(record) = record {
+                    self.set_record(&dir, record, XattrCondition::Create).await?;
+                }
+                Ok(dir)
+            }
+            CreateOutcome::Taken(node) if node.kind == FileKind::Directory => {
+                Ok(Attr::clone(&*self.client().fs().attrs().attr(node).await?))
+            }
+            CreateOutcome::Taken(node) => Err(obstacle(
+                &String::from_utf8_lossy(name),
+                if node.kind == FileKind::Symlink { "a symbolic link" } else { "a file" },
+            )),
+        }
+    }
+
+    /// False if the directory has got an entry.
+    pub(super) async fn remove_if_empty(&self, parent: &Attr, name: &Bytes) -> Result<bool> {
+        match self.names().remove(parent.node(), name, true).await {
+            Ok(()) | Err(Errno::ENOENT) => Ok(true),
+            Err(Errno::ENOTEMPTY | Errno::ENOTDIR) => Ok(false),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Removes the directories that mounts have emptied, or that a killed gateway has left.
+    pub(super) async fn remove_needless_below(&self, top: &Attr) -> Result {
+        let (mut waiting, mut found) = (vec![top.clone()], Vec::new());
+        while let Some(dir) = waiting.pop() {
+            for (name, entry) in self.entries(&dir).await? {
+                if entry.is_directory() && entry.record.implicit {
+                    found.push((dir.clone(), name));
+                    waiting.push(entry.attr);
+                }
+            }
+        }
+        for (parent, name) in found.iter().rev() {
+            self.remove_if_empty(parent, name).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Bucket {
+    /// Returns the last directory. Fails with `ENOENT` or `ESTALE` if another request removes one meanwhile.
+    pub(super) async fn make_directories(&self, names: &[Bytes]) -> Result<Attr> {
+        let mut chain = self.descend(names).await?;
+        let (mut dir, record) = (chain.swap_remove(chain.len() - 1), Record { implicit: true, ..Record::default() });
+        for name in &names[chain.len()..] {
+            dir = self.view.make_directory(&dir, name, Some(&record)).await?;
+        }
+        Ok(dir)
+    }
+
+    /// Removes the directories of a path that no key needs, from the deepest up.
+    pub(super) async fn prune(&self, names: &[Bytes]) -> Result {
+        let chain = self.descend(names).await?;
+        if chain.last().is_some_and(|deepest| deepest.size > 0) {
+            return Ok(());
+        }
+        for (parent, name) in chain.iter().zip(&names[..chain.len() - 1]).rev() {
+            let Some(dir) = self.view.inode(parent, name).await? else { continue };
+            // An operator's placement must not get lost.
+            let is_placed = dir.attr.placement != parent.placement;
+            if !dir.is_needless() || is_placed || !self.view.remove_if_empty(parent, name).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,12 @@
+//! Buckets as directories, and objects as files.
+
+pub mod buckets;
+mod directories;
+pub mod key;
+pub mod object;
+pub mod uploads;
+pub mod walk;
+pub mod writing;
+
+/// Attempts at a step that other clients keep undoing.
+pub const ATTEMPTS_MAX: u32 = 64;

@@ -1,0 +1,143 @@
+//! What S3 knows of an object beyond a file's attributes. It is kept in one extended attribute.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use fs_client::fs::Named;
+use fs_client::{Attr, Client, FileKind};
+use metadata::publish::{FinalAttributes, Stamp, unstamp};
+use s3s::dto::{ETag, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::checksum::{Algorithm, Checksum};
+
+pub const XATTR: Bytes = Bytes::from_static(b"user.s3.object");
+const MD5_OF_NOTHING: &str = "d41d8cd98f00b204e9800998ecf8427e";
+
+/// The value of [`XATTR`], as JSON behind a stamp. Users of mounts can write anything there.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    #[serde(skip_serializing_if = "is_default")]
+    pub etag: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub checksum: Option<Checksum>,
+    /// The multipart upload that has made the object, so that a repeated completion succeeds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub upload: Option<String>,
+    /// Runs of parts, each with their number and the size of one. Empty if there are too many.
+    #[serde(skip_serializing_if = "is_default")]
+    pub parts: Vec<(u16, u64)>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub metadata: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tags: BTreeMap<String, String>,
+    /// A directory that exists only for the keys below it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub implicit: bool,
+    /// For the directory of a multipart upload.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pending: Option<Pending>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Pending {
+    pub key: String,
+    pub algorithm: Option<Algorithm>,
+    pub composite: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Record {
+    pub fn encode(&self) -> Bytes {
+        // Maps with strings as their keys always encode.
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+
+    pub fn attributes(&self) -> FinalAttributes {
+        FinalAttributes { stamped: Some((XATTR, self.encode())), ..FinalAttributes::default() }
+    }
+
+    /// Without all that depends on the content.
+    pub fn description(self) -> Record {
+        Record { headers: self.headers, metadata: self.metadata, tags: self.tags, ..Record::default() }
+    }
+}
+
+/// A file or a directory.
+#[derive(Clone, Debug)]
+pub struct Object {
+    pub attr: Attr,
+    pub record: Record,
+    pub etag: String,
+}
+
+impl Object {
+    pub fn new(client: &Client, Named { attr, xattr, .. }: Named) -> Object {
+        let (stored, is_directory) =
+            (Attr { ino: client.stored_number(attr.ino), ..attr.clone() }, attr.kind == FileKind::Directory);
+        let record = xattr.and_then(|value| {
+            let (stamp, json) = unstamp(&stored, &value)?;
+            let record: Record = serde_json::from_slice(json).ok()?;
+            match stamp {
+                _ if is_directory => Some(record),
+                Stamp::Current => Some(record),
+                Stamp::Copied => Some(record.description()),
+                // Clients keep checksums and times of their own in the metadata.
+                Stamp::Outdated => None,
+            }
+        });
+        let record = record.unwrap_or_default();
+        let etag = match &record.etag {
+            _ if is_directory => MD5_OF_NOTHING.into(),
+            Some(etag) if etag.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-') => etag.clone(),
+            // The suffix tells clients that this is no MD5. A restored cluster may repeat numbers, but not times.
+            _ => {
+                let identity =
+                    [stored.ino.0, attr.data_version, attr.btime.0 as u64, attr.mtime.0 as u64].map(u64::to_le_bytes);
+                format!("{:032x}-1", xxhash_rust::xxh3::xxh3_128(identity.as_flattened()))
+            }
+        };
+        Object { attr, record, etag }
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.attr.kind == FileKind::Directory
+    }
+
+    /// True for a directory that the gateway has made for keys that are gone, or have yet to come.
+    pub fn is_needless(&self) -> bool {
+        self.is_directory() && self.record.implicit && self.attr.size == 0
+    }
+
+    /// A directory is an object if it was put as one, or if nothing else would show it.
+    pub fn is_visible(&self) -> bool {
+        match self.attr.kind {
+            FileKind::Directory => !self.record.implicit && (self.record.etag.is_some() || self.attr.size == 0),
+            kind => kind == FileKind::File,
+        }
+    }
+
+    pub fn size(&self) -> u64 {
+        if self.is_directory() { 0 } else { self.attr.size }
+    }
+
+    pub fn strong_etag(&self) -> ETag {
+        ETag::Strong(self.etag.clone())
+    }
+
+    pub fn modified(&self) -> Timestamp {
+        timestamp(self.attr.modified_ns())
+    }
+}
+
+/// In whole seconds, so that listings and HTTP headers agree.
+pub fn timestamp(ns: impl Into<i128>) -> Timestamp {
+    (UNIX_EPOCH + Duration::from_secs(u64::try_from(ns.into() / 1_000_000_000).unwrap_or(0))).into()
+}

@@ -1,0 +1,177 @@
+//! Goes through a tree in the order of its keys.
+//!
+//! That is not the order of the names: the directory `a` has the key `a/`, which comes after `a-b` and `a.txt`. An
+//! entry therefore waits until the pages have passed its key.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+use fs_client::fs::{Named, PageRequest};
+use fs_client::{Attr, Errno, FileKind};
+use futures::future::try_join_all;
+use metadata::types::NAME_BYTES_MAX;
+
+use super::buckets::{Bucket, View};
+use super::key::{KEY_BYTES_MAX, ObjectKey, is_component};
+use super::object::{Object, XATTR};
+use crate::error::Result;
+
+/// Small directories that are read together.
+const DIRECTORIES_AT_ONCE: usize = 64;
+
+pub struct Walk<'a> {
+    scope: Scope<'a>,
+    is_recursive: bool,
+    /// The prefix's own directory, which comes first.
+    top: Option<(String, Object)>,
+    stack: Vec<Cursor>,
+    /// The cursors of coming directories, by their keys.
+    ahead: HashMap<String, Cursor>,
+}
+
+struct Scope<'a> {
+    view: &'a View,
+    /// No lesser key is of interest.
+    from: Vec<u8>,
+    /// About how many keys the caller will take.
+    wanted: u32,
+}
+
+/// A position in one directory.
+struct Cursor {
+    dir: Attr,
+    key: String,
+    waiting: BTreeMap<String, Object>,
+    next: Option<PageRequest>,
+}
+
+impl Bucket {
+    /// The objects with this prefix, from a key on. Unless `is_recursive`, subdirectories take the place of their keys.
+    pub async fn walk(&self, prefix: &str, from: Vec<u8>, is_recursive: bool, wanted: u32) -> Result<Walk<'_>> {
+        let (path, start) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
+        let scope = Scope { view: &self.view, from, wanted };
+        let mut walk = Walk { scope, is_recursive, top: None, stack: Vec::new(), ahead: HashMap::new() };
+        let mut dir = self.root.clone();
+        if !path.is_empty() {
+            let Ok(key) = ObjectKey::parse(path) else { return Ok(walk) };
+            let Some((_, found)) = self.locate(&key).await? else { return Ok(walk) };
+            dir = found.attr.clone();
+            let is_listed = start.is_empty() && found.is_visible() && *path.as_bytes() >= *walk.scope.from;
+            walk.top = is_listed.then_some((key.text, found));
+        }
+        if start.len() <= NAME_BYTES_MAX {
+            walk.stack.push(walk.scope.open(path.into(), dir, start).await?);
+        }
+        Ok(walk)
+    }
+}
+
+impl Walk<'_> {
+    pub async fn next(&mut self) -> Result<Option<(String, Object)>> {
+        if let Some(top) = self.top.take() {
+            return Ok(Some(top));
+        }
+        while let Some(cursor) = self.stack.last_mut() {
+            let Some((key, object)) = cursor.pop(self.scope.view).await? else {
+                self.stack.pop();
+                continue;
+            };
+            if self.is_recursive && has_entries(&object) {
+                self.enter(&key, &object).await?;
+            }
+            let is_listed = object.is_visible() || (!self.is_recursive && has_entries(&object));
+            if is_listed && *key.as_bytes() >= *self.scope.from {
+                return Ok(Some((key, object)));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn enter(&mut self, key: &str, dir: &Object) -> Result {
+        if !self.ahead.contains_key(key) {
+            let (mut opening, mut entries) = (vec![self.scope.open(key.into(), dir.attr.clone(), "")], dir.attr.size);
+            for (key, sibling) in self.stack.last().into_iter().flat_map(|parent| &parent.waiting) {
+                entries += if sibling.is_directory() { sibling.attr.size } else { 1 };
+                if entries > self.scope.wanted.into() || opening.len() == DIRECTORIES_AT_ONCE {
+                    break;
+                }
+                opening.extend(has_entries(sibling).then(|| self.scope.open(key.clone(), sibling.attr.clone(), "")));
+            }
+            self.ahead.extend(try_join_all(opening).await?.into_iter().map(|cursor| (cursor.key.clone(), cursor)));
+        }
+        self.stack.extend(self.ahead.remove(key));
+        Ok(())
+    }
+}
+
+fn has_entries(object: &Object) -> bool {
+    object.is_directory() && object.attr.size > 0
+}
+
+impl Scope<'_> {
+    /// Reads the first page of the names that begin with `prefix`.
+    async fn open(&self, key: String, dir: Attr, prefix: &str) -> Result<Cursor> {
+        let mut cursor = Cursor { dir, key, waiting: BTreeMap::new(), next: None };
+        let rest = match self.from.strip_prefix(cursor.key.as_bytes()) {
+            Some(rest) => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
+            None if *self.from < *cursor.key.as_bytes() => &[],
+            None => return Ok(cursor),
+        };
+        let from = Bytes::copy_from_slice(rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default());
+        // These names are less than `from`, but as directories they have greater keys, or contain it.
+        let earlier: Vec<Bytes> = (0..from.len())
+            .filter(|len| from[*len] <= b'/')
+            .map(|len| from.slice(..len))
+            .filter(|name| str::from_utf8(name).is_ok_and(|name| is_component(name) && name.starts_with(prefix)))
+            .collect();
+        let xattr = XATTR;
+        let found = try_join_all(earlier.iter().map(|name| self.view.lookup(&cursor.dir, name, &xattr))).await?;
+        cursor.add(self.view, found.into_iter().flatten().filter(|named| named.attr.kind == FileKind::Directory));
+        let prefix = Bytes::copy_from_slice(prefix.as_bytes());
+        cursor.read(self.view, PageRequest { prefix, from, limit: self.wanted, xattr }).await?;
+        Ok(cursor)
+    }
+}
+
+impl Cursor {
+    fn add(&mut self, view: &View, entries: impl IntoIterator<Item = Named>) {
+        for named in entries {
+            let Some(name) = str::from_utf8(&named.name).ok().filter(|name| is_component(name)) else { continue };
+            let key = [self.key.as_str(), name, if named.attr.kind == FileKind::Directory { "/" } else { "" }].concat();
+            if key.len() <= KEY_BYTES_MAX {
+                self.waiting.insert(key, Object::new(view.client(), named));
+            }
+        }
+    }
+
+    async fn read(&mut self, view: &View, request: PageRequest) -> Result {
+        let (mut lagging, mut current) = (Some(self.dir.clone()), Vec::new());
+        while let Some(inode) = lagging.take() {
+            view.catch_up(&inode).await?;
+            current.push(inode.home);
+            let (page, next) = match view.names().sorted(self.dir.node(), request.clone()).await {
+                Err(Errno::ENOENT) => return Ok(()),
+                read => read?,
+            };
+            // A directory with entries is listed whatever its own group has done since.
+            let matters =
+                |attr: &&Attr| !current.contains(&attr.home) && (attr.kind == FileKind::File || attr.size == 0);
+            lagging = page.iter().map(|named| &named.attr).find(matters).cloned();
+            if lagging.is_none() {
+                self.add(view, page);
+                self.next = next.map(|next| PageRequest { limit: next.limit.saturating_mul(8), ..next });
+            }
+        }
+        Ok(())
+    }
+
+    async fn pop(&mut self, view: &View) -> Result<Option<(String, Object)>> {
+        loop {
+            let first = self.waiting.keys().next().map(|key| &key.as_bytes()[self.key.len()..]);
+            match self.next.take_if(|next| first.is_none_or(|first| *first >= *next.from)) {
+                Some(request) => self.read(view, request).await?,
+                None => return Ok(self.waiting.pop_first()),
+            }
+        }
+    }
+}
