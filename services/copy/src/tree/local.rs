@@ -355,6 +355,8 @@ impl Writer for Arc<NewFile> {
                 new.file.set_len(new.original.size)?;
             }
             apply(&new.file, &new.original, &new.xattrs)?;
+            // After a power failure, the next run would skip a file that has its size and time but not its content.
+            new.file.sync_all()?;
             new.temporary.rename(&new.name)
         };
         blocking(finish).await
