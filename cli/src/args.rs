@@ -46,3 +46,10 @@ pub enum LogFormat {
     /// Print one JSON object per line.
     Json,
 }
+
+/// Parses `UID:GID`.
+pub fn parse_owner(text: &str) -> Result<(u32, u32), &'static str> {
+    text.split_once(':')
+        .and_then(|(uid, gid)| uid.parse().ok().zip(gid.parse().ok()))
+        .ok_or("write two numbers, such as 1000:1000")
+}

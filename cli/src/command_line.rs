@@ -76,6 +76,12 @@ pub enum Command {
     Place(commands::place::PlaceArgs),
     /// Create, list and delete subvolumes: trees with their own totals and quotas
     Subvolume(commands::subvolume::SubvolumeArgs),
+    /// Give teams and partners access to only some subvolumes
+    Tenant(commands::tenant::TenantArgs),
+    /// Make this machine one of a tenant's, with a token
+    Join(commands::join::JoinArgs),
+    /// Rotate the master key of encrypted files
+    Key(commands::key::KeyArgs),
     /// Limit the bytes and inodes of a subvolume
     Quota(commands::quota::QuotaArgs),
     /// Show or change in which regions file contents are kept
@@ -155,6 +161,9 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Debug(args) => commands::debug::run(globals, &args),
         Command::Place(args) => commands::place::run(globals, &args),
         Command::Subvolume(args) => commands::subvolume::run(globals, &args),
+        Command::Tenant(args) => commands::tenant::run(globals, &args),
+        Command::Join(args) => commands::join::run(args),
+        Command::Key(args) => commands::key::run(globals, &args),
         Command::Quota(args) => commands::quota::run(globals, &args),
         Command::Data(args) => commands::data::run(globals, &args),
         Command::Replicate(args) => commands::replicate::run(globals, &args),

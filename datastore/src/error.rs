@@ -179,6 +179,24 @@ pub enum Error {
         /// The blob.
         id: BlobId,
     },
+    /// An encrypted blob has the right checksum, but fails authentication.
+    #[error(
+        "blob {id} was altered: it fails authentication; restore the object, and check who can write to its bucket"
+    )]
+    Altered {
+        /// The blob.
+        id: BlobId,
+    },
+    /// A request through a [`Relay`](crate::Relay) failed.
+    #[error("cannot transfer blob {id} through the cache nodes: {reason}")]
+    Relay {
+        /// The blob.
+        id: BlobId,
+        /// Why the last attempt failed.
+        reason: String,
+        /// Whether trying again later makes sense.
+        class: ErrorClass,
+    },
 }
 
 impl Error {
@@ -192,12 +210,13 @@ impl Error {
             | Error::TooLong { .. }
             | Error::OutOfRange { .. }
             | Error::Abandoned { .. } => ErrorClass::Caller,
-            Error::Conflict { .. } => ErrorClass::Corrupt,
+            Error::Conflict { .. } | Error::Altered { .. } => ErrorClass::Corrupt,
             Error::Cache { .. } | Error::BufferFull { .. } | Error::Full { .. } | Error::ShuttingDown { .. } => {
                 ErrorClass::Retry
             }
             Error::Unusable { class, .. }
             | Error::Put { class, .. }
+            | Error::Relay { class, .. }
             | Error::Get { class, .. }
             | Error::Bucket { class, .. } => *class,
         }

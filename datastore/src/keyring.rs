@@ -7,7 +7,7 @@
 use std::fmt;
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
-use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use ring::hmac;
 
 const MAGIC: &[u8; 5] = b"GFSE\x01";
@@ -18,7 +18,7 @@ const KEY_BYTES: usize = 32;
 
 /// Names a master key without revealing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyId([u8; ID_BYTES]);
+pub struct KeyId(pub u64);
 
 /// The contents of a key file: lines with a number and a key in hexadecimal.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,8 +43,8 @@ impl Keyring {
     #[must_use]
     pub fn generate() -> String {
         format!(
-            "# GlobalFS master keys. The backup cannot be read without this file: keep a copy away from the nodes and \
-             buckets.\n1 {}\n",
+            "# GlobalFS master keys. The backup and encrypted files cannot be read without them. Keep a copy away from \
+             the nodes and buckets, and never remove a line.\n1 {}\n",
             hex(&rand::random::<[u8; KEY_BYTES]>())
         )
     }
@@ -65,11 +65,34 @@ impl Keyring {
         self.keys.iter().map(|(_, key)| id_of(key))
     }
 
+    /// The id of the key with the highest number.
+    #[must_use]
+    pub fn newest(&self) -> KeyId {
+        self.ids().last().expect("a keyring is never empty")
+    }
+
+    /// The line that adds a new key to this file.
+    #[must_use]
+    pub fn generate_next(&self) -> String {
+        let number = self.keys.last().map_or(1, |(number, _)| number.saturating_add(1));
+        format!("{number} {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()))
+    }
+
+    /// Derives a subvolume's key, so that no failover can lose it. `None` if there is no such master key.
+    #[must_use]
+    pub fn subvolume_key(&self, id: KeyId, label: u32, generation: u64) -> Option<[u8; KEY_BYTES]> {
+        let (_, master) = self.keys.iter().find(|(_, key)| id_of(key) == id)?;
+        let (info, mut key) =
+            ([&b"globalfs subvolume"[..], &label.to_be_bytes(), &generation.to_be_bytes()], [0; KEY_BYTES]);
+        Prk::new_less_safe(HKDF_SHA256, master).expand(&info, HKDF_SHA256).ok()?.fill(&mut key).ok()?;
+        Some(key)
+    }
+
     /// Encrypts an object with one of the keys; `None` if there is no such key.
     #[must_use]
     pub fn seal(&self, id: KeyId, name: &str, content: &[u8]) -> Option<Vec<u8>> {
         let salt = rand::random::<[u8; SALT_BYTES]>();
-        let mut object = [&MAGIC[..], &id.0, &salt, content].concat();
+        let mut object = [&MAGIC[..], &id.0.to_be_bytes(), &salt, content].concat();
         let (header, body) = object.split_at_mut(HEADER_BYTES);
         let tag = self.derive(id, &salt, name)?.seal_in_place_separate_tag(nonce(), Aad::from(header), body).ok()?;
         object.extend_from_slice(tag.as_ref());
@@ -80,7 +103,8 @@ impl Keyring {
     pub fn open(&self, name: &str, object: &[u8]) -> Result<Vec<u8>, OpenError> {
         let (header, body) = object.split_at_checked(HEADER_BYTES).ok_or(OpenError::Damaged)?;
         let (id, salt) = header.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk).ok_or(OpenError::Damaged)?;
-        let key = self.derive(KeyId(*id), salt, name).ok_or(OpenError::UnknownKey(KeyId(*id)))?;
+        let id = KeyId(u64::from_be_bytes(*id));
+        let key = self.derive(id, salt, name).ok_or(OpenError::UnknownKey(id))?;
         let mut content = body.to_vec();
         let len = key.open_in_place(nonce(), Aad::from(header), &mut content).map_err(|_| OpenError::Damaged)?.len();
         content.truncate(len);
@@ -101,7 +125,7 @@ fn nonce() -> Nonce {
 
 fn id_of(key: &[u8; KEY_BYTES]) -> KeyId {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"globalfs key id");
-    KeyId(std::array::from_fn(|at| tag.as_ref()[at]))
+    KeyId(u64::from_be_bytes(std::array::from_fn(|at| tag.as_ref()[at])))
 }
 
 fn key_of(line: &str) -> Option<(u32, [u8; KEY_BYTES])> {
@@ -117,7 +141,7 @@ fn hex(bytes: &[u8]) -> String {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        write!(f, "{:016x}", self.0)
     }
 }
 

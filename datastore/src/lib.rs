@@ -13,12 +13,14 @@ mod backoff;
 mod block;
 mod bucket;
 mod cache;
+mod encryption;
 mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod faulty;
 mod id;
 mod keyring;
 mod read;
+mod relay;
 mod store;
 #[cfg(test)]
 mod testing;
@@ -33,12 +35,16 @@ pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::shared::{SharedCache, SharedData, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
+pub use encryption::{ContentKey, FRAME_BYTES, Frames};
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
 pub use keyring::{KeyId, Keyring, OpenError};
+pub use relay::{Relay, RelayError};
 pub use store::{BlobStore, BucketStatus, StoreLimits, Traffic};
 pub use write::divert::Fallback;
 pub use write::uploader::{Uploader, UploaderConfig, UploaderStatus};
 
-/// Longest blob that is stored or fetched unless [`StoreLimits`] says otherwise: 4 MiB.
-pub const BLOB_LEN_BYTES_MAX: u32 = 4 << 20;
+/// The content of a full blob.
+const FULL_BLOB_BYTES: u32 = 4 << 20;
+/// Longest blob that is stored or fetched unless [`StoreLimits`] says otherwise: 4 MiB, encrypted.
+pub const BLOB_LEN_BYTES_MAX: u32 = FULL_BLOB_BYTES / FRAME_BYTES.0 * (FRAME_BYTES.0 + FRAME_BYTES.1);

@@ -18,6 +18,7 @@ use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::memory::MemoryCache;
 use crate::read::fetch::Flights;
 use crate::read::scattered::History;
+use crate::relay::Relayed;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
@@ -29,7 +30,7 @@ const SHARED_ATTEMPTS_MAX: u32 = 16;
 /// Limits of a [`BlobStore`]. Every wait ends by `deadline`, except that puts on a slow link wait while others succeed.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
-    /// Longest blob. Default 4 MiB.
+    /// Longest blob. Default [`BLOB_LEN_BYTES_MAX`].
     pub blob_len_bytes_max: u32,
     /// How long a put or get is retried. For a put that only lacks bandwidth it counts from the last successful put.
     /// Default 30 s.
@@ -134,6 +135,7 @@ pub(crate) struct StoreInner {
     pub(crate) fetch_budget: Semaphore,
     pub(crate) memory: Mutex<MemoryCache>,
     pub(crate) history: History,
+    pub(crate) relayed: OnceLock<Relayed>,
 }
 
 impl StoreInner {
@@ -181,6 +183,7 @@ impl BlobStore {
                 history: History::new(limits.cache_bytes(cache.as_ref())),
                 cache,
                 shared_cache: OnceLock::new(),
+                relayed: OnceLock::new(),
                 link,
                 limits,
                 flights: Mutex::new(HashMap::new()),
@@ -205,6 +208,9 @@ impl BlobStore {
     /// The name of a region whose bucket is known here.
     #[must_use]
     pub fn region_name(&self, region: Region) -> Option<String> {
+        if let Some(relay) = self.shared.relay() {
+            return Some(relay.describe(region)?.0);
+        }
         Some(self.shared.backends.get(region)?.bucket.owner()?.region_name.clone())
     }
 
@@ -256,6 +262,13 @@ impl BlobStore {
 
     pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
         let shared = &self.shared;
+        if let Some(relay) = shared.relay() {
+            return tokio::join!(
+                shared.repeat_relayed(blob, || relay.put(blob, data.clone())),
+                shared.cache_written(blob, &data)
+            )
+            .0;
+        }
         let outage = || shared.outage.clone().unwrap_or(Error::NoBucket { region: shared.local });
         let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
         let (put, ()) =
@@ -272,10 +285,8 @@ impl BlobStore {
         if let Some(data) = self.shared.read_cached(blob, range.clone()).await {
             return Ok(data);
         }
-        if self.shared.is_fetching(blob)
-            && let Some(backend) = self.shared.backends.get(blob.id.origin)
-        {
-            backend.ahead.waited();
+        if self.shared.is_fetching(blob) {
+            self.shared.with_ahead(blob.id.origin, |ahead| ahead.waited());
         }
         let whole = self.shared.fetch(blob).await?;
         Ok(whole.slice(range.start as usize..range.end as usize))

@@ -1,12 +1,14 @@
 //! A client's configuration and its validation. The caller parses files and options.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 
 use crate::bookmark::PastDirectory;
 use crate::error::{Error, Result};
+use crate::tenancy::Tenancy;
 
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,6 +191,10 @@ pub struct ClientConfig {
     pub root: Option<PastDirectory>,
     /// The session to go on with; a new one if there is none.
     pub past: Option<SessionResume>,
+    /// Present for a tenant's client.
+    pub tenancy: Option<Arc<Tenancy>>,
+    /// The local user and group that stand for a tenant's fixed owner.
+    pub as_user: Option<(u32, u32)>,
 }
 
 impl ClientConfig {
@@ -212,6 +218,8 @@ impl ClientConfig {
             snapshots: true,
             root: None,
             past: None,
+            tenancy: None,
+            as_user: None,
         }
     }
 

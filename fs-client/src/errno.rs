@@ -32,7 +32,7 @@ macro_rules! errnos {
 
 errnos! {
     E2BIG EACCES EAGAIN EBADF EBUSY EDQUOT EEXIST EFBIG EHOSTUNREACH EINTR EINVAL EIO EISDIR EMLINK ENAMETOOLONG
-    ENODATA ENOENT ENOLCK ENOSPC ENOSYS ENOTDIR ENOTEMPTY ENXIO EOPNOTSUPP EPERM ERANGE EROFS ESTALE ETIMEDOUT
+    ENODATA ENOENT ENOKEY ENOLCK ENOSPC ENOSYS ENOTDIR ENOTEMPTY ENXIO EOPNOTSUPP EPERM ERANGE EROFS ESTALE ETIMEDOUT
     EXDEV
 }
 
@@ -45,7 +45,8 @@ impl From<outcome::Errno> for Errno {
             outcome::Errno::IsDirectory => Errno::EISDIR,
             outcome::Errno::NotEmpty => Errno::ENOTEMPTY,
             outcome::Errno::NotPermitted => Errno::EPERM,
-            outcome::Errno::AccessDenied => Errno::EACCES,
+            outcome::Errno::ReadOnly => Errno::EROFS,
+            outcome::Errno::AccessDenied | outcome::Errno::Forbidden => Errno::EACCES,
             outcome::Errno::Invalid => Errno::EINVAL,
             outcome::Errno::NameTooLong => Errno::ENAMETOOLONG,
             outcome::Errno::TooManyLinks => Errno::EMLINK,
@@ -81,6 +82,8 @@ impl From<&Error> for Errno {
     fn from(error: &Error) -> Self {
         match error {
             Error::Posix(errno) => *errno,
+            Error::NoKey(_) => Errno::ENOKEY,
+            Error::Denied(_) => Errno::EACCES,
             Error::Timeout { .. } => Errno::ETIMEDOUT,
             Error::Unreachable { .. } => Errno::EHOSTUNREACH,
             Error::Data(datastore::Error::Full { by_quota: false, .. }) => Errno::ENOSPC,

@@ -73,6 +73,12 @@ pub enum Error {
     /// The client is closing.
     #[error("the client is closing")]
     Closing,
+    /// No node gives the key of an encrypted subvolume.
+    #[error("{0}")]
+    NoKey(String),
+    /// The cluster has locked this machine or its tenant out.
+    #[error("{0}")]
+    Denied(String),
 }
 
 /// What a caller should do about an [`Error`].
@@ -101,7 +107,7 @@ impl Error {
             | Error::Overtaken { .. }
             | Error::Closing
             | Error::Net(_) => ErrorClass::Retry,
-            Error::Config(_) | Error::Refused { .. } => ErrorClass::Caller,
+            Error::NoKey(_) | Error::Denied(_) | Error::Config(_) | Error::Refused { .. } => ErrorClass::Caller,
             Error::Data(error) => match error.class() {
                 datastore::ErrorClass::Corrupt => ErrorClass::Corrupt,
                 datastore::ErrorClass::Caller => ErrorClass::Caller,

@@ -45,6 +45,7 @@ pub(crate) mod waiting;
 pub mod testing;
 
 mod client;
+mod tenancy;
 mod token;
 mod warmup;
 
@@ -61,6 +62,8 @@ pub use fs::Condition;
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]
 pub use session::{mirror::OrphanHolder, past::is_past, quota::Shares, volume};
+#[doc(hidden)]
+pub use tenancy::Tenancy;
 pub use token::{ClockToken, InvalidToken};
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};

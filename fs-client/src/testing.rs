@@ -14,12 +14,14 @@ use client_core::fill;
 use client_core::pending::SentCommand;
 use client_core::progress::{Progress, StreamId};
 use client_core::window::{SequenceGuard, SequenceWindow};
+use metadata::access::{KeyVersion, Secret, Voucher};
 use metadata::namespace::{Genesis, genesis, read};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
+use metadata::subvolume::Label;
 use metadata::types::{Attr, NodeRef, TimeNs};
 use metadata::{MemStore, Namespace, codec};
 use multicast::command::Command;
@@ -95,7 +97,8 @@ pub struct MemVolume {
 
 impl MemCluster {
     pub fn new(groups: u16) -> Arc<MemCluster> {
-        let seed = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+        let seed =
+            Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
         let groups = (0..groups).map(|number| {
             let (group, mut store) = (GroupId(number), MemStore::new());
             genesis(&mut store, group, &seed).unwrap();
@@ -347,6 +350,10 @@ impl Volume for MemVolume {
 
     fn snapshots_of(&self, _: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
         Box::pin(std::future::ready(Ok(None)))
+    }
+
+    fn key(&self, _: Label, _: Option<KeyVersion>, _: Option<Voucher>) -> BoxFuture<'_, Result<(KeyVersion, Secret)>> {
+        Box::pin(async { Err(crate::Error::NoKey("a cluster in memory has no keys".into())) })
     }
 
     fn clock_token(&self) -> ClockToken {

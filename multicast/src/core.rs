@@ -41,6 +41,7 @@ use crate::message::{Message, UNASKED};
 use crate::order::OrderState;
 use crate::output::{Applied, Change, Decline, Event, Output};
 use crate::record::{Entry, Record};
+use crate::sequencer::proof::Proof;
 use crate::sequencer::{CallContext, Sequencer};
 use crate::subscribers::Subscribers;
 use crate::time::Time;
@@ -448,13 +449,22 @@ impl Core {
     /// Submits a client's command. The reply comes from [`Core::apply_next`], as an [`Output::Reply`] or as an
     /// [`Output::Declined`].
     pub fn handle_submit(&mut self, now: Time, command: Arc<Command>) {
+        self.submit(now, command, Proof::Wanted);
+    }
+
+    /// As [`Core::handle_submit`], but declines the command if other groups do not confirm its clock.
+    pub fn handle_untrusted_submit(&mut self, now: Time, command: Arc<Command>) {
+        self.submit(now, command, Proof::Required);
+    }
+
+    fn submit(&mut self, now: Time, command: Arc<Command>, proof: Proof) {
         self.see_time(now);
         let id = command.id;
         if let Some(next) = self.log.handing_over(self.now) {
             let reason = Decline::NotPrimary { hint: Some(next) };
             return self.outputs.push_back(Output::Declined { id, reason });
         }
-        if !self.with_sequencer(|sequencer, cx| sequencer.handle_submit(cx, command)) {
+        if !self.with_sequencer(|sequencer, cx| sequencer.handle_submit(cx, command, proof)) {
             let reason = self.not_ready();
             self.outputs.push_back(Output::Declined { id, reason });
         }
@@ -470,8 +480,13 @@ impl Core {
     /// Opens or closes a session. [`crate::Change::SessionOpened`] or [`crate::Change::SessionsClosed`] reports
     /// completion.
     pub fn handle_session(&mut self, now: Time, change: SessionChange) {
+        self.handle_owned_session(now, change, None);
+    }
+
+    /// As [`Core::handle_session`]. An `owner` is logged with the opening, and needs level 5.
+    pub fn handle_owned_session(&mut self, now: Time, change: SessionChange, owner: Option<bytes::Bytes>) {
         self.see_time(now);
-        if !self.with_sequencer(|sequencer, cx| sequencer.handle_session(cx, change)) {
+        if !self.with_sequencer(|sequencer, cx| sequencer.handle_session(cx, change, owner)) {
             let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
             let reason = self.not_ready();
             self.outputs.push_back(Output::SessionDeclined { session, reason });

@@ -198,6 +198,11 @@ impl VectorClock {
         raise(&mut self.seen, GroupId::RESERVED, LogIndex(moment.0));
     }
 
+    /// Forgets moments after `latest`.
+    pub fn limit_moment(&mut self, latest: Moment) {
+        self.clip(GroupId::RESERVED, LogIndex(latest.0));
+    }
+
     /// Commands prepared in `group` up to here may have been seen executed elsewhere.
     #[must_use]
     pub fn effects(&self, group: GroupId) -> LogIndex {

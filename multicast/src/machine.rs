@@ -81,6 +81,9 @@ pub trait Machine {
     /// A session was opened in this group.
     fn session_opened(&mut self, context: &Context, session: SessionId);
 
+    /// The entry that has opened or renewed a session also says whose it is.
+    fn session_owned(&mut self, _session: SessionId, _owner: &Bytes) {}
+
     /// A session was closed or has expired in this group: its resources are released.
     fn session_closed(&mut self, context: &Context, session: SessionId);
 

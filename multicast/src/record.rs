@@ -201,6 +201,15 @@ pub enum Record {
         /// clocks are corrected.
         time_ns: u64,
     },
+    /// As [`Record::SessionOpen`], for a client that its node has identified. From level 5.
+    OwnedSessionOpen {
+        /// The session.
+        session: SessionId,
+        /// Its place in the order.
+        timestamp: Timestamp,
+        /// For [`Machine::session_owned`](crate::Machine::session_owned).
+        owner: Bytes,
+    },
 }
 
 impl Record {

@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub limits: Limits,
     /// Timeouts and intervals.
     pub timeouts: Timeouts,
+    /// The audit trail, if any.
+    pub audit: Option<crate::AuditConfig>,
 }
 
 /// One node.

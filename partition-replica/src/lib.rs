@@ -16,6 +16,7 @@ pub mod inspect;
 pub mod ordering_only;
 pub mod status;
 
+mod audit;
 mod clock;
 mod collector;
 mod group;
@@ -30,6 +31,7 @@ mod request_log;
 mod server;
 mod storage;
 
+pub use audit::AuditConfig;
 pub use collector::BlobDeleter;
 pub use config::{FirstStart, Founded, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 pub use disk_inventory::DiskInventory;
@@ -40,6 +42,7 @@ pub use node::{LedGroup, Node, Records};
 pub use recovery::SPARE_NEAR_MS;
 pub use replica::garbage::{CollectorTimes, Deleted};
 pub use replicas::APPLY_BATCH_MAX;
+pub use server::access::{AccessControl, NodeServices};
 pub use status::{
     BucketStatus, CollectorStatus, CopyStatus, GroupStatus, MemberStatus, NodeStatus, PeerStatus, SilentGroup,
     StorageStatus, UnfinishedStatus,

@@ -169,6 +169,7 @@ impl NodeContext {
             wal: self.wal.clone(),
             router: self.router.clone(),
             leases: self.leases.clone(),
+            audit: self.audit.clone(),
             copies: self.copy_transport.clone(),
             clock: self.clock,
         };

@@ -87,7 +87,7 @@ fn command_id(request: &Request) -> Option<CommandId> {
     if let Request::Update { command, .. } = request { Some(command.id) } else { None }
 }
 
-fn request_name(request: &Request) -> &'static str {
+pub fn request_name(request: &Request) -> &'static str {
     match request {
         Request::OpenSession { .. } => "open session",
         Request::CloseSession { .. } => "close session",
@@ -99,6 +99,9 @@ fn request_name(request: &Request) -> &'static str {
         Request::Members => "members",
         Request::Open(_) | Request::Holding(_) => "open files",
         Request::Operate(_) => "operate",
+        Request::Introduce(_) => "introduce",
+        Request::Key { .. } => "key",
+        Request::MakeRoom { .. } => "make room",
     }
 }
 
@@ -111,6 +114,9 @@ fn reply_name(reply: &Reply) -> &str {
         | Reply::Session(_)
         | Reply::Alive
         | Reply::Status(_)
+        | Reply::Introduced { .. }
+        | Reply::Key(..)
+        | Reply::Room(_)
         | Reply::Members(_) => "ok",
         Reply::Operated(_) => "operated",
         Reply::NotPrimary { .. } => "not primary",

@@ -71,6 +71,9 @@ pub struct NodeStatus {
     /// How the node's clock compares with others.
     #[serde(default)]
     pub clock: ClockStatus,
+    /// Tenants, keys and the audit trail.
+    #[serde(default)]
+    pub access: AccessStatus,
 }
 
 /// By how many ms a node's clock is ahead of others; negative if it is behind.
@@ -119,6 +122,17 @@ pub struct SweptBucket {
     pub blobs: u64,
     /// Their bytes.
     pub stored_bytes: u64,
+}
+
+/// A node's part in access control.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessStatus {
+    /// That of the access document which the node enforces.
+    pub version: u64,
+    /// The ids of the master keys that blobs may need. The last one encrypts new blobs.
+    pub keys_in_use: Vec<String>,
+    /// Why the audit trail cannot be written.
+    pub audit_problem: Option<String>,
 }
 
 /// A node's part in the backup.

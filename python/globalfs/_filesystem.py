@@ -14,7 +14,7 @@ from fsspec.utils import stringify_path  # type: ignore[import, unused-ignore]
 
 from ._feed import Feed
 from ._files import READ_BUFFER_BYTES, ReadFile, TextWriteFile, WriteFile
-from ._native import Connection, NewFile
+from ._native import Connection, NewFile, tenant_config
 from ._session import Settings, session_for
 
 
@@ -49,6 +49,7 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     :param config: The path of ``cluster.toml``; by default ``GLOBALFS_CONFIG``.
     :param region: This machine's region; by default ``GLOBALFS_REGION``.
+    :param tenant: Instead of ``config``, a tenant that this machine has joined; by default ``GLOBALFS_TENANT``.
     :param identity: The name of the client certificate; by default ``GLOBALFS_IDENTITY``, or the region's name.
     :param deadline: Seconds that a call waits for nodes or buckets.
     :param memory: Bytes for caches and write buffers.
@@ -65,6 +66,7 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         config: str | os.PathLike[str] | None = None,
         region: str | None = None,
         *,
+        tenant: str | None = None,
         identity: str | None = None,
         deadline: float | None = None,
         memory: int | None = None,
@@ -74,6 +76,10 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
+        if config and tenant:
+            raise ValueError("GlobalFS takes the option config or tenant, not both")
+        if not config and (tenant := tenant or os.environ.get("GLOBALFS_TENANT")):
+            config = tenant_config(tenant)
         config, region = config or os.environ.get("GLOBALFS_CONFIG"), region or os.environ.get("GLOBALFS_REGION")
         if not config or not region:
             raise ValueError("GlobalFS needs the options config and region, or GLOBALFS_CONFIG and GLOBALFS_REGION")

@@ -53,7 +53,7 @@ fn text(name: &[u8]) -> OsString {
     OsString::from_vec(name.into())
 }
 
-fn invalid(error: impl ToString) -> PyErr {
+pub fn invalid(error: impl ToString) -> PyErr {
     PyValueError::new_err(error.to_string())
 }
 

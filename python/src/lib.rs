@@ -11,4 +11,9 @@ mod _native {
     use crate::connection::{Connection, Feed};
     #[pymodule_export]
     use crate::files::{NewFile, Reader};
+
+    #[pyo3::pyfunction]
+    fn tenant_config(name: &str) -> pyo3::PyResult<std::ffi::OsString> {
+        fs_client::Client::tenant_config(name).map(Into::into).map_err(crate::connection::invalid)
+    }
 }

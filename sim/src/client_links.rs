@@ -127,6 +127,7 @@ impl World {
                     self.subscribe(number, connection, event.group);
                 }
             }
+            ToClient::Vouchers(_) => {}
             ToClient::Levels(levels) => client.session.handle_levels(&levels),
             ToClient::Reply { request, body } => {
                 if let Some(request) = client.requests.remove(&request) {

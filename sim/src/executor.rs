@@ -166,6 +166,10 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
         Machine::session_opened(self.namespace, context, session);
     }
 
+    fn session_owned(&mut self, session: SessionId, owner: &Bytes) {
+        self.namespace.session_owned(session, owner);
+    }
+
     fn session_closed(&mut self, context: &Context, session: SessionId) {
         if self.bug != Some(Bug::OutliveSession) {
             Machine::session_closed(self.namespace, &self.background(context), session);
@@ -204,8 +208,12 @@ mod tests {
         let group = GroupId::GLOBAL;
         let mut store = MemStore::new();
         let mut first = Overlay::new(&store).unwrap();
-        genesis(&mut first, group, &Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) })
-            .unwrap();
+        genesis(
+            &mut first,
+            group,
+            &Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false },
+        )
+        .unwrap();
         let rows = first.into_writes();
         store.apply(rows);
         let (node, home) = (NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));

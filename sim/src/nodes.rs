@@ -432,7 +432,13 @@ impl World {
             | Request::Subscribe { group, .. }
             | Request::Update { group, .. }
             | Request::Read { group, .. } => *group,
-            Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => return,
+            Request::Status
+            | Request::Members
+            | Request::Open(_)
+            | Request::Operate(_)
+            | Request::Introduce(_)
+            | Request::Key { .. }
+            | Request::MakeRoom { .. } => return,
         };
         match node.replicas.get_mut(&group) {
             Some(replica) => replica.handle_request(time, ticket, request.body),

@@ -318,7 +318,10 @@ impl Replica {
             | Request::Members
             | Request::Open(_)
             | Request::Holding(_)
-            | Request::Operate(_) => {}
+            | Request::Operate(_)
+            | Request::Introduce(_)
+            | Request::Key { .. }
+            | Request::MakeRoom { .. } => {}
         }
     }
 
@@ -392,7 +395,14 @@ fn is_member(config: &Config, order: &OrderState) -> bool {
 /// The first rows of a group: the same on all its replicas.
 fn first_rows(store: &RowStore, group: GroupId) -> Result<WriteSet, metadata::Error> {
     let mut overlay = Overlay::new(store)?;
-    let start = Genesis { inline_bytes_max: INLINE_BYTES_MAX, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+    let start = Genesis {
+        inline_bytes_max: INLINE_BYTES_MAX,
+        uid: 0,
+        gid: 0,
+        mode: 0o755,
+        time: TimeNs(1),
+        is_encrypted: false,
+    };
     genesis(&mut overlay, group, &start)?;
     Ok(overlay.into_writes())
 }

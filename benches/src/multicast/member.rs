@@ -97,8 +97,9 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         nodes: (1..=members).map(node).collect::<Result<_>>()?,
         groups: (0..point.groups).map(group).collect(),
         // Nothing is executed.
-        genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0) },
+        genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false },
         seed: None,
+        audit: None,
         founding_level: Level::NEWEST,
         identity: identity(&plan.dir).map_err(failed)?,
         wan,

@@ -217,7 +217,14 @@ impl Member {
         let group = config.group;
         let mut store = MemStore::new();
         let mut overlay = Overlay::new(&store).map_err(|error| broken(error.to_string()))?;
-        let start = Genesis { inline_bytes_max: INLINE_BYTES_MAX, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+        let start = Genesis {
+            inline_bytes_max: INLINE_BYTES_MAX,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(1),
+            is_encrypted: false,
+        };
         genesis(&mut overlay, group, &start).map_err(|error| broken(error.to_string()))?;
         let rows = overlay.into_writes();
         store.apply(rows);
@@ -308,6 +315,9 @@ impl Member {
             | Request::Open(_)
             | Request::Holding(_)
             | Request::Operate(_)
+            | Request::Introduce(_)
+            | Request::Key { .. }
+            | Request::MakeRoom { .. }
             | Request::Subscribe { .. }
             | Request::Read { .. } => {}
         }

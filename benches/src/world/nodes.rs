@@ -35,7 +35,7 @@ impl World<'_> {
                     match codec::decode_to_client(&bytes) {
                         Ok(ToClient::Reply { request, body }) => self.replied(mount, request, body),
                         Ok(ToClient::Event(event)) => self.handle_orphans(mount, event.group, event.orphans),
-                        Ok(ToClient::Levels(_)) => {}
+                        Ok(ToClient::Levels(_) | ToClient::Vouchers(_)) => {}
                         Err(error) => self.fail(Error::Broken(error.to_string())),
                     }
                 }
@@ -109,7 +109,10 @@ impl World<'_> {
             | Request::Members
             | Request::Open(_)
             | Request::Holding(_)
-            | Request::Operate(_) => {
+            | Request::Operate(_)
+            | Request::Introduce(_)
+            | Request::Key { .. }
+            | Request::MakeRoom { .. } => {
                 return;
             }
         };

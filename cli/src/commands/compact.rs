@@ -48,6 +48,7 @@ pub struct CompactArgs {
 /// Compacts the files, and prints the totals.
 pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
+    fs_client::connect::refuse_tenant(&target.cluster)?;
     let (cluster, plan) = (&target.cluster, Plan { path: &target.path, is_dry_run: args.dry_run });
     let options = ClientOptions::tool(cluster, target.region.as_deref(), args.deadline.0)?;
     let Report { files, compacted_files, pieces, blobs, bytes, problems } = process::runtime()?.block_on(async {

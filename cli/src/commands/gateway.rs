@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::copy::memory;
 use super::service::{self, Parent};
-use crate::args::Globals;
+use crate::args::{Globals, parse_owner};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{Table, say, say_all};
@@ -115,8 +115,11 @@ enum KeyAction {
         /// A name for the key
         name: String,
         /// The owner of the files that it writes [default: this user]
-        #[arg(long, value_name = "UID:GID", value_parser = owner)]
+        #[arg(long, value_name = "UID:GID", value_parser = parse_owner)]
         owner: Option<(u32, u32)>,
+        /// Act as this tenant, which the gateway's machine must have joined
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<String>,
         /// Let it change nothing
         #[arg(long)]
         read_only: bool,
@@ -154,12 +157,6 @@ fn export(text: &str) -> std::result::Result<(String, String), &'static str> {
     Ok((bucket_name(name)?, path.into()))
 }
 
-fn owner(text: &str) -> std::result::Result<(u32, u32), &'static str> {
-    text.split_once(':')
-        .and_then(|(uid, gid)| uid.parse().ok().zip(gid.parse().ok()))
-        .ok_or("write two numbers, such as 1000:1000")
-}
-
 fn usage(problem: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorKind::InvalidInput, problem)
 }
@@ -190,10 +187,13 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     let mut client =
         ConnectOptions::of_program("gateway", args.region.unwrap_or_default(), args.identity).memory(args.memory.0);
+    // Without the disk cache, which has one user.
+    let tenant_clients = client.clone();
     if let Some(directory) = args.cache_dir {
         client = client.disk_cache(directory, args.cache_size.unwrap_or(cluster.limits.cache).0);
     }
     let settings = Settings {
+        tenant_clients,
         address,
         keys,
         tls: args.cert.zip(args.key).map(|(certificate, key)| TlsFiles { certificate, key }),
@@ -208,8 +208,8 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
 
 fn manage(file: &std::path::Path, action: KeyAction) -> Result {
     match action {
-        KeyAction::Add { name, owner, read_only, buckets, json } => {
-            let mut key = Key { read_only, buckets, ..Key::generate(&name) };
+        KeyAction::Add { name, owner, tenant, read_only, buckets, json } => {
+            let mut key = Key { read_only, buckets, tenant, ..Key::generate(&name) };
             (key.uid, key.gid) = owner.unwrap_or((key.uid, key.gid));
             keys::add(file, &key)?;
             match json {
@@ -221,11 +221,12 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
             }
         }
         KeyAction::List { json } => {
-            let (mut table, mut rows) = (Table::new(["name", "access key", "owner", "rights", "buckets"]), Vec::new());
-            for Key { name, access_key, uid, gid, read_only, buckets, .. } in keys::load(file)? {
+            let (mut table, mut rows) =
+                (Table::new(["name", "access key", "owner", "rights", "buckets", "tenant"]), Vec::new());
+            for Key { name, access_key, uid, gid, read_only, buckets, tenant, .. } in keys::load(file)? {
                 rows.push(json!({
                     "name": name, "access_key": access_key, "uid": uid, "gid": gid, "read_only": read_only,
-                    "buckets": buckets,
+                    "buckets": buckets, "tenant": tenant,
                 }));
                 let (rights, buckets) =
                     (if read_only { "read" } else { "read, write" }, buckets.map(|names| names.join(", ")));
@@ -235,6 +236,7 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
                     format!("{uid}:{gid}"),
                     rights.into(),
                     buckets.unwrap_or("all".into()),
+                    tenant.unwrap_or_default(),
                 ]);
             }
             say_all(&if json { format!("{}\n", json!({ "schema": 1, "keys": rows })) } else { table.render() });

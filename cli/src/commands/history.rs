@@ -85,15 +85,17 @@ impl Common {
         path: &Path,
         work: impl AsyncFnOnce(&Client, &Cluster) -> Result,
     ) -> Result<Exit> {
-        self.with_target(&Target::find(globals, path)?, work)
+        let target = Target::find(globals, path)?;
+        fs_client::connect::refuse_tenant(&target.cluster)?;
+        self.with_target(&target, work)
     }
 
-    /// As [`Common::with_client`], for a path that is resolved already.
+    /// As [`Common::with_client`], for a path that is resolved already. Tenants are not refused.
     pub fn with_target(&self, target: &Target, work: impl AsyncFnOnce(&Client, &Cluster) -> Result) -> Result<Exit> {
         let Target { cluster, region, .. } = target;
         let options = ClientOptions::tool(cluster, region.as_deref(), self.deadline.0)?;
         let work = async |client: &Client| work(client, cluster).await.map(|()| Exit::Done);
-        process::runtime()?.block_on(tool::with_client(cluster, &options, work))
+        process::runtime()?.block_on(tool::with_any_client(cluster, &options, work))
     }
 }
 

@@ -9,7 +9,7 @@ use cluster::error::Result;
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::output::say;
+use crate::output::{say, tell};
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -46,6 +46,9 @@ pub struct InitArgs {
     /// Give the regions no learners of other regions' groups: less traffic between regions, slower reads from afar
     #[arg(long)]
     no_follow: bool,
+    /// Encrypt the contents of all files, which are then lost without tls/content.keys
+    #[arg(long)]
+    encrypt: bool,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -62,7 +65,11 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         port: args.port,
         follow: !args.no_follow,
     })?;
-    let cluster = init::create(&args.dir, &plan, false)?;
+    let cluster =
+        if args.encrypt { init::create_encrypted(&args.dir, &plan)? } else { init::create(&args.dir, &plan, false)? };
+    if args.encrypt {
+        tell!("globalfs: {}", admin::access::keys::warning(&cluster));
+    }
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
         say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));

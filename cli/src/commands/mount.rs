@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use daemons::mount::{self, Location, Plan, background, host};
+use daemons::mount::{self, Location, Part, Plan, background, host};
 use daemons::program;
 use fs_client::connect::ClientOptions;
 use fs_fuse::{MountOptions, mounts};
@@ -34,6 +34,7 @@ const DEADLINE_MIN: Duration = Duration::from_millis(100);
   globalfs mount --region eu /mnt/globalfs -o on_cut=error,deadline=5s
   globalfs mount --region eu /mnt/globalfs --consistency close-to-open
   globalfs mount --region eu /mnt/globalfs --foreground
+  globalfs mount --region eu /mnt/vision -o tenant=acme,subvolume=/eu/vision,subdir=2026
   globalfs mount /mnt/globalfs -o remount,ro
 
 In /etc/fstab (with a link from /sbin/mount.globalfs to this program):
@@ -124,7 +125,14 @@ fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
 fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let list = all_options(args, OptionList::default())?;
     let settings = list.settings;
-    let config = list.config.clone().or_else(|| globals.config.clone());
+    let joined = settings.tenant.as_deref().map(cluster::config::tenant::config_file).transpose()?;
+    let config = joined.or(list.config.clone()).or_else(|| globals.config.clone());
+    if settings.snapshot.is_some() && (settings.subvolume.is_some() || settings.subdir.is_some()) {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "snapshot= has a path of its own, as in /eu/app@v1: leave out subvolume= and subdir=",
+        ));
+    }
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region else {
         let regions = file.region_names().join(", ");
@@ -166,6 +174,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         prefetch: settings.prefetch != Some(Prefetch::Off),
         snapshots: settings.snapshots != Some(Snapshots::Off),
         root: settings.snapshot,
+        as_user: settings.as_user,
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
@@ -209,6 +218,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         metrics,
         access_log,
         is_private_by_default,
+        part: Part { subvolume: settings.subvolume, subdir: settings.subdir },
     })
 }
 

@@ -180,6 +180,18 @@ pub struct Settings {
     /// Mount a directory of a snapshot, or of a time in the history window, read-only: /eu/app@v1
     #[arg(long, value_name = "PATH@NAME")]
     pub snapshot: Option<fs_client::bookmark::PastDirectory>,
+    /// Mount only the subvolume at this path of the volume
+    #[arg(long, value_name = "PATH")]
+    pub subvolume: Option<String>,
+    /// Mount only this directory of the volume, or of the subvolume
+    #[arg(long, value_name = "PATH")]
+    pub subdir: Option<String>,
+    /// Act as this tenant, with the configuration that `globalfs join` has written
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+    /// Show the files of a tenant's fixed owner, or of its squashed root, as this local user's
+    #[arg(long, value_name = "UID:GID", value_parser = crate::args::parse_owner)]
+    pub as_user: Option<(u32, u32)>,
     /// Also copy file contents into this region's bucket, at up to SIZE bytes per second; see `globalfs data`
     #[arg(long, value_name = "SIZE", value_parser = super::replicate::rate)]
     pub replicate: Option<ByteSize>,

@@ -7,7 +7,7 @@ use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use daemons::http::Address;
-use daemons::node::{self, FirstStart, Plan};
+use daemons::node::{self, AuditConfig, FirstStart, Plan};
 
 use super::node_admin::{self, NodeAction};
 use super::service::{self, Parent};
@@ -62,6 +62,12 @@ pub struct NodeArgs {
     /// certificate
     #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_CONSOLE", hide_env_values = true)]
     console: Option<Address>,
+    /// Append a JSON line to this file for each update, refusal and request for a key
+    #[arg(long, value_name = "FILE", env = "GLOBALFS_AUDIT", hide_env_values = true)]
+    audit: Option<PathBuf>,
+    /// Also record requests for the contents of files and directories
+    #[arg(long, requires = "audit")]
+    audit_reads: bool,
     #[command(flatten)]
     parent: Parent,
     #[command(subcommand)]
@@ -100,6 +106,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         memory: args.memory,
         metrics: args.metrics,
         console: args.console,
+        audit: args.audit.clone().map(|path| AuditConfig { path, has_reads: args.audit_reads }),
     };
     node::run(find::cluster(globals.config.as_deref(), None)?, &plan, &service::program())?;
     Ok(Exit::Done)

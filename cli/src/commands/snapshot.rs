@@ -113,6 +113,9 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
     let is_in_mount = needs_present && commit_mount(path)?.is_some();
     let progress = on_terminal(!args.common.json);
     let target = Target::find(globals, path)?;
+    if !matches!(args.action, Action::List { .. } | Action::Diff { .. }) {
+        fs_client::connect::refuse_tenant(&target.cluster)?;
+    }
     args.common.with_target(&target, async |client, cluster| {
         let (object, text) = match &args.action {
             Action::Create { name, at, expires, .. } => {

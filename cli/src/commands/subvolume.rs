@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use admin::access::keys;
 use admin::subvolume::quota::{Limit, QuotaChange};
 use admin::subvolume::{self, Listed};
 use clap::{Args, Subcommand};
@@ -10,7 +11,7 @@ use cluster::config::Cluster;
 use cluster::error::Result;
 use cluster::text::plain;
 use fs_client::Client;
-use fs_client::connect::client_failure;
+use fs_client::connect::{client_failure, refuse_tenant};
 use indicatif::HumanBytes;
 use metadata::subvolume::Quota;
 use serde_json::{Value, json};
@@ -44,6 +45,7 @@ enum Action {
     /// Create an empty subvolume
     #[command(after_help = "Examples:
   globalfs subvolume create /mnt/globalfs/eu/team --bytes 1TiB --inodes 5000000
+  globalfs subvolume create /mnt/globalfs/eu/patients --encrypt
 
 Exit code 9 if the path exists. `globalfs clone --subvolume` converts a directory.")]
     Create {
@@ -51,6 +53,21 @@ Exit code 9 if the path exists. `globalfs clone --subvolume` converts a director
         path: PathBuf,
         #[command(flatten)]
         limits: Limits,
+        /// Encrypt its files' contents, which are then lost without tls/content.keys
+        #[arg(long)]
+        encrypt: bool,
+        /// For the first --encrypt: confirm that the key file has a copy away from the nodes and buckets
+        #[arg(long, requires = "encrypt")]
+        key_saved: bool,
+    },
+    /// Encrypt a subvolume's new contents with a new key; nothing is rewritten
+    #[command(after_help = "Examples:
+  globalfs subvolume rekey /mnt/globalfs/eu/team
+
+Running mounts follow within 30 s. `globalfs key` rotates the master key.")]
+    Rekey {
+        /// Its root, in a mount or with --config in the volume
+        path: PathBuf,
     },
     /// List all subvolumes with their usage and limits
     #[command(after_help = "Examples:
@@ -93,10 +110,22 @@ impl Limits {
 
 /// Runs a subcommand, and prints its result.
 pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
-    let (Action::Create { path, .. } | Action::List { path } | Action::Delete { path, .. }) = &args.action;
+    let (Action::Create { path, .. } | Action::List { path } | Action::Rekey { path } | Action::Delete { path, .. }) =
+        &args.action;
     run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
-        Action::Create { limits, .. } => {
-            let made = subvolume::create(client, path, limits.change().apply(Quota::default())).await?;
+        Action::Rekey { .. } => {
+            super::tenant::confirmed(&keys::rekey(client, cluster, path).await?)?;
+            Ok((json!({ "path": path }), format!("{} has a new key\n", plain(path))))
+        }
+        Action::Create { limits, encrypt, key_saved, .. } => {
+            if *encrypt {
+                keys::ensure_active(client, cluster, *key_saved).await?;
+                tell!(
+                    "globalfs: keep a copy of {} safe: encrypted files are lost without it",
+                    cluster.key_file().display()
+                );
+            }
+            let made = subvolume::create(client, path, limits.change().apply(Quota::default()), *encrypt).await?;
             Ok((json!(made), format!("created subvolume {}\n", plain(path))))
         }
         Action::List { .. } => {
@@ -113,9 +142,22 @@ pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
     })
 }
 
+/// As [`run_as_anybody_at`], for a command that tenants may not use.
+pub fn run_at(
+    globals: &Globals,
+    common: &Common,
+    path: &Path,
+    work: impl AsyncFnOnce(&Client, &Cluster, &str) -> Result<(Value, String)>,
+) -> Result<Exit> {
+    run_as_anybody_at(globals, common, path, async |client, cluster, path| {
+        refuse_tenant(cluster)?;
+        work(client, cluster, path).await
+    })
+}
+
 /// Runs `work` on a path in the volume, and prints its JSON or its text. If `path` is in a mount, the work sees all that
 /// the mount has done, and the mount sees the result.
-pub fn run_at(
+pub fn run_as_anybody_at(
     globals: &Globals,
     common: &Common,
     path: &Path,
@@ -148,7 +190,8 @@ pub fn table(all: &[Listed]) -> String {
     if all.is_empty() {
         return "no subvolumes\n".into();
     }
-    let mut table = Table::new(["PATH", "ID", "BYTES", "LIMIT", "INODES", "LIMIT"]).right(&[1, 2, 3, 4, 5]);
+    let mut table =
+        Table::new(["PATH", "ID", "BYTES", "LIMIT", "INODES", "LIMIT", "ENCRYPTED"]).right(&[1, 2, 3, 4, 5]);
     for one in all {
         table.row(vec![
             one.path.as_deref().map_or("unknown".into(), |path| plain(path).to_string()),
@@ -157,6 +200,7 @@ pub fn table(all: &[Listed]) -> String {
             one.bytes_limit.map_or("none".into(), |limit| HumanBytes(limit).to_string()),
             one.inodes.to_string(),
             one.inodes_limit.map_or("none".into(), |limit| limit.to_string()),
+            if one.encrypted { "yes" } else { "no" }.into(),
         ]);
     }
     table.render()

@@ -13,7 +13,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::history::Common;
-use super::subvolume::run_at;
+use super::subvolume::run_as_anybody_at;
 use super::watch::type_name;
 use crate::args::Globals;
 use crate::exit::Exit;
@@ -51,7 +51,7 @@ enum Action {
 /// Prints the trash.
 pub fn run(globals: &Globals, args: &TrashArgs) -> Result<Exit> {
     let Action::List { path, since } = &args.action;
-    run_at(globals, &args.common, path, async |client, cluster, path| {
+    run_as_anybody_at(globals, &args.common, path, async |client, cluster, path| {
         let since = since.map(|since| since.0);
         let all = changes::trash(client, cluster, path, since, &on_terminal(!args.common.json)).await?;
         Ok((json!({ "trash": all.iter().map(as_json).collect::<Vec<_>>() }), table(&all)))

@@ -50,7 +50,7 @@ pub fn run(globals: &Globals, args: &WatchArgs) -> Result<Exit> {
     let cursor = args.cursor.as_deref().map(load).transpose()?.flatten().or(args.after);
     let target = Target::find(globals, &args.path)?;
     let options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
-    process::runtime()?.block_on(tool::with_client(&target.cluster, &options, async |client| {
+    process::runtime()?.block_on(tool::with_any_client(&target.cluster, &options, async |client| {
         let mut signals = process::signals()?;
         target.await_seen(client).await;
         // Printing a batch and saving its cursor do not yield, so no signal comes between them.

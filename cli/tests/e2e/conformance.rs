@@ -54,8 +54,8 @@ fn short_cluster(name: &str, options: Options) -> Cluster {
     Cluster::up_in(options, folder)
 }
 
-fn pjdfstest(cluster: &Cluster, region: &str, home: &str) {
-    let directory = cluster.path(region, home).join("pjdfstest");
+fn pjdfstest(cluster: &Cluster, parent: &Path) {
+    let directory = parent.join("pjdfstest");
     check_length(&directory);
     fs::create_dir(&directory).unwrap();
     fs::set_permissions(&directory, Permissions::from_mode(0o777)).unwrap();
@@ -69,7 +69,7 @@ fn pjdfstest(cluster: &Cluster, region: &str, home: &str) {
     let output = run(command, Duration::from_secs(420));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let summary = text.lines().find(|line| line.starts_with("Summary")).unwrap_or("no summary").to_owned();
-    eprintln!("/{home} on {region}: {summary} ({:?})", started.elapsed());
+    eprintln!("{}: {summary} ({:?})", parent.display(), started.elapsed());
     if !output.status.success() {
         let noise = |line: &&str| !line.trim_end().ends_with(" ok") && !line.trim_end().ends_with("skipped");
         let told: Vec<_> = text.lines().filter(noise).filter(|line| !line.contains("requires")).collect();
@@ -85,23 +85,27 @@ fn pjdfstest(cluster: &Cluster, region: &str, home: &str) {
 }
 
 #[test]
-fn pjdfstest_passes_in_a_placed_subtree() {
+fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
     let cluster = short_cluster("p", Options::default().limit(500));
-    pjdfstest(&cluster, "us", "us");
+    pjdfstest(&cluster, &cluster.path("us", "us"));
+    if !is_reference() {
+        cluster.globalfs_ok(&["subvolume", "create", "/us/team", "--encrypt", "--key-saved"]);
+        pjdfstest(&cluster, &cluster.second_mount("us", &["--subvolume", "/us/team"]));
+    }
 }
 
 #[test]
 fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
     let cluster = short_cluster("r", Options::default().limit(800));
-    pjdfstest(&cluster, "eu", "");
-    pjdfstest(&cluster, "us", "ap");
+    pjdfstest(&cluster, &cluster.path("eu", ""));
+    pjdfstest(&cluster, &cluster.path("us", "ap"));
 }
 
 #[test]
 fn pjdfstest_and_fsx_pass_with_journals() {
     let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
     let cluster = short_cluster("j", Options { extra, ..Options::default().limit(600) });
-    pjdfstest(&cluster, "us", "eu");
+    pjdfstest(&cluster, &cluster.path("us", "eu"));
     fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
     fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
 }

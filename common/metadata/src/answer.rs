@@ -4,6 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
 
+use crate::access::{Access, Viewer};
 use crate::error::Error;
 use crate::history::{self, AsOf};
 use crate::op::LockRange;
@@ -31,14 +32,26 @@ const INLINE_WHOLE_MAX: u64 = 64 << 10;
 
 /// Answers a read.
 pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+    read_as(store, group, op, Viewer::Trusted)
+}
+
+/// Answers a read with what its sender may see.
+pub fn read_as<S: Store + ?Sized>(
+    store: &S,
+    group: GroupId,
+    op: &ReadOp,
+    viewer: Viewer<'_>,
+) -> Result<ReadResult, Error> {
     match op.past() {
-        Some((moment, op)) if history::is_readable(store, moment)? => read_rows(&AsOf::new(store, moment), group, &op),
+        Some((moment, op)) if history::is_readable(store, moment)? => {
+            viewer.read(&AsOf::new(store, moment), group, &op)
+        }
         Some(_) => Ok(Err(OpError::Errno(Errno::OutOfRange))),
-        None => read_rows(store, group, op),
+        None => viewer.read(store, group, op),
     }
 }
 
-fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
     let refused = |errno| EarlyExit::errno(Rank::Gone, errno);
     let step = match op {
@@ -59,6 +72,10 @@ fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Garbage { limit } => reader.garbage(*limit),
         ReadOp::BlobsInUse { blobs } => reader.blobs_in_use(blobs),
         ReadOp::Topology { known } => reader.topology(*known),
+        ReadOp::Access { known } => {
+            let found: Box<Access> = rows::read(store, &keys::access())?.unwrap_or_default();
+            Ok(ReadAnswer::Access((found.version != *known).then_some(found)))
+        }
         ReadOp::Places { blobs } => reader.places(blobs),
         ReadOp::Layout { ino, offset } => reader.layout(*ino, *offset),
         ReadOp::At { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),

@@ -29,6 +29,8 @@ const MESSAGE_ROOM: usize = 512;
 const VALUE_ROOM: usize = 256;
 /// Version of the encoding of operations and messages, its first byte.
 pub const VERSION: u8 = 1;
+/// Stands for [`VERSION`] in an operation that a node has received from a tenant.
+const TENANT_VERSION: u8 = 2;
 /// Version of the encoding of outcomes, its first byte.
 pub const OUTCOME_VERSION: u8 = 2;
 /// Version of the encoding of contributions of groups at the first level, its first byte.
@@ -50,7 +52,18 @@ pub fn encode_op(op: &FsOp) -> Bytes {
 
 /// Decodes an operation from a command's payload.
 pub fn decode_op(bytes: &[u8]) -> Result<FsOp, Error> {
-    decode_versioned(bytes, OP_BYTES_MAX)
+    decode_as(if is_tenants(bytes) { TENANT_VERSION } else { VERSION }, bytes, OP_BYTES_MAX)
+}
+
+/// True for a payload that groups execute only within its session's [scope](crate::access::Scope).
+#[must_use]
+pub fn is_tenants(payload: &[u8]) -> bool {
+    payload.first() == Some(&TENANT_VERSION)
+}
+
+/// The mark is the same on all nodes and for all grants, so a repeated command keeps its binding.
+pub(crate) fn mark_as_tenants(payload: &[u8]) -> Bytes {
+    [&[TENANT_VERSION], payload.get(1..).unwrap_or_default()].concat().into()
 }
 
 /// Encodes a decision as a primary's instruction.

@@ -74,6 +74,12 @@ pub fn key_topology() -> Key {
     key(8, 0, &[])
 }
 
+/// The access document.
+#[must_use]
+pub fn key_access() -> Key {
+    key(9, 0, &[])
+}
+
 fn key(tag: u8, id: u64, name: &[u8]) -> Key {
     let mut bytes = Vec::with_capacity(9 + name.len());
     bytes.push(tag);
@@ -215,6 +221,7 @@ impl FsOp {
                     footprint.touch(*home, key_inode(*ino), Mode::Write);
                 }
             }
+            FsOp::Access(_) => footprint.touch(GroupId::GLOBAL, key_access(), Mode::Write),
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::Catalog(_) | FsOp::Ledger { .. } => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
@@ -270,6 +277,7 @@ impl ReadOp {
             | ReadOp::ListXattr { ino } => vec![key_inode(*ino)],
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],
             ReadOp::TestLock { ino, .. } => vec![key_locks(*ino), key_home(*ino)],
+            ReadOp::Access { .. } => vec![key_access()],
             ReadOp::Topology { .. } => vec![key_topology()],
             ReadOp::At { .. } => self.past().map(|(_, op)| op.keys()).unwrap_or_default(),
             ReadOp::Usage

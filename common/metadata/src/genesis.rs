@@ -5,6 +5,7 @@ use multicast::ids::GroupId;
 use crate::error::Error;
 use crate::rows::{Counters, InodeRow, Volume};
 use crate::store::StoreMut;
+use crate::subvolume::Label;
 use crate::types::{Attr, FileKind, InodeId, TimeNs};
 use crate::{keys, rows};
 
@@ -21,6 +22,8 @@ pub struct Genesis {
     pub mode: u16,
     /// The root directory's times. Equal on all replicas.
     pub time: TimeNs,
+    /// All blobs are encrypted. Needs level 5.
+    pub is_encrypted: bool,
 }
 
 /// Writes the first rows of `group` into an empty store: in the global group the root directory, elsewhere none but the
@@ -30,7 +33,7 @@ pub fn genesis<S: StoreMut>(store: &mut S, group: GroupId, genesis: &Genesis) ->
     store.put(keys::volume(), rows::encode(&volume))?;
     let mut counters = Counters::default();
     if group == GroupId::GLOBAL {
-        let root = InodeRow::new(root(genesis));
+        let root = InodeRow::new(root(genesis).labelled(Label::NONE.with_encryption(genesis.is_encrypted)));
         store.put(keys::inode(InodeId::ROOT), rows::encode(&root))?;
         counters = Counters { inode_last: 1, inodes: 1, ..counters };
     }

@@ -176,6 +176,7 @@ impl FsOp {
             | FsOp::CreateNameless { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::Access(_)
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
@@ -236,6 +237,7 @@ impl ReadOp {
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Topology { .. }
+            | ReadOp::Access { .. }
             | ReadOp::At { .. }
             | ReadOp::History
             | ReadOp::Snapshots

@@ -13,7 +13,7 @@
 //! | 08 | symlink | ino | target |
 //! | 09 | xattr | ino, name | value; also an [`InodePolicy`](crate::copies::InodePolicy) |
 //! | 0a | orphan | ino | holders: sessions, sorted |
-//! | 0b | session | session | |
+//! | 0b | session | session | empty, or a [`SessionOwner`](crate::access::SessionOwner) |
 //! | 0c | locks | ino, lock space | [`LockRow`](crate::rows::LockRow)s |
 //! | 0d | locked | session, ino, lock space | |
 //! | 0e | blob | origin, writer, sequence | [`BlobRow`](crate::rows::BlobRow) |
@@ -54,6 +54,7 @@
 //! | 31 | index | | [`Index`](crate::history::index::Index) |
 //! | 32 | name | ino, the complement of the entry's stamp, directory, cookie | |
 //! | 33 | touches | moment, log index | [`Touched`](crate::history::index::Touched) items, one after the other |
+//! | 34 | access | | [`Access`](crate::access::Access); in the global group only |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -292,6 +293,10 @@ pub(crate) fn correction() -> Vec<u8> {
 
 pub(crate) fn backup() -> Vec<u8> {
     vec![0x30]
+}
+
+pub(crate) fn access() -> Vec<u8> {
+    vec![0x34]
 }
 
 pub(crate) fn index() -> Vec<u8> {

@@ -12,7 +12,7 @@ use crate::op::{Change, FsOp};
 use crate::outcome::Outcome;
 use crate::read::{ReadOp, ReadResult};
 use crate::store::{MemStore, StoreMut};
-use crate::subvolume::{ENTRY_GROWTH_MAX, Label};
+use crate::subvolume::ENTRY_GROWTH_MAX;
 use crate::types::{Attr, FileKind, InodeId, TimeNs};
 
 /// A file with more extents is not written here: the group would free them in steps, at times of its own.
@@ -107,7 +107,7 @@ impl LeasedCopy {
     /// The most bytes that an update adds to a subvolume.
     #[must_use]
     pub fn growth(&self, op: &FsOp) -> i128 {
-        let is_labelled = |ino| self.attr(ino).is_some_and(|attr| attr.label() != Label::NONE);
+        let is_labelled = |ino| self.attr(ino).is_some_and(|attr| attr.label().is_subvolume());
         op.growth()
             .filter(|(node, growth)| growth.bytes > 0 && is_labelled(node.ino))
             .map_or(0, |(_, growth)| growth.bytes)

@@ -3,6 +3,7 @@
 //!
 //! This crate is pure: no clock, thread, I/O or ambient randomness.
 
+pub mod access;
 pub mod acl;
 pub mod answer;
 pub mod backup;

@@ -8,6 +8,7 @@ use multicast::ids::{GroupId, LogIndex, SessionId};
 use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
 use serde::de::DeserializeOwned;
 
+use crate::access::{ACCESS_LEVEL, Scope};
 pub use crate::answer::read;
 use crate::error::Error;
 use crate::file_time::Correction;
@@ -44,6 +45,10 @@ pub struct Changes {
     pub emptied: Vec<InodeId>,
     /// Sessions that have lost the leases of a journal without knowing it. Their copies must stop answering.
     pub revoked: Vec<SessionId>,
+    /// Sessions that were opened, with their owners' identities.
+    pub opened: Vec<(SessionId, String)>,
+    /// This group's contribution refuses a tenant's command, so the tenant must not be subscribed to its keys.
+    pub refuses_tenant: bool,
 }
 
 /// The unfinished commands beside an executing one.
@@ -95,6 +100,8 @@ pub struct Namespace<S> {
     pub(crate) correction: Option<Correction>,
     /// The executing command has its time from a correction, in any of its destinations.
     pub(crate) is_time_corrected: bool,
+    /// Present while a tenant's command executes.
+    pub(crate) scope: Option<Scope>,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -113,6 +120,7 @@ impl<S: StoreMut> Namespace<S> {
             changes: Changes::default(),
             failure: None,
             undo: None,
+            scope: None,
             touched: Vec::new(),
             is_in_journal: false,
             is_time_corrected: false,
@@ -157,8 +165,8 @@ impl<S: StoreMut> Namespace<S> {
     /// As [`Namespace::contribute`]. `is_contended`: another unfinished command is about to change something that this
     /// one changes.
     fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
-        let contribution = match admit(command).ok().filter(|op| op.level() <= self.level) {
-            Some(op) => self.contribution_unless_leased(&op).and_then(|mut part| {
+        let contribution = match admit(command).ok().filter(|op| level_of(command, op) <= self.level) {
+            Some(op) => self.in_scope_of(command, |this| this.contribution_unless_leased(&op)).and_then(|mut part| {
                 if part.refusals.is_empty() && !is_contended {
                     part.facts.directories = self.changing_directories(&op)?;
                 }
@@ -167,6 +175,9 @@ impl<S: StoreMut> Namespace<S> {
             // Every destination detects the invalid payload itself when it executes.
             None => Ok(Contribution { level: self.level, ..Contribution::default() }),
         };
+        let is_accepted =
+            self.level >= ACCESS_LEVEL && contribution.as_ref().is_ok_and(|part| part.refusals.is_empty());
+        self.changes.refuses_tenant |= !is_accepted && codec::is_tenants(&command.payload);
         let time = self.correction.map(|_| self.now);
         self.record_failure(contribution.map(|part| codec::encode_contribution(&Contribution { time, ..part })))
     }
@@ -188,8 +199,9 @@ impl<S: StoreMut> Namespace<S> {
         self.now = now;
         // Deferred work has changed nothing that programs see.
         self.touched.clear();
-        let outcome =
-            self.run(now, around, command, contributions).and_then(|done| self.record_touched().map(|()| done));
+        let outcome = self
+            .in_scope_of(command, |this| this.run(now, around, command, contributions))
+            .and_then(|done| self.record_touched().map(|()| done));
         let own = self.changes.keys.len();
         self.moment = self.group_moment;
         let drained = self.drain(around.locked);
@@ -236,7 +248,11 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn open_beside(&mut self, locked: LockedKeys<'_>, session: SessionId) {
-        let done = self.finish_closing(locked, session).and_then(|()| self.put(keys::session(session), Vec::new()));
+        let done = self.finish_closing(locked, session).and_then(|()| {
+            // A renewal keeps the owner.
+            let row = self.store.get(&keys::session(session))?;
+            self.put(keys::session(session), row.unwrap_or_default())
+        });
         self.record_failure(done);
     }
 
@@ -320,9 +336,13 @@ impl<S: StoreMut> Namespace<S> {
         };
         let session = command.id.session;
         let mut far = Vec::new();
-        let is_known = op.level() <= self.level;
+        let is_known = level_of(command, &op) <= self.level;
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
+        } else if !command.is_multi_group()
+            && let Some(errno) = self.scope_refusal(&op)?
+        {
+            return Ok(Err(OpError::Errno(errno)));
         } else if let FsOp::Batch(batch) = &op {
             (self.updates, self.is_in_journal) = (batch.entries.len().max(1), true);
             let outcome = self.run_batch(now, session, batch, around);
@@ -333,7 +353,7 @@ impl<S: StoreMut> Namespace<S> {
         } else if !op.outline().is_joint {
             (self.run_alone(now, session, &op)?, false)
         } else if command.is_multi_group() {
-            let knows = |part: &Contribution| op.level() <= part.level;
+            let knows = |part: &Contribution| level_of(command, &op) <= part.level;
             let contributions = received(command, contributions).filter(|parts| parts.iter().all(knows));
             far = contributions.iter().flatten().flat_map(|part| self.remote_directories(now, &op, part)).collect();
             self.run_joint(now, session, &op, contributions)?
@@ -443,11 +463,14 @@ impl<S: StoreMut> Namespace<S> {
     /// As [`Namespace::contribution`], for a command of several groups. Leased inodes may change at any moment, so
     /// nothing is said about them.
     fn contribution_unless_leased(&self, op: &FsOp) -> Result<Contribution, Error> {
-        if self.level < JOURNAL_LEVEL || self.leases_against(op)?.is_empty() {
-            return self.contribution(op);
-        }
+        let refusal = match self.scope_refusal(op)? {
+            // The first rank, so that no other refusal tells more.
+            Some(errno) => EarlyExit::errno(Rank::Malformed, errno),
+            None if self.level < JOURNAL_LEVEL || self.leases_against(op)?.is_empty() => return self.contribution(op),
+            None => EarlyExit::again(),
+        };
         let mut part = Contribution { level: self.level, ..Contribution::default() };
-        verdict::note::<()>(&mut part.refusals, Err(EarlyExit::again()))?;
+        verdict::note::<()>(&mut part.refusals, Err(refusal))?;
         Ok(part)
     }
 
@@ -493,6 +516,7 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::Publish(publish) => self.publish_new(now, session, publish),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
+            FsOp::Access(change) => self.change_access(change),
             FsOp::SetData { regions, .. } => self.set_data(regions),
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
             FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
@@ -591,6 +615,11 @@ impl<S: StoreMut> Machine for Namespace<S> {
         self.open_beside(context.locked, session);
     }
 
+    fn session_owned(&mut self, session: SessionId, owner: &Bytes) {
+        let done = self.set_owner(session, owner);
+        self.record_failure(done);
+    }
+
     fn session_closed(&mut self, context: &Context, session: SessionId) {
         self.enter(context);
         self.close_beside(context.locked, session);
@@ -679,6 +708,8 @@ impl<S: StoreMut> Namespace<S> {
     pub(crate) fn subject(&self, node: NodeRef) -> OpResult<InodeRow> {
         match self.inode(node.ino)? {
             Some(row) if row.attr.kind == node.kind => Ok(row),
+            // The ancestors in a tenant's rename may be anybody's inodes.
+            Some(row) if !self.may_read(row.attr.label()) => Err(EarlyExit::errno(Rank::Malformed, Errno::Forbidden)),
             Some(row) => Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))),
             None => Err(self.absent(node.ino)?),
         }
@@ -723,6 +754,11 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
     validate(&op)?;
     // Undeclared keys would escape ordering.
     if op.destinations() == command.destinations { Ok(op) } else { Err(Errno::Malformed) }
+}
+
+/// The lowest level at which a command may execute.
+fn level_of(command: &Command, op: &FsOp) -> Level {
+    if codec::is_tenants(&command.payload) { op.level().max(ACCESS_LEVEL) } else { op.level() }
 }
 
 /// Decodes every destination's contribution; `None` if one is missing or makes no sense.

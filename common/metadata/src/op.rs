@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::access::{ACCESS_LEVEL, AccessChange};
 use crate::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::history::{CatalogChange, HISTORY_LEVEL, Retention};
@@ -555,6 +556,8 @@ pub enum FsOp {
     },
     /// Gives a name to a finished file, or removes the name, under a condition.
     Publish(Publish),
+    /// Changes the [access document](crate::access::Access), in the global group.
+    Access(Box<AccessChange>),
 }
 
 impl FsOp {
@@ -573,6 +576,7 @@ impl FsOp {
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
+            FsOp::Access(_) => ACCESS_LEVEL,
             FsOp::Publish(_) => PUBLISH_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,

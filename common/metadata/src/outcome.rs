@@ -56,6 +56,10 @@ pub enum Errno {
     Malformed,
     /// ENOLCK: too many byte-range locks on one inode.
     NoLocks,
+    /// EACCES, for a tenant outside its subvolumes.
+    Forbidden,
+    /// EROFS, for a tenant that may only read the subvolume.
+    ReadOnly,
 }
 
 /// Why an update changed nothing.

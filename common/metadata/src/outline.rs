@@ -100,6 +100,7 @@ impl FsOp {
             FsOp::ReleaseOrphans { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::Access(_)
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }

@@ -8,9 +8,11 @@ use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use serde::{Deserialize, Serialize};
 
+use crate::access::{Denial, Introduction, KeyVersion, Secret, Voucher, Welcome};
 use crate::operate::{Directory, Operated, Operation};
 use crate::outcome::{Done, Outcome};
 use crate::read::{ReadOp, ReadResult};
+use crate::subvolume::{Amount, Label, Room};
 use crate::types::InodeId;
 
 /// Version of these messages; the channel's hello compares it.
@@ -107,6 +109,26 @@ pub enum Request {
     /// Tells a voter which removed files the session may need. Answered by [`Reply::Alive`]. Only where the
     /// connection's dialect is [`DIALECT_OF_HOLDINGS`] or higher.
     Holding(Holding),
+    /// The first request on a tenant's channel. This and the next two need dialect 5.
+    Introduce(Introduction),
+    /// A key of an encrypted subvolume.
+    Key {
+        /// The subvolume.
+        label: Label,
+        /// `None` for the one with which new blobs are encrypted.
+        version: Option<KeyVersion>,
+        /// For a tenant whose clone has blobs of that subvolume.
+        voucher: Option<Voucher>,
+    },
+    /// Has the node rebalance a quota for a tenant, who could otherwise forge shares.
+    MakeRoom {
+        /// The subvolume.
+        label: Label,
+        /// The group that has refused an update.
+        group: GroupId,
+        /// What that update adds.
+        growth: Amount,
+    },
 }
 
 /// A session's promise that, of the inodes removed up to certain indexes, it needs none but those that it lists.
@@ -135,6 +157,8 @@ pub enum ToClient {
     /// The levels of the groups that have replicas here. Sent first on a connection, and again before each `Alive`.
     /// Only where the connection's dialect is 2 or higher.
     Levels(Vec<(GroupId, Level)>),
+    /// For a tenant, before the reply that names their blobs.
+    Vouchers(Vec<Voucher>),
 }
 
 /// Progress and invalidations from a subscribed group.
@@ -258,4 +282,15 @@ pub enum Reply {
     Members(Directory),
     /// To `Operate`.
     Operated(Operated),
+    /// To `Introduce`.
+    Introduced {
+        /// That of the node's access document. Another node may have a newer one.
+        version: u64,
+        /// After a denial the channel ends.
+        result: Result<Box<Welcome>, Denial>,
+    },
+    /// To `Key`. A node that lacks the master key answers `Invalid`.
+    Key(KeyVersion, Secret),
+    /// To `MakeRoom`.
+    Room(Room),
 }

@@ -6,6 +6,7 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
+use crate::access::Access;
 use crate::backup::Backup;
 use crate::codec;
 use crate::compaction::Layout;
@@ -176,6 +177,11 @@ pub enum ReadOp {
         /// The page.
         page: Box<PageRequest>,
     },
+    /// The access document, from the global group. Requires level 5.
+    Access {
+        /// The version that the client has.
+        known: u64,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -303,6 +309,8 @@ pub enum ReadAnswer {
         /// No further entries.
         end: bool,
     },
+    /// To `Access`; `None` if the client has this very version.
+    Access(Option<Box<Access>>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -343,6 +351,7 @@ impl ReadAnswer {
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
+            | ReadAnswer::Access(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
     }
@@ -389,6 +398,7 @@ impl ReadAnswer {
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
+            | ReadAnswer::Access(_)
             | ReadAnswer::Topology(_) => {}
         }
     }

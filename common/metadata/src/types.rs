@@ -16,9 +16,13 @@ pub const SYMLINK_BYTES_MAX: usize = 4095;
 pub const LINKS_MAX: u32 = 65_000;
 /// Largest file, in bytes.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
-/// Largest blob, in bytes.
+/// Largest content of a blob, in bytes.
 pub const BLOB_BYTES_MAX: u32 = 4 << 20;
 
+/// An encrypted blob consists of frames with so many bytes of content, and so many more.
+pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
+
+const BLOB_COUNTER_BITS: u32 = 40;
 const COUNTER_BITS: u32 = 48;
 
 /// A global, permanent inode number: the group where the inode was born and that group's counter.
@@ -225,7 +229,7 @@ impl Attr {
         i128::from(time.0) + if is_next { 1 << 64 } else { 0 }
     }
 
-    fn is_device(&self) -> bool {
+    pub(crate) fn is_device(&self) -> bool {
         matches!(self.kind, FileKind::CharDevice | FileKind::BlockDevice)
     }
 
@@ -281,8 +285,36 @@ pub struct BlobId {
     pub origin: u16,
     /// The session that wrote it.
     pub writer: u64,
-    /// That session's own counter.
+    /// The label of the file for which it was written, above that session's own counter.
     pub sequence: u64,
+}
+
+impl BlobId {
+    /// See [`BlobId::sequence`].
+    #[must_use]
+    pub fn sequence_of(label: Label, counter: u64) -> u64 {
+        u64::from(label.0) << BLOB_COUNTER_BITS | counter
+    }
+
+    /// Chooses the blob's key, and the tenants who may fetch it. Older releases write [`Label::NONE`] everywhere.
+    #[must_use]
+    pub fn label(self) -> Label {
+        Label((self.sequence >> BLOB_COUNTER_BITS) as u32)
+    }
+
+    /// Orders the blobs of one writer.
+    #[must_use]
+    pub fn counter(self) -> u64 {
+        self.sequence & ((1 << BLOB_COUNTER_BITS) - 1)
+    }
+
+    /// The bytes of files in this blob, if its object has `stored_len`.
+    #[must_use]
+    pub fn content_len(self, stored_len: u32) -> u32 {
+        let (content, overhead) = FRAME_BYTES;
+        let (full, rest) = (stored_len / (content + overhead), stored_len % (content + overhead));
+        if self.label().is_encrypted() { full * content + rest.saturating_sub(overhead) } else { stored_len }
+    }
 }
 
 impl fmt::Display for BlobId {
@@ -297,12 +329,20 @@ impl fmt::Display for BlobId {
 pub struct BlobRange {
     /// The blob.
     pub blob: BlobId,
-    /// The blob's whole length, in bytes.
+    /// The length of the blob's object, in bytes.
     pub blob_len: u32,
     /// CRC32C of the whole blob.
     pub crc32c: u32,
-    /// Where in the blob the extent's bytes begin.
+    /// Where in the blob's content the extent's bytes begin.
     pub start: u32,
+}
+
+impl BlobRange {
+    /// See [`BlobId::content_len`].
+    #[must_use]
+    pub fn content_len(&self) -> u32 {
+        self.blob.content_len(self.blob_len)
+    }
 }
 
 /// A byte range of a file. Extents of one file never overlap; what none covers is a hole.
@@ -337,4 +377,15 @@ pub enum Content {
         /// True if the answer was cut at its limit: ask again from the end of the last one of either.
         more: bool,
     },
+}
+
+impl Content {
+    /// The blob of each extent that has one.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
+        let extents = match self {
+            Content::Inline(_) => &[][..],
+            Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
+        };
+        extents.iter().filter_map(|extent| Some(extent.source?.blob))
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use multicast::ids::GroupId;
 
+use crate::access::{AccessChange, is_machine_name};
 use crate::birth::Birth;
 use crate::compaction::{MovedRange, RANGES_MAX, Rewrite};
 use crate::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
@@ -64,6 +65,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             entry_name(to_name)?;
             rename_chains(op).map(|_| ()).ok_or(Errno::Malformed)
         }
+        FsOp::Access(change) => match &**change {
+            AccessChange::Join { name, .. } if !is_machine_name(name) => Err(Errno::Invalid),
+            _ => Ok(()),
+        },
         FsOp::Publish(op) => publish(op),
         FsOp::SetAttr { set, .. } => match set.size {
             Some(size) if size > FILE_BYTES_MAX => Err(Errno::FileTooBig),
@@ -107,7 +112,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             if has_content && usize::from(policy.sync) <= policy.regions.len() { Ok(()) } else { Err(Errno::Invalid) }
         }
         FsOp::Missing { blobs, .. } => {
-            let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.len <= BLOB_BYTES_MAX);
+            let fits =
+                blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.id.content_len(blob.len) <= BLOB_BYTES_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Replicate { reports, claim, .. } => {
@@ -262,8 +268,8 @@ fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> 
     let is_valid = ranges.len() <= RANGES_MAX
         && ranges.iter().all(|range| range.len > 0 && end(range) <= FILE_BYTES_MAX)
         && ranges.is_sorted_by(|one, next| end(one) <= next.offset)
-        && (ranges.is_empty() || bytes == u64::from(blob.len))
-        && blob.len <= BLOB_BYTES_MAX
+        && (ranges.is_empty() || bytes == u64::from(blob.id.content_len(blob.len)))
+        && blob.id.content_len(blob.len) <= BLOB_BYTES_MAX
         // Two policies and the origin.
         && places.len() <= 2 * REGIONS_MAX + 1
         && places.is_sorted_by(|one, next| one < next);
@@ -291,8 +297,8 @@ fn change(change: &Change) -> Result<(), Errno> {
         Change::Inline { .. } | Change::Tail { .. } => Ok(()),
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
-            let inside = end.is_some_and(|end| end <= u64::from(source.blob_len));
-            if len == 0 || !inside || source.blob_len > BLOB_BYTES_MAX { Err(Errno::Malformed) } else { Ok(()) }
+            let inside = end.is_some_and(|end| end <= u64::from(source.content_len()));
+            if len == 0 || !inside || source.content_len() > BLOB_BYTES_MAX { Err(Errno::Malformed) } else { Ok(()) }
         }
         Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => {
             if len == 0 {

@@ -320,6 +320,11 @@ impl FrameReceiver {
         self.decoder.limit(len_bytes_max);
     }
 
+    /// Raises the limit again. The peer must wait for a reply before it sends a longer frame.
+    pub fn allow_frames(&mut self, len_bytes_max: usize) {
+        self.decoder.allow(len_bytes_max);
+    }
+
     /// The next frame; `None` when the peer has finished. Safe to cancel. A frame may share memory with its
     /// neighbours: copy what is to be kept for long.
     pub async fn recv(&mut self) -> Result<Option<Bytes>> {

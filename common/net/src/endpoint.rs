@@ -192,6 +192,8 @@ struct EndpointInner {
     incoming: tokio::sync::Mutex<mpsc::Receiver<Incoming>>,
     connections: AtomicUsize,
     client_connections: AtomicUsize,
+    /// The name of each accepted connection of a tenant.
+    tenants: Mutex<Vec<Weak<str>>>,
     handshakes: AtomicUsize,
     local: SocketAddr,
 }
@@ -235,6 +237,7 @@ impl Endpoint {
             incoming: tokio::sync::Mutex::new(incoming),
             connections: AtomicUsize::new(0),
             client_connections: AtomicUsize::new(0),
+            tenants: Mutex::default(),
             handshakes: AtomicUsize::new(0),
         });
         let (alive, ended) = watch::channel(());
@@ -562,7 +565,12 @@ async fn serve(
     };
     drop((handshake, permit));
     let _counted = CountGuard::new(&shared.connections);
-    let is_client = peer.role == Role::Client;
+    let tenant = (peer.role == Role::Tenant).then(|| Arc::from(peer.name.as_str()));
+    if tenant.as_ref().is_some_and(|name| !count_tenant(&shared, name)) {
+        tracing::debug!(%address, %peer, "connection refused: tenants have too many");
+        return quic.close(BUSY, b"too many connections of tenants");
+    }
+    let is_client = peer.role != Role::Node;
     let _client = is_client.then(|| CountGuard::new(&shared.client_connections));
     if is_client && shared.client_connections.load(Ordering::Relaxed) > shared.limits.client_connections_max {
         tracing::warn!(%address, %peer, "connection refused: too many clients; unmount those that are not needed");
@@ -585,6 +593,16 @@ async fn serve(
         }
         _ = ended.changed() => {}
     }
+}
+
+/// Counts a connection while `name` lives. One tenant gets half of the clients' connections, and all three quarters.
+fn count_tenant(shared: &EndpointInner, name: &Arc<str>) -> bool {
+    let (mut all, max) = (shared.tenants.lock(), shared.limits.client_connections_max);
+    all.retain(|known| known.strong_count() > 0);
+    let own = all.iter().filter(|known| known.upgrade().as_ref() == Some(name)).count();
+    let has_room = own < max / 2 && all.len() < max / 4 * 3;
+    all.extend(has_room.then(|| Arc::downgrade(name)));
+    has_room
 }
 
 /// Hands over the channels of a connection until it ends or the peer breaks the rules.

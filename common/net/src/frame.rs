@@ -31,6 +31,10 @@ impl Decoder {
         self.len_bytes_max = self.len_bytes_max.min(len_bytes_max);
     }
 
+    pub(crate) fn allow(&mut self, len_bytes_max: usize) {
+        self.len_bytes_max = len_bytes_max;
+    }
+
     /// Appends the frames that `chunk` completes.
     pub(crate) fn push(&mut self, mut chunk: Bytes, frames: &mut VecDeque<Bytes>) -> Result<()> {
         loop {

@@ -41,12 +41,14 @@ pub enum Role {
     Node,
     /// A mount or a tool; only dials.
     Client,
+    /// A client with limited rights. Older releases cannot parse its name, so they never take it for another role.
+    Tenant,
 }
 
 /// A verified role and name, written `node.us-1.globalfs`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName {
-    /// Node or client.
+    /// The role.
     pub role: Role,
     /// One DNS label.
     pub name: String,
@@ -69,6 +71,7 @@ impl fmt::Display for Role {
         f.write_str(match self {
             Role::Node => "node",
             Role::Client => "client",
+            Role::Tenant => "tenant",
         })
     }
 }
@@ -87,7 +90,8 @@ impl FromStr for PeerName {
         let role = match parts.next() {
             Some("node") => Role::Node,
             Some("client") => Role::Client,
-            _ => return Err(Error::Invalid(format!("{text:?} names neither a node nor a client"))),
+            Some("tenant") => Role::Tenant,
+            _ => return Err(Error::Invalid(format!("{text:?} names no node, client or tenant"))),
         };
         let (Some(name), Some(DOMAIN)) = (parts.next(), parts.next()) else {
             return Err(Error::Invalid(format!("{text:?} is not of the form {role}.NAME.{DOMAIN}")));
@@ -290,6 +294,11 @@ impl Identity {
         replace(certificate, self.certificate_pem.as_bytes(), 0o644)
     }
 
+    /// The certificate and its private key, as their files have them.
+    pub fn pem(&self) -> (&str, &str) {
+        (&self.certificate_pem, &self.key_pem)
+    }
+
     /// Role and name in the certificate.
     pub fn peer_name(&self) -> &PeerName {
         &self.peer
@@ -372,7 +381,7 @@ fn member_params(cluster: &str, peer: &PeerName) -> Result<CertificateParams> {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = match peer.role {
         Role::Node => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
-        Role::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
+        Role::Client | Role::Tenant => vec![ExtendedKeyUsagePurpose::ClientAuth],
     };
     params.use_authority_key_identifier_extension = true;
     Ok(params)

@@ -62,6 +62,12 @@ pub async fn accept_https(
     let secured = acceptor.accept(stream).await.map_err(|error| Error::Lost(error.to_string()))?;
     let chain = secured.get_ref().1.peer_certificates().unwrap_or_default();
     identity.denylist.check(chain).map_err(Error::Refused)?;
+    if !chain
+        .first()
+        .is_some_and(|first| crate::pki::verified_name(first).is_ok_and(|(peer, _)| peer.role != Role::Tenant))
+    {
+        return Err(Error::Refused("a tenant's certificate does not open the console".into()));
+    }
     match standing(&identity.trust, chain)? {
         CertificateStatus::Valid => Ok(secured),
         _ => Err(Error::Invalid("the browser's certificate is revoked".into())),

@@ -14,7 +14,7 @@ const CHUNKS_MAX: u64 = 4 << 20;
 
 /// The chunk size for a cache of this capacity.
 pub(super) fn chunk_bytes(capacity: u64) -> usize {
-    (capacity / CHUNKS_MAX).next_power_of_two().clamp(CHUNK_BYTES_MIN, crate::BLOB_LEN_BYTES_MAX.into()) as usize
+    (capacity / CHUNKS_MAX).next_power_of_two().clamp(CHUNK_BYTES_MIN, crate::FULL_BLOB_BYTES.into()) as usize
 }
 
 /// Whether a read may wait for the disk.

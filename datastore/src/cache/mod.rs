@@ -420,7 +420,7 @@ impl Index {
     }
 
     fn forget_blocks(&mut self, id: BlobId, victims: &mut Vec<Part>) {
-        for block in 0..(BLOB_LEN_BYTES_MAX / BLOCK_BYTES) as u8 {
+        for block in 0..BLOB_LEN_BYTES_MAX.div_ceil(BLOCK_BYTES) as u8 {
             self.forget(&(id, Some(block)), victims);
         }
     }

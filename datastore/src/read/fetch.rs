@@ -84,16 +84,17 @@ impl StoreInner {
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
-        let shared = self.fetch_shared(blob, None).await.map(SharedData::into_bytes);
+        let shared = match self.relay() {
+            Some(relay) => Some(self.fetch_relayed(relay, blob).await?),
+            None => self.fetch_shared(blob, None).await.map(SharedData::into_bytes),
+        };
         // A second copy among the cache nodes would push out another blob's only one.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let data = match shared {
             Some(data) => data,
             None => self.fetch_from_buckets(blob, deadline).await?,
         };
-        if let Some(backend) = self.backends.get(blob.id.origin) {
-            backend.ahead.arrived(blob.len_bytes, started.elapsed());
-        }
+        self.with_ahead(blob.id.origin, |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
         if !is_kept_by_peer {
             self.cache_blob(blob, &data, true).await;
         }

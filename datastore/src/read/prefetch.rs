@@ -1,14 +1,14 @@
 //! Fetches blobs before they are read, with the requests and memory that readers leave.
 
-use crate::{BLOB_LEN_BYTES_MAX, BlobRef, BlobStore};
+use crate::{BlobRef, BlobStore, FULL_BLOB_BYTES};
 
 impl BlobStore {
     /// How many bytes to fetch ahead of a sequential reader that is at `blob`: those of `blobs_min` full blobs, or more
     /// where that helps.
     #[must_use]
     pub fn window_bytes(&self, blob: &BlobRef, blobs_min: usize) -> u64 {
-        let backend = self.shared.backends.get(blob.id.origin).filter(|_| blobs_min > 0);
-        backend.map_or(blobs_min, |backend| backend.ahead.blobs(blobs_min)) as u64 * u64::from(BLOB_LEN_BYTES_MAX)
+        let blobs = (blobs_min > 0).then(|| self.shared.with_ahead(blob.id.origin, |ahead| ahead.blobs(blobs_min)));
+        blobs.flatten().unwrap_or(blobs_min) as u64 * u64::from(FULL_BLOB_BYTES)
     }
 
     /// The bytes that the local cache can hold.

@@ -15,7 +15,7 @@ use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::lru::Lru;
 use crate::store::StoreInner;
-use crate::{BLOB_LEN_BYTES_MAX, BlobRef, BlobStore, BlockTable, Part, Result, SharedData};
+use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData};
 
 /// A blob is fetched whole at the next miss after this many: a request takes about as long as half a blob's bytes.
 const MISSES_MAX: u8 = 3;
@@ -42,7 +42,7 @@ impl History {
     /// Remembers as many blobs as the cache can hold. Misses that are further apart are no reason to fetch a blob whole:
     /// it would be evicted before its next use.
     pub(crate) fn new(cache_bytes: u64) -> History {
-        let blobs_max = (cache_bytes / u64::from(BLOB_LEN_BYTES_MAX)).clamp(BLOBS_MIN, BLOBS_MAX) as usize;
+        let blobs_max = (cache_bytes / u64::from(FULL_BLOB_BYTES)).clamp(BLOBS_MIN, BLOBS_MAX) as usize;
         History { blobs: Mutex::new(Lru::new()), blobs_max }
     }
 

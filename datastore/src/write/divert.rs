@@ -46,13 +46,17 @@ impl BlobStore {
     /// True while the local bucket is skipped after failures, or has not been usable yet.
     #[must_use]
     pub fn is_local_away(&self) -> bool {
-        self.shared.backends.get(self.shared.local).is_none_or(|backend| backend.breaker.is_open())
+        self.shared.relay().is_none()
+            && self.shared.backends.get(self.shared.local).is_none_or(|backend| backend.breaker.is_open())
     }
 
     /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
     #[must_use]
     pub fn further(&self, regions: &[Region]) -> Vec<Region> {
-        let holds = |one, other| self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other));
+        let holds = |one, other| match self.shared.relay() {
+            Some(relay) => relay.describe(one).zip(relay.describe(other)).is_some_and(|(one, other)| one.1 == other.1),
+            None => self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other)),
+        };
         let mut distinct = vec![self.shared.local];
         for &region in regions {
             if distinct.iter().all(|&known| known != region && !holds(known, region) && !holds(region, known)) {
@@ -71,7 +75,7 @@ impl BlobStore {
         targets: &Targets,
     ) -> Result<Region> {
         let local = pin!(targets.record(blob.id.origin, self.put_described(blob, data.clone())));
-        let Some(fallback) = fallback else { return local.await };
+        let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else { return local.await };
         let away = pin!(async {
             while !self.is_local_away() {
                 tokio::time::sleep(POLL_INTERVAL).await;

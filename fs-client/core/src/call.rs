@@ -278,6 +278,9 @@ impl Call {
             | Reply::Read { .. }
             | Reply::Status(_)
             | Reply::Members(_)
+            | Reply::Introduced { .. }
+            | Reply::Key(..)
+            | Reply::Room(_)
             | Reply::Operated(_) => {
                 return Err(CallError::Refused(node, format!("unexpected type of reply about group {}", self.group)));
             }

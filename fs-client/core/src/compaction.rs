@@ -170,7 +170,8 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
         if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob, uses.get(&blob.id)?))) {
             // Pieces of other files, or of other parts of this one, are taken to be as long as these.
             let elsewhere = piece.references.saturating_sub(used.pieces).saturating_mul(used.bytes / used.pieces);
-            *is_chosen |= used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.len) * 2 / 3;
+            *is_chosen |=
+                used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.id.content_len(blob.len)) * 2 / 3;
         }
     }
 }

@@ -86,7 +86,9 @@ impl FileMap {
         pieces.sort_by_key(|piece| piece.offset);
         let sane = |piece: &Piece| {
             let fits = match &piece.source {
-                Source::Blob(range) => u64::from(range.start).saturating_add(piece.len) <= u64::from(range.blob_len),
+                Source::Blob(range) => {
+                    u64::from(range.start).saturating_add(piece.len) <= u64::from(range.content_len())
+                }
                 Source::Inline(_) | Source::Zeros => true,
             };
             fits && piece.offset.checked_add(piece.len).is_some()

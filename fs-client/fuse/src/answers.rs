@@ -165,7 +165,7 @@ impl EntryReplier {
     }
 
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
-        let mut shown = file_attr(&self.fs.attrs().show(attr));
+        let mut shown = file_attr(&self.fs, &self.fs.attrs().show(attr));
         if attr.kind == FileKind::Directory {
             shown.ino = INodeNo(self.aliases.show(attr.ino, self.parent.0, &self.name));
         }

@@ -47,7 +47,7 @@ impl FuseFilesystem {
             && self.is_settled()
             && !self.caches.is_closed(number.0)
         {
-            let shown = file_attr(&shown);
+            let shown = file_attr(&self.fs, &shown);
             return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
         }
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
@@ -65,7 +65,7 @@ impl FuseFilesystem {
         };
         self.answer_to(req, work, move |seen| {
             give(seen.map(|(attr, shown)| {
-                let shown = file_attr(&shown);
+                let shown = file_attr(&fs, &shown);
                 (attr_ttl(&fs, &caches, number, &attr, &shown, true), shown)
             }));
         });
@@ -92,9 +92,10 @@ impl FuseFilesystem {
             let node = fs.writes().settled_node(ino).await?;
             if set == SetAttr::default() { fs.attrs().stat(node).await } else { fs.attrs().set_attr(node, set).await }
         };
+        let fs = self.fs.clone();
         self.answer_to(req, work, move |attr| match attr {
             // No lease: the kernel takes this reply as current even if an invalidation has overtaken it.
-            Ok(attr) => reply.attr(&NO_TTL, &file_attr(&attr)),
+            Ok(attr) => reply.attr(&NO_TTL, &file_attr(&fs, &attr)),
             Err(error) => reply.error(errno(error)),
         });
     }

@@ -30,7 +30,7 @@ use crate::{FuseFilesystem, configure, errno, timing};
 
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        *self.missing.lock() = configure(config, !self.fs.is_mirror());
+        *self.missing.lock() = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
         Ok(())
     }
 
@@ -40,6 +40,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Lookup, req, parent, name);
         self.look_up(req, parent, name, reply);
     }
@@ -50,6 +51,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn getattr(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        let number = self.number(number);
         let _span = self.begin(RequestKind::GetAttr, req, number);
         self.get_attr(req, number, fh, move |attr| reply_attr(attr, reply));
     }
@@ -63,6 +65,7 @@ impl Filesystem for FuseFilesystem {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
+        let number = self.number(number);
         let _span = self.begin(RequestKind::GetAttr, req, number);
         self.get_attr(req, number, fh, move |attr| reply_statx(attr, reply));
     }
@@ -86,6 +89,7 @@ impl Filesystem for FuseFilesystem {
         drops_privileges: bool,
         reply: ReplyAttr,
     ) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::SetAttr, req, ino);
         let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
         let set = SetAttr { mode, uid, gid, size, atime, mtime, kill_privileges: drops_privileges };
@@ -110,6 +114,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, name);
         match new_node(mode, rdev) {
             Ok(node) => self.make(req, parent, name, new_entry(node, mode, umask, owner), reply),
@@ -127,17 +132,20 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, name);
         let node = NewNode::Directory { placement: None };
         self.make(req, parent, name, new_entry(node, mode, umask, owner), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Remove, req, parent, name);
         self.remove(req, parent, name, false, reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Remove, req, parent, name);
         self.remove(req, parent, name, true, reply);
     }
@@ -151,6 +159,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, link_name);
         let node = NewNode::Symlink { target: to_name(target.as_os_str()) };
         self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
@@ -167,6 +176,8 @@ impl Filesystem for FuseFilesystem {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        let parent = self.number(parent);
+        let newparent = self.number(newparent);
         let _span = self.begin_at(RequestKind::Rename, req, parent, name);
         match rename_mode(flags, owner) {
             Ok(mode) => self.rename_entry(
@@ -181,6 +192,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let newparent = self.number(newparent);
         let _span = self.begin(RequestKind::Link, req, ino);
         self.link_inode(req, ino, newparent, newname, reply);
     }
@@ -202,6 +214,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Create, req, parent, name);
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
@@ -219,6 +232,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        let parent = self.number(parent);
         let _span = self.begin(RequestKind::Create, req, parent);
         self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
     }
@@ -284,30 +298,36 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::OpenDir, req, ino);
         self.open_directory(req, ino, reply);
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::ReadDir, req, ino);
         self.list(req, ino, fh, offset, reply);
     }
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::ReadDir, req, ino);
         self.list_with_attrs(req, ino, fh, offset, reply);
     }
 
     fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        let ino = self.number(ino);
         self.release_directory(ino, fh);
         reply.ok();
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let ino = self.number(ino);
         self.sync_directory(req, ino, reply);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Other, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         self.answer_to(req, async move { fs.attrs().usage(fs.node(ino)).await }, move |usage| {
@@ -325,16 +345,19 @@ impl Filesystem for FuseFilesystem {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
         self.set_xattr(req, ino, name, value, xattr_condition(flags), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
         self.get_xattr(req, ino, name, size, reply);
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let work = async move { fs.attrs().xattr_names(fs.writes().settled_node(ino).await?).await };
@@ -342,6 +365,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
         let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
         let work = async move {
@@ -368,6 +392,7 @@ impl Filesystem for FuseFilesystem {
         pid: u32,
         reply: ReplyLock,
     ) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Lock, req, ino);
         let (owner, range) = (lock_owner.0, LockRange { start, end });
         match lock_kind(typ) {
@@ -389,6 +414,7 @@ impl Filesystem for FuseFilesystem {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
+        let ino = self.number(ino);
         let _span = self.begin(RequestKind::Lock, req, ino);
         let (owner, range) = (lock_owner.0, LockRange { start, end });
         match lock_kind(typ) {

@@ -15,6 +15,7 @@ use crate::signals::{is_owner_or_root, user_of};
 const COMMIT: &str = "system.globalfs.commit.";
 const READ_ONLY: &str = "system.globalfs.remounted.ro";
 const WRITABLE: &str = "system.globalfs.remounted.rw";
+const TOP: &str = "system.globalfs.top";
 
 /// A request to a mount's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub enum Control {
         /// The mount's new state.
         is_read_only: bool,
     },
+    /// The path in the volume of the directory that is mounted. Fails with `ESTALE` if that was moved.
+    Top,
 }
 
 /// The answer to [`Control::Commit`].
@@ -47,6 +50,7 @@ impl Control {
     #[must_use]
     pub fn attribute(self) -> String {
         match self {
+            Control::Top => TOP.into(),
             Control::Commit { wait } => format!("{COMMIT}{}", wait.as_millis()),
             Control::Remounted { is_read_only } => if is_read_only { READ_ONLY } else { WRITABLE }.into(),
         }
@@ -54,6 +58,7 @@ impl Control {
 
     pub(super) fn parse(attribute: &std::ffi::OsStr) -> Option<Control> {
         match attribute.to_str()? {
+            TOP => Some(Control::Top),
             READ_ONLY => Some(Control::Remounted { is_read_only: true }),
             WRITABLE => Some(Control::Remounted { is_read_only: false }),
             name => Some(Control::Commit { wait: Duration::from_millis(name.strip_prefix(COMMIT)?.parse().ok()?) }),
@@ -68,6 +73,7 @@ impl FuseFilesystem {
         let is_stranger = !is_trusted && user_of(req.pid()).is_some();
         let work = async move {
             match control {
+                Control::Top => fs.top_path().await.map(Bytes::from),
                 // The commit pauses the journals, and reports a loss only once.
                 Control::Commit { .. } if is_stranger => Err(Errno::EPERM),
                 Control::Commit { wait } => {

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use fs_client::Errno;
-use fs_client::fs::NewEntry;
+use fs_client::fs::{Fs, NewEntry};
 use fuser::{FileAttr, FileType, INodeNo, Owner, RenameFlags, TimeOrNow};
 use metadata::op::{LockKind, NewNode, RenameMode, SetTime, XattrCondition};
 use metadata::types::{Attr, FileKind, TimeNs};
@@ -26,7 +26,8 @@ pub fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-pub fn file_attr(attr: &Attr) -> FileAttr {
+pub fn file_attr(fs: &Fs, attr: &Attr) -> FileAttr {
+    let (uid, gid) = fs.shown_owner(attr.uid, attr.gid);
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: match attr.kind {
@@ -42,8 +43,8 @@ pub fn file_attr(attr: &Attr) -> FileAttr {
         kind: file_type(attr.kind),
         perm: attr.mode,
         nlink: attr.nlink,
-        uid: attr.uid,
-        gid: attr.gid,
+        uid,
+        gid,
         rdev: match attr.kind {
             FileKind::CharDevice | FileKind::BlockDevice => attr.rdev,
             _ => 0,
@@ -75,7 +76,7 @@ pub fn nothing() -> FileAttr {
 }
 
 /// Converts nanoseconds since 1970. Stored times are far within the range of `SystemTime`.
-fn system_time(time: i128) -> SystemTime {
+pub fn system_time(time: i128) -> SystemTime {
     let size = time.unsigned_abs();
     let (seconds, nanos) = (size / NANOS_PER_SECOND, size % NANOS_PER_SECOND);
     let span = Duration::new(u64::try_from(seconds).unwrap_or(u64::MAX), nanos as u32);

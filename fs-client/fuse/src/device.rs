@@ -2,6 +2,7 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
+use metadata::types::InodeId;
 use rustix::io::{Errno, Result};
 
 /// `FUSE_NOTIFY_INVAL_INODE`, `FUSE_NOTIFY_INVAL_ENTRY` and `FUSE_NOTIFY_INC_EPOCH` (protocol 7.44, Linux 6.16).
@@ -16,12 +17,19 @@ const HEADER_BYTES: usize = 16;
 
 /// The kernel's end of a mount.
 #[derive(Debug)]
-pub struct Device(OwnedFd);
+pub struct Device {
+    descriptor: OwnedFd,
+    top: InodeId,
+}
 
 impl Device {
     /// Shares a session's descriptor.
-    pub fn of(session: &impl AsFd) -> std::io::Result<Device> {
-        Ok(Device(session.as_fd().try_clone_to_owned()?))
+    pub fn of(session: &impl AsFd, top: InodeId) -> std::io::Result<Device> {
+        Ok(Device { descriptor: session.as_fd().try_clone_to_owned()?, top })
+    }
+
+    fn encode(&self, number: u64) -> [u8; 8] {
+        if number == self.top.0 { InodeId::ROOT.0 } else { number }.to_ne_bytes()
     }
 
     /// Invalidates an inode's attributes, including those in replies on their way. Returns false if the kernel does not
@@ -29,7 +37,7 @@ impl Device {
     pub fn forget_attributes(&self, number: u64) -> Result<bool> {
         let mut message = [0; HEADER_BYTES + 24];
         // An offset below zero spares its pages, and the locks on them.
-        message[HEADER_BYTES..][..8].copy_from_slice(&number.to_ne_bytes());
+        message[HEADER_BYTES..][..8].copy_from_slice(&self.encode(number));
         message[HEADER_BYTES + 8..][..8].copy_from_slice(&(-1_i64).to_ne_bytes());
         match self.send(INVAL_INODE, &mut message) {
             Ok(()) => Ok(true),
@@ -43,7 +51,7 @@ impl Device {
     pub fn expire_name(&self, parent: u64, name: &[u8]) -> Result<()> {
         let len = u32::try_from(name.len()).map_err(|_| Errno::TOOBIG)?;
         let (header, flags) = ([0; HEADER_BYTES], EXPIRE_ONLY.to_ne_bytes());
-        let mut message = [&header[..], &parent.to_ne_bytes(), &len.to_ne_bytes(), &flags, name, &[0]].concat();
+        let mut message = [&header[..], &self.encode(parent), &len.to_ne_bytes(), &flags, name, &[0]].concat();
         match self.send(INVAL_ENTRY, &mut message) {
             Err(Errno::NOENT) => Ok(()),
             sent => sent,
@@ -68,6 +76,6 @@ impl Device {
         let len = u32::try_from(message.len()).map_err(|_| Errno::TOOBIG)?;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..8].copy_from_slice(&code.to_ne_bytes());
-        rustix::io::retry_on_intr(|| rustix::io::write(&self.0, message)).map(|_| ())
+        rustix::io::retry_on_intr(|| rustix::io::write(&self.descriptor, message)).map(|_| ())
     }
 }

@@ -71,7 +71,7 @@ impl FuseFilesystem {
                 let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
                 let counts = !dot && attr.kind == FileKind::Directory;
                 let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
-                let shown = FileAttr { ino: INodeNo(number), ..file_attr(&attr) };
+                let shown = FileAttr { ino: INodeNo(number), ..file_attr(&fs, &attr) };
                 let (mut attr_lease, mut name_lease) = (NO_TTL, NO_TTL);
                 if !dot {
                     let is_known = number == attr.ino.0 && fs.table().is_known(attr.ino);

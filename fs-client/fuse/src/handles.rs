@@ -5,7 +5,7 @@
 
 use fs_client::Errno;
 use fuser::{INodeNo, ReplyEntry, Request};
-use metadata::types::FileKind;
+use metadata::types::{FileKind, InodeId};
 
 use crate::answers::{GENERATION, NO_TTL};
 use crate::convert::file_attr;
@@ -23,19 +23,26 @@ impl FuseFilesystem {
         let work = async move {
             let gone = |error| if error == Errno::ENOENT { Errno::ESTALE } else { error };
             let mut attr = fs.attrs().attr(fs.node(ino)).await.map_err(gone)?;
-            if is_parent {
+            if is_parent && ino != fs.table().top() {
                 let parent = attr.parent.ok_or(Errno::ESTALE)?;
                 attr = fs.attrs().attr(fs.table().directory(parent)).await.map_err(gone)?;
             }
             let is_held = attr.nlink > 0 || fs.table().is_open(attr.ino);
-            if is_held { Ok(attr) } else { Err(Errno::ESTALE) }
+            // The number of the volume's root stands for the mount's top.
+            if is_held && (attr.ino != InodeId::ROOT || attr.ino == fs.table().top()) {
+                Ok(attr)
+            } else {
+                Err(Errno::ESTALE)
+            }
         };
         let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         self.answer_to(req, work, move |found| match found {
             Ok(attr) => {
                 fs.table().remember(&attr);
-                let mut shown = file_attr(&fs.attrs().show(&attr));
-                if attr.kind == FileKind::Directory {
+                let mut shown = file_attr(&fs, &fs.attrs().show(&attr));
+                if attr.ino == fs.table().top() {
+                    shown.ino = INodeNo::ROOT;
+                } else if attr.kind == FileKind::Directory {
                     shown.ino = INodeNo(aliases.find(attr.ino, (!is_parent).then_some(number.0)));
                 }
                 reply.entry(&NO_TTL, &shown, GENERATION);

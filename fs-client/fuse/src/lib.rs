@@ -175,6 +175,11 @@ impl FuseFilesystem {
         self.fs.table().file(InodeId(ino.0)).ok_or(Errno::EBADF)
     }
 
+    /// The kernel calls the mount's top 1, whichever directory that is. [`Device`] translates in the other direction.
+    fn number(&self, sent: INodeNo) -> INodeNo {
+        if sent == INodeNo::ROOT { INodeNo(self.fs.table().top().0) } else { sent }
+    }
+
     /// The inode behind the kernel's number of what may be a directory.
     fn ino(&self, number: INodeNo) -> InodeId {
         self.aliases.inode(number.0)
@@ -280,13 +285,14 @@ fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOptions) -
         }
     };
     let warnings = warnings(*missing.lock(), &fs);
-    pruning::start(&fs, Device::of(&session)?, options.inode_bytes_max)?;
+    let top = fs.table().top();
+    pruning::start(&fs, Device::of(&session, top)?, options.inode_bytes_max)?;
     drop(fs);
     let notifier = session.notifier();
     if !missing.lock().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) {
-        caches.start_names(NameLeases::new(Device::of(&session)?, runtime));
+        caches.start_names(NameLeases::new(Device::of(&session, top)?, runtime));
     }
-    caches.start(Device::of(&session)?)?;
+    caches.start(Device::of(&session, top)?)?;
     let (over, ended) = tokio::sync::watch::channel(false);
     #[cfg(test)]
     let counted = counts.clone();

@@ -18,6 +18,8 @@ use crate::{Control, unmount};
 pub const FS_TYPE: &str = "fuse.globalfs";
 /// Most stacked mounts that are removed from one mount point.
 const STACKED_MAX: usize = 64;
+/// A mount may have to look its top up in a far region.
+const TOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The kernel's limit for the value of an extended attribute.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
@@ -215,7 +217,21 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
 /// The path of something inside a mount, as the volume names it (`/eu/photos`).
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
     let path = absolute(path);
-    let inside: PathBuf = entry.root.iter().chain(path.strip_prefix(&entry.point).unwrap_or(Path::new(""))).collect();
+    let top = match entry.ask(Control::Top, TOP_TIMEOUT) {
+        Ok(top) => PathBuf::from(OsString::from_vec(top)),
+        // Older releases mount only the whole volume.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => "/".into(),
+        Err(errno) => anyhow::bail!(
+            "cannot tell which directory is mounted at {} ({errno}): mount it again, or give --config and \
+             a path in the volume",
+            entry.point.display()
+        ),
+    };
+    let inside: PathBuf = top
+        .iter()
+        .chain(entry.root.iter().skip(1))
+        .chain(path.strip_prefix(&entry.point).unwrap_or(Path::new("")))
+        .collect();
     let inside = inside.to_str().with_context(|| format!("{:?} is not UTF-8", inside.as_os_str().as_bytes()))?;
     Ok(inside.into())
 }

@@ -34,7 +34,7 @@ impl FuseFilesystem {
                     file.is_new.store(true, Ordering::Relaxed);
                 }
                 note_opened(&fs, attr.ino, handle);
-                reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
+                reply.created(&NO_TTL, &file_attr(&fs, &attr), GENERATION, handle, caching);
             }
             Err(error) => reply.error(errno(error)),
         });

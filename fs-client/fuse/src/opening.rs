@@ -25,6 +25,11 @@ impl FuseFilesystem {
         }
         // Opened and closed by the kernel's number, whatever file that stands for.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
+        if flags.0 & libc::O_ACCMODE != libc::O_RDONLY
+            && let Err(error) = self.fs.check_writable(node)
+        {
+            return reply.error(errno(error));
+        }
         self.fs.writes().note_look(node.ino, req.pid());
         let caching = caching_flags(flags.0, &self.fs);
         let handle = self.next_handle(flags.0).with_caching(caching);
@@ -83,7 +88,7 @@ impl FuseFilesystem {
             self.fs.table().remember(&attr);
             self.fs.table().note_name(attr.ino, dir, &name);
             note_opened(&self.fs, attr.ino, handle);
-            return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
+            return reply.created(&NO_TTL, &file_attr(&self.fs, &attr), GENERATION, handle, caching);
         }
         drop(context);
         let request = self.caches.begin_request(parent.0);
@@ -106,7 +111,7 @@ impl FuseFilesystem {
             opening.end();
             fs.table().remember(&attr);
             fs.table().note_name(attr.ino, dir, &name);
-            Ok::<_, Errno>(file_attr(&fs.attrs().show(&attr)))
+            Ok::<_, Errno>(file_attr(&fs, &fs.attrs().show(&attr)))
         };
         self.answer_to(req, work, move |shown| match shown {
             Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, caching),

@@ -22,7 +22,8 @@ impl EntryReplier {
             table.remember_again(ino);
             let node = table.directory(ino);
             let known = cache.attr_hint(node.home, ino);
-            let shown = known.map_or_else(|| file_attr(&Attr::blank(node)), |known| file_attr(&known));
+            let shown =
+                known.map_or_else(|| file_attr(&self.fs, &Attr::blank(node)), |known| file_attr(&self.fs, &known));
             return Some(FileAttr { ino: INodeNo(number), ..shown });
         }
         let dir = self.aliases.inode(self.parent.0);
@@ -30,6 +31,6 @@ impl EntryReplier {
         // A directory that the kernel has here was found above. A file's size must not be made up: its cached pages
         // depend on it.
         let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;
-        table.remember_again(known.ino).then(|| file_attr(&self.fs.attrs().show(&attr)))
+        table.remember_again(known.ino).then(|| file_attr(&self.fs, &self.fs.attrs().show(&attr)))
     }
 }

@@ -126,7 +126,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Config`] if the file, the region, the certificate or the bucket is unusable, and [`Error::Timeout`] if
-    /// no node answers within the deadline.
+    /// no node answers within the deadline. [`Error::Denied`] if the file is a tenant's, and the machine is locked out.
     pub async fn from_config(path: impl AsRef<Path>, options: ConnectOptions) -> Result<Client> {
         let began = Instant::now();
         Client::attach(path.as_ref(), options).await.map_err(|failure| match failure.kind {
@@ -134,8 +134,14 @@ impl Client {
                 let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
                 Error::Timeout { group: GroupId::GLOBAL, elapsed_ms, why: failure.message() }
             }
+            ErrorKind::NotPermitted => Error::Denied(failure.message()),
             _ => Error::Config(failure.message()),
         })
+    }
+
+    /// The file with which [`Client::from_config`] acts as a tenant that this machine has joined.
+    pub fn tenant_config(name: &str) -> Result<PathBuf> {
+        cluster::config::tenant::config_file(name).map_err(|failure| Error::Config(failure.message()))
     }
 
     /// The id of a group by its name, for placements. `None` unless [`Client::from_config`] has found that group.

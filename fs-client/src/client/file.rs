@@ -145,6 +145,9 @@ impl Client {
     /// Registers a handle, so that the file outlives its names.
     pub(super) async fn hold(&self, node: NodeRef, access: u16) -> Result<File> {
         let fs = &self.fs;
+        if access & WRITE != 0 {
+            fs.check_writable(node)?;
+        }
         fs.table().open(node.ino, node.kind, node.home);
         let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
         let file = File {

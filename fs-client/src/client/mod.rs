@@ -14,6 +14,7 @@ mod whole_files;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use metadata::access::Owners;
 use multicast::ids::{GroupId, VectorClock};
 
 use crate::config::{ClientConfig, SessionResume};
@@ -65,7 +66,7 @@ impl Client {
         let engine = Engine::start(config.clone(), &endpoint)?;
         let volume: Arc<dyn Volume> = engine.clone();
         let fs = Fs::start(volume, &config, store);
-        if config.is_mirror {
+        if config.is_mirror && config.tenancy.is_none() {
             mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
         }
         Ok(Client { fs, engine, user: Arc::new(User::ROOT), next_handle: Arc::new(AtomicU64::new(1)), follower: None })
@@ -76,6 +77,11 @@ impl Client {
     /// The checks run in this process. They keep a program from mistakes, and do not restrict its certificate.
     #[must_use]
     pub fn as_user(&self, user: User) -> Client {
+        let user = match self.fs.owners() {
+            // Otherwise the user could not change their own new files.
+            Owners::Fixed(uid, gid) if !user.is_root() => User::new(uid, gid),
+            _ => user,
+        };
         Client { user: Arc::new(user), ..self.clone() }
     }
 

@@ -1,6 +1,7 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
 
 use bytes::Bytes;
+use metadata::access::{ACCESS_LEVEL, Access};
 use metadata::compaction::COMPACTION_LEVEL;
 use metadata::copies::{COPIES_LEVEL, CopyStatus, Places};
 use metadata::history::{HISTORY_LEVEL, HistoryStatus};
@@ -10,7 +11,7 @@ use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
-use metadata::subvolume::{Amount, Label};
+use metadata::subvolume::{Amount, Label, Room};
 use metadata::types::{BlobId, InodeId, NodeRef};
 use metadata::validate::BATCH_MAX;
 use multicast::Moment;
@@ -146,6 +147,24 @@ impl Client {
     #[doc(hidden)]
     pub async fn rebalance(&self, label: Label, shares: &Shares, newcomer: Option<GroupId>) -> Result<()> {
         self.engine.rebalance(label, shares, newcomer.map(|group| (group, Amount::ZERO))).await.map(drop)
+    }
+
+    /// Moves room of a quota to a group, on behalf of a tenant.
+    #[doc(hidden)]
+    pub async fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Room> {
+        self.engine.make_room(label, wanting).await
+    }
+
+    /// The access document, unless it has the version `known`, or the cluster's level has none.
+    #[doc(hidden)]
+    pub async fn access(&self, known: u64) -> Result<Option<Access>> {
+        if !self.has_reached(GroupId::GLOBAL, ACCESS_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.query(GroupId::GLOBAL, ReadOp::Access { known }).await? {
+            Ok(ReadAnswer::Access(found)) => Ok(found.map(|found| *found)),
+            other => Err(other.err().as_ref().map_or(Errno::EIO, Errno::from).into()),
+        }
     }
 
     /// Makes this client's later updates execute at `moment` or after it.

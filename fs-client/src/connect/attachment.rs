@@ -7,11 +7,11 @@ use cluster::config::Cluster;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::error::Result;
-use datastore::BlobStore;
+use datastore::{BlobStore, Region};
 use net::Endpoint;
 
-use super::cache_ring::{Asker, Ring};
-use super::{ClientOptions, topology};
+use super::cache_ring::{Asker, NO_CACHE_NODE, Ring};
+use super::{ClientOptions, tenant, topology};
 use crate::Client;
 
 /// How often the client polls for added or removed regions and groups.
@@ -27,21 +27,27 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Checks the region's bucket, and waits for no node. Also returns warnings for the user.
+    /// Checks the region's bucket; only a tenant waits for a node. Also returns warnings for the user.
     pub async fn connect(cluster: &Cluster, options: &ClientOptions) -> Result<(Attachment, Vec<String>)> {
         let (endpoint, wan) = super::endpoint(cluster, options)?;
-        let (store, warnings) = super::store(cluster, options, wan).await?;
-        let ring = Ring::new(endpoint.clone(), Asker::Mount);
+        let config = tenant::admitted(cluster, super::client_config(cluster, options), &endpoint, None).await?;
+        let ring = Ring::new(endpoint.clone(), config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant));
+        let (store, warnings) = match cluster.tenant {
+            Some(_) => relayed_store(cluster, options, ring.clone())?,
+            None => super::store(cluster, options, wan).await?,
+        };
         ring.follow(cluster, &options.region);
         store.share_cache(ring.clone());
-        let client = Client::connect(super::client_config(cluster, options), endpoint.clone(), Some(store.clone()));
+        let client = Client::connect(config, endpoint.clone(), Some(store.clone()));
         let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
         Ok((Attachment { client, endpoint, store, ring, region }, warnings))
     }
 
     /// Adopts the buckets and cache nodes of `cluster`.
     pub fn learn(&self, cluster: &Cluster) {
-        super::learn_regions(cluster, &self.store);
+        if cluster.tenant.is_none() {
+            super::learn_regions(cluster, &self.store);
+        }
         self.ring.follow(cluster, &self.region);
     }
 
@@ -68,4 +74,11 @@ impl Attachment {
         let live = LiveConfig::new(file, Topology::default());
         topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed).await;
     }
+}
+
+fn relayed_store(cluster: &Cluster, options: &ClientOptions, ring: Arc<Ring>) -> Result<(BlobStore, Vec<String>)> {
+    let (cache, limits) = super::cache_and_limits(options)?;
+    let store = BlobStore::relayed(Region(cluster.region_number(&options.region)), ring, cache, limits)?;
+    let lacks_caches = cluster.caches.iter().all(|cache| cache.region != options.region);
+    Ok((store, Vec::from_iter(lacks_caches.then(|| NO_CACHE_NODE.to_owned()))))
 }

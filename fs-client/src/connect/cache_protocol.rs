@@ -1,9 +1,13 @@
 //! Between mounts and cache nodes: one channel for each request, so that a slow fetch holds up no other.
 
 use bytes::Bytes;
-use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Warm};
+use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
+use metadata::access::{Access, Introduction, Voucher};
+use metadata::types::{BlobId, TimeNs};
 use net::ChannelKind;
 use serde::{Deserialize, Serialize};
+
+use crate::blob_ids::blob_id;
 
 pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 pub const VERSION: u8 = 1;
@@ -22,6 +26,58 @@ pub enum Request {
         start: u32,
         end: u32,
     },
+    /// Only from tenants. The blob follows in a frame of its own, after [`Reply::Ready`].
+    Put(BlobRef),
+    /// That of the access document which the node enforces. Needs dialect 5.
+    AccessVersion,
+}
+
+/// What a tenant sends instead of a bare [`Request`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct TenantRequest {
+    pub introduction: Introduction,
+    /// That of the newest access document which the client has heard of.
+    pub version: u64,
+    pub voucher: Option<Voucher>,
+    pub request: Request,
+}
+
+impl Request {
+    pub fn blob(&self) -> Option<BlobId> {
+        match self {
+            Request::Get(blob) | Request::Warm(blob, _) | Request::GetBlocks { blob, .. } | Request::Put(blob) => {
+                Some(blob_id(blob.id))
+            }
+            Request::Status | Request::AccessVersion => None,
+        }
+    }
+}
+
+impl TenantRequest {
+    /// A cache node's decision. `writable` is its region, unless that may not be written to.
+    pub fn check(&self, access: &Access, tenant: &str, writable: Option<Region>) -> Result<(), RelayError> {
+        let refuse = if access.version < self.version { RelayError::Unavailable } else { RelayError::Failed };
+        // At this time no token counts.
+        let admitted =
+            access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
+        let is_allowed = match self.request {
+            Request::Put(blob) => {
+                admitted.welcome.may_put(blob_id(blob.id))
+                    && writable == Some(blob.id.origin)
+                    && blob.len_bytes <= BLOB_LEN_BYTES_MAX
+            }
+            Request::Get(blob) | Request::Warm(blob, _) | Request::GetBlocks { blob, .. } => {
+                admitted.may_get(blob_id(blob.id), self.voucher)
+            }
+            Request::AccessVersion => true,
+            Request::Status => false,
+        };
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(refuse(format!("the rights of tenant {tenant} do not allow this request")))
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +89,12 @@ pub enum Reply {
     /// The reason, for people.
     Failed(String),
     Blocks(BlockTable, Bytes),
+    Ready,
+    /// The bucket has the blob.
+    Stored,
+    /// Instead of `Failed`, for tenants.
+    Refused(RelayError),
+    AccessVersion(u64),
 }
 
 /// A cache node's contents, and its requests for blobs since its start.

@@ -4,20 +4,25 @@
 //! its rank, so its restart moves nothing. A node asks those ranked above it before a bucket, and keeps nothing that
 //! they have, so the region fetches and stores a blob once. The blobs of one file spread over all nodes.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use cluster::config::Cluster;
+use bytes::Bytes;
 use cluster::config::topology::CacheEntry;
-use datastore::{BlobId, BlobRef, SharedCache, SharedData, Warm};
-use net::{Connection, Endpoint, codec};
+use cluster::config::{self, Cluster};
+use datastore::{BlobId, BlobRef, Region, Relay, RelayError, SharedCache, SharedData, Warm};
+use net::{Connection, Endpoint, FrameReceiver, codec};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cache_protocol::{CACHE_CHANNEL, DIALECT_OF_BLOCKS, REPLY_BYTES_MAX, Reply, Request, VERSION};
+use super::cache_protocol::{
+    CACHE_CHANNEL, DIALECT_OF_BLOCKS, REPLY_BYTES_MAX, Reply, Request, TenantRequest, VERSION,
+};
+use crate::tenancy::Tenancy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that is down is dialled again so often, in the background.
@@ -25,12 +30,18 @@ const REDIAL_PAUSE: Duration = Duration::from_secs(1);
 /// Below the channels that a connection may have.
 const REQUESTS_MAX: usize = 12;
 
+const UNEXPECTED: &str = "a cache node sent an unexpected reply";
+pub(super) const NO_CACHE_NODE: &str = "this region has no cache node, without which tenants can read and write only \
+    very small files; have the cluster's operator run `globalfs cache add`";
+
 /// Who asks.
 pub enum Asker {
     /// A mount.
     Mount,
     /// The cache node of this name.
     Node(String),
+    /// A tenant's client, which has no other way to blobs.
+    Tenant(Arc<Tenancy>),
 }
 
 /// The cache nodes of one region.
@@ -38,6 +49,8 @@ pub struct Ring {
     endpoint: Endpoint,
     asker: Asker,
     members: RwLock<Vec<Arc<Member>>>,
+    /// See [`Relay::describe`].
+    regions: RwLock<BTreeMap<Region, (String, Region)>>,
 }
 
 /// One cache node, with the connection to it.
@@ -49,25 +62,48 @@ pub struct Member {
     /// While it is down: the last attempt, and why it failed.
     down: Mutex<Option<(Instant, String)>>,
     turns: Semaphore,
+    tenancy: Option<Arc<Tenancy>>,
 }
 
 impl Ring {
     /// A ring without members.
     pub fn new(endpoint: Endpoint, asker: Asker) -> Arc<Ring> {
-        Arc::new(Ring { endpoint, asker, members: RwLock::default() })
+        Arc::new(Ring { endpoint, asker, members: RwLock::default(), regions: RwLock::default() })
     }
 
     /// Adopts a region's present cache nodes.
     pub fn follow(&self, cluster: &Cluster, region: &str) {
+        let tenancy = if let Asker::Tenant(tenancy) = &self.asker { Some(tenancy) } else { None };
+        if tenancy.is_some() {
+            let describe = |one: &config::Region| {
+                (Region(one.number), (one.name.clone(), Region(cluster.host_of_bucket(one).number)))
+            };
+            *self.regions.write() = cluster.regions.iter().map(describe).collect();
+        }
         let mut members = self.members.write();
         let member = |entry: &CacheEntry| {
             members
                 .iter()
                 .find(|known| known.entry == *entry)
                 .cloned()
-                .unwrap_or_else(|| Member::new(entry, &self.endpoint))
+                .unwrap_or_else(|| Member::new(entry, &self.endpoint, tenancy.cloned()))
         };
         *members = cluster.caches.iter().filter(|entry| entry.region == region).map(member).collect();
+    }
+
+    /// The reply of the first node that can serve a tenant now.
+    async fn relay(&self, blob: &BlobRef, request: Request, body: Option<Bytes>) -> Result<Reply, RelayError> {
+        let mut problem = RelayError::Failed(NO_CACHE_NODE.into());
+        for member in self.ranked(blob.id) {
+            problem = match member.send(request, body.clone()).await {
+                Ok(Reply::Refused(RelayError::Unavailable(why))) | Err(why) => {
+                    RelayError::Unavailable(format!("{}: {why}", member.entry.name))
+                }
+                Ok(Reply::Refused(error)) => return Err(error),
+                Ok(reply) => return Ok(reply),
+            };
+        }
+        Err(problem)
     }
 
     fn ranked(&self, blob: BlobId) -> Vec<Arc<Member>> {
@@ -83,6 +119,11 @@ fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
     let hash = xxh3_64(format!("{}/{blob}", entry.name).as_bytes());
     let uniform = ((hash >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
     f64::from(entry.weight) / -uniform.ln()
+}
+
+async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
+    let frame = receiver.recv().await?.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
+    codec::decode(VERSION, &frame, REPLY_BYTES_MAX)
 }
 
 /// The reply of the first node that is up.
@@ -117,10 +158,8 @@ impl SharedCache for Ring {
         let (members, request) = (self.ranked(blob.id), Request::Warm(*blob, action));
         let outcome = |reply| match reply? {
             Reply::Warmed(is_cached) => Ok(is_cached),
-            Reply::Failed(why) => Err(why),
-            Reply::Blob(_) | Reply::Blocks(..) | Reply::Status(_) => {
-                Err("a cache node sent an unexpected reply".to_owned())
-            }
+            Reply::Failed(why) | Reply::Refused(RelayError::Failed(why) | RelayError::Unavailable(why)) => Err(why),
+            _ => Err(UNEXPECTED.to_owned()),
         };
         if members.is_empty() {
             return None;
@@ -138,8 +177,29 @@ impl SharedCache for Ring {
     }
 }
 
+#[async_trait]
+impl Relay for Ring {
+    async fn fetch(&self, blob: &BlobRef) -> Result<Bytes, RelayError> {
+        match self.relay(blob, Request::Get(*blob), None).await? {
+            Reply::Blob(data) => Ok(data),
+            _ => Err(RelayError::Failed(UNEXPECTED.into())),
+        }
+    }
+
+    async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<(), RelayError> {
+        match self.relay(blob, Request::Put(*blob), Some(data)).await? {
+            Reply::Stored => Ok(()),
+            _ => Err(RelayError::Failed(UNEXPECTED.into())),
+        }
+    }
+
+    fn describe(&self, region: Region) -> Option<(String, Region)> {
+        self.regions.read().get(&region).cloned()
+    }
+}
+
 impl Member {
-    pub fn new(entry: &CacheEntry, endpoint: &Endpoint) -> Arc<Member> {
+    pub fn new(entry: &CacheEntry, endpoint: &Endpoint, tenancy: Option<Arc<Tenancy>>) -> Arc<Member> {
         let (connection, down) = Default::default();
         Arc::new(Member {
             entry: entry.clone(),
@@ -147,24 +207,30 @@ impl Member {
             connection,
             down,
             turns: Semaphore::new(REQUESTS_MAX),
+            tenancy,
         })
     }
 
     /// Fails if the node is down, at once if that is known.
     pub async fn ask(self: &Arc<Self>, request: Request) -> Result<Reply, String> {
+        self.send(request, None).await
+    }
+
+    /// As [`Member::ask`], with the blob of a [`Request::Put`].
+    pub async fn send(self: &Arc<Self>, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
         let _turn = self.turns.acquire().await;
         if let Some((tried, why)) = &mut *self.down.lock() {
             if tried.elapsed() >= REDIAL_PAUSE {
                 *tried = Instant::now();
                 let member = self.clone();
-                tokio::spawn(async move { member.exchange(Request::Status).await });
+                tokio::spawn(async move { member.exchange(Request::Status, None).await });
             }
             return Err(why.clone());
         }
-        self.exchange(request).await
+        self.exchange(request, body).await
     }
 
-    async fn exchange(&self, request: Request) -> Result<Reply, String> {
+    async fn exchange(&self, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
         let exchange = async {
             let connection = self.connect().await?;
             let request = match request {
@@ -173,10 +239,14 @@ impl Member {
             };
             let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;
             receiver.limit_frames(REPLY_BYTES_MAX);
-            sender.send(codec::encode(VERSION, &request)?).await?;
-            let frame =
-                receiver.recv().await?.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
-            codec::decode(VERSION, &frame, REPLY_BYTES_MAX)
+            sender.send(self.encode(request)?).await?;
+            match (receive(&mut receiver).await?, body) {
+                (Reply::Ready, Some(body)) => {
+                    sender.send(body).await?;
+                    receive(&mut receiver).await
+                }
+                (reply, _) => Ok(reply),
+            }
         };
         let reply = exchange.await.map_err(|error| error.to_string());
         let was_down =
@@ -193,6 +263,15 @@ impl Member {
             _ => {}
         }
         reply
+    }
+
+    fn encode(&self, request: Request) -> net::Result<Bytes> {
+        let Some(tenancy) = &self.tenancy else { return codec::encode(VERSION, &request) };
+        let voucher = request.blob().and_then(|blob| tenancy.voucher(blob));
+        codec::encode(
+            VERSION,
+            &TenantRequest { introduction: tenancy.introduction, version: tenancy.version(), voucher, request },
+        )
     }
 
     async fn connect(&self) -> net::Result<Connection> {

@@ -7,6 +7,7 @@ pub mod default_cache;
 pub mod members;
 mod own_bucket;
 pub mod renewal;
+pub mod tenant;
 pub mod topology;
 
 use std::path::PathBuf;
@@ -73,6 +74,8 @@ pub struct ClientOptions {
     pub snapshots: bool,
     /// A past directory to show instead of the present root.
     pub root: Option<PastDirectory>,
+    /// See [`ClientConfig::as_user`].
+    pub as_user: Option<(u32, u32)>,
 }
 
 impl ClientOptions {
@@ -96,6 +99,7 @@ impl ClientOptions {
             prefetch: true,
             snapshots: true,
             root: None,
+            as_user: None,
             memory: ByteSize(32 << 20),
             cache: None,
             default_cache: None,
@@ -133,6 +137,7 @@ impl ClientOptions {
             prefetch: true,
             snapshots: true,
             root: None,
+            as_user: None,
             memory: NODE_MEMORY,
             cache: None,
             default_cache: None,
@@ -162,8 +167,26 @@ pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(En
 
 /// A client for tools: paths and placement, no file contents.
 pub fn connect(cluster: &Cluster, client_options: &ClientOptions) -> Result<Client> {
+    refuse_tenant(cluster)?;
     let (endpoint, _) = endpoint(cluster, client_options)?;
     Client::connect(client_config(cluster, client_options), endpoint, None).map_err(client_failure)
+}
+
+/// Fails if the configuration is a tenant's.
+pub fn refuse_tenant(cluster: &Cluster) -> Result {
+    let Some(tenant) = &cluster.tenant else { return Ok(()) };
+    let problem = format!(
+        "{} is the configuration of tenant {tenant}, and tenants may not do this: ask the cluster's operator",
+        cluster.file.display()
+    );
+    Err(Failure::new(ErrorKind::NotPermitted, problem))
+}
+
+/// As [`connect`], also for a tenant.
+pub async fn connect_as_anybody(cluster: &Cluster, client_options: &ClientOptions) -> Result<Client> {
+    let (endpoint, _) = endpoint(cluster, client_options)?;
+    let config = tenant::admitted(cluster, client_config(cluster, client_options), &endpoint, None).await?;
+    Client::connect(config, endpoint, None).map_err(client_failure)
 }
 
 /// Runs `work` with a new client and closes the client afterwards.
@@ -172,7 +195,17 @@ pub async fn with_client<T>(
     client_options: &ClientOptions,
     work: impl AsyncFnOnce(&Client) -> Result<T>,
 ) -> Result<T> {
-    let client = connect(cluster, client_options)?;
+    refuse_tenant(cluster)?;
+    with_any_client(cluster, client_options, work).await
+}
+
+/// As [`with_client`], also for a tenant.
+pub async fn with_any_client<T>(
+    cluster: &Cluster,
+    client_options: &ClientOptions,
+    work: impl AsyncFnOnce(&Client) -> Result<T>,
+) -> Result<T> {
+    let client = connect_as_anybody(cluster, client_options).await?;
     let done = work(&client).await;
     finish(&client, done).await
 }
@@ -226,6 +259,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         prefetch: client_options.prefetch,
         snapshots: client_options.snapshots,
         root: client_options.root.clone(),
+        as_user: client_options.as_user,
         is_mirror: client_options.is_mirror,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }
@@ -297,6 +331,20 @@ fn store_with(
             },
         }
     }
+    let (cache, limits) = cache_and_limits(client_options)?;
+    let link: Arc<dyn Link> = match wan {
+        Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),
+        None => Arc::new(Direct),
+    };
+    let local = Region(cluster.region_number(&client_options.region));
+    let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_kind(ErrorKind::Config)?;
+    for region in unusable {
+        store.note_unusable(region);
+    }
+    Ok((store, warnings))
+}
+
+fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, StoreLimits)> {
     let cache = match &client_options.cache {
         Some((folder, size)) if size.0 > 0 => {
             let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
@@ -312,10 +360,6 @@ fn store_with(
             opened.ok()
         }),
     };
-    let link: Arc<dyn Link> = match wan {
-        Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),
-        None => Arc::new(Direct),
-    };
     let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
     // Without a disk cache, fetched data must stay in memory until the kernel has read all its pieces.
     let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
@@ -326,12 +370,7 @@ fn store_with(
         disk_write_bytes_min: 64 << 10,
         ..StoreLimits::default()
     };
-    let local = Region(cluster.region_number(&client_options.region));
-    let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_kind(ErrorKind::Config)?;
-    for region in unusable {
-        store.note_unusable(region);
-    }
-    Ok((store, warnings))
+    Ok((cache, limits))
 }
 
 /// Replaces an "unavailable" failure with a hint about the network if no node has ever answered the client.
@@ -395,7 +434,8 @@ pub fn client_failure(error: crate::Error) -> Failure {
     let kind = match &error {
         Error::Timeout { .. } | Error::Unreachable { .. } => ErrorKind::Unavailable,
         Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => ErrorKind::Unavailable,
-        Error::Config(_) | Error::Refused { .. } | Error::Data(_) => ErrorKind::Config,
+        Error::Denied(_) => ErrorKind::NotPermitted,
+        Error::NoKey(_) | Error::Config(_) | Error::Refused { .. } | Error::Data(_) => ErrorKind::Config,
         Error::Posix(errno) => return posix_failure(*errno, error),
         Error::AfterLoss => return Failure::from(error),
     };

@@ -51,6 +51,7 @@ pub fn current(file: Cluster) -> Cluster {
 pub fn required(file: &Cluster) -> Result<Cluster> {
     match ask(file, REQUIRED_TIMEOUT) {
         Ok(topology) => Ok(file.clone().with_topology(&topology)),
+        Err(failure) if file.tenant.is_some() => Err(failure),
         Err(failure) => Err(Failure::new(failure.kind, format!("{}: {}", unknown(file), failure.message()))),
     }
 }
@@ -74,7 +75,7 @@ pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<
 
 /// As [`fetch_blocking`], on the caller's runtime.
 pub(crate) async fn fetch_newest(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
-    let client = super::connect(file, client_options)?;
+    let client = super::connect_as_anybody(file, client_options).await?;
     let found = newest(&client, file, client_options.deadline).await;
     let found = super::finish(&client, found).await?;
     denied::learn(&file.clone().with_topology(&found), &found);

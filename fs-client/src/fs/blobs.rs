@@ -3,10 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig};
 use metadata::copies::StoredBlob;
 use metadata::types::{BlobId, BlobRange};
+use multicast::ids::SessionId;
 
+use super::encryption::Encoding;
 use crate::blob_ids;
 use crate::config::ClientConfig;
 
@@ -33,8 +36,16 @@ impl Blobs {
         Blobs { store, uploader, next: AtomicU64::new(1) }
     }
 
-    pub(super) fn new_id(&self, writer: u64) -> datastore::BlobId {
-        datastore::BlobId::new(self.store.local(), writer, self.next.fetch_add(1, Ordering::Relaxed))
+    /// The name and the stored bytes of a new blob.
+    pub(super) fn encode(
+        &self,
+        writer: SessionId,
+        Encoding { label, key }: &Encoding,
+        content: Bytes,
+    ) -> (datastore::BlobId, Bytes) {
+        let sequence = BlobId::sequence_of(*label, self.next.fetch_add(1, Ordering::Relaxed));
+        let id = datastore::BlobId::new(self.store.local(), writer.0, sequence);
+        (id, key.as_ref().map(|key| key.encrypt(id, &content)).unwrap_or(content))
     }
 }
 

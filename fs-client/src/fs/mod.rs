@@ -8,15 +8,18 @@ pub mod table;
 
 mod attrs;
 mod blobs;
+mod encryption;
 mod kernel_view;
 mod locks;
 mod names;
 mod reads;
 mod report;
+mod rights;
+mod top;
 mod writes;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use client_core::cache::Cache;
@@ -35,6 +38,7 @@ use crate::error::{Error, Result};
 use crate::fs::table::Table;
 use crate::session::journaling::Journaling;
 use crate::session::volume::Volume;
+use crate::tenancy::Tenancy;
 use crate::token::ClockToken;
 use blobs::Blobs;
 use names::facts::Facts;
@@ -74,6 +78,11 @@ pub struct Fs {
     /// How fresh answers must be.
     pub(crate) consistency: Consistency,
     blobs: Option<Blobs>,
+    keys: encryption::Keys,
+    tenancy: Option<Arc<Tenancy>>,
+    /// See [`ClientConfig::as_user`].
+    as_user: Option<(u32, u32)>,
+    top_path: OnceLock<String>,
     /// See [`ClientConfig::is_mirror`].
     is_mirror: bool,
     /// Groups where the session's registration has timed out and continues in the background.
@@ -124,6 +133,10 @@ impl Fs {
             deadline: config.timeouts.deadline,
             consistency: config.consistency,
             blobs,
+            keys: encryption::Keys::default(),
+            tenancy: config.tenancy.clone(),
+            as_user: config.as_user,
+            top_path: OnceLock::new(),
             is_mirror: config.is_mirror,
             unregistered: Arc::default(),
             names,
@@ -314,7 +327,8 @@ impl Fs {
 pub(crate) fn log_errno(error: &Error) -> Errno {
     let errno = Errno::from(error);
     match error {
-        Error::Posix(_) => {}
+        // A denial is logged once, when it arrives.
+        Error::Posix(_) | Error::Denied(_) => {}
         // Would flood the log while a region is cut off.
         Error::Unreachable { .. } => tracing::debug!(%error, %errno, "an operation was refused: group unreachable"),
         _ => tracing::warn!(%error, %errno, "an operation failed; if this persists, check `globalfs status`"),

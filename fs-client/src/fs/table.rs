@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
 use metadata::footprint::key_inode;
+use metadata::subvolume::Label;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::command::Key;
 use multicast::ids::GroupId;
@@ -66,6 +67,7 @@ struct Entry {
     placement: GroupId,
     /// It waited for copies when the kernel last looked it up.
     waits_for_copies: bool,
+    label: Option<Label>,
     /// The kernel's lookup count.
     lookups: u64,
     /// Open handles.
@@ -95,6 +97,7 @@ pub struct Table {
     growth: OnceLock<(u32, Sender<()>)>,
     /// The open inodes other than files, so that listing all that is open needs no scan of the table.
     open_others: Mutex<BTreeSet<InodeId>>,
+    top: OnceLock<InodeId>,
 }
 
 /// The work that remains after the last close.
@@ -114,6 +117,7 @@ impl Default for Table {
             open_others: Mutex::default(),
             added: AtomicU32::new(0),
             growth: OnceLock::new(),
+            top: OnceLock::new(),
         }
     }
 }
@@ -127,6 +131,27 @@ impl Table {
     #[must_use]
     pub fn home(&self, ino: InodeId) -> GroupId {
         self.shard(ino).entries.get(&ino.0).map_or(ino.birth_group(), |entry| entry.home)
+    }
+
+    /// The directory that the mount shows.
+    #[must_use]
+    pub fn top(&self) -> InodeId {
+        self.top.get().copied().unwrap_or(InodeId::ROOT)
+    }
+
+    pub(super) fn set_top(&self, dir: &Attr) {
+        self.top.get_or_init(|| dir.ino);
+        self.remember(dir);
+    }
+
+    pub(super) fn label(&self, ino: InodeId) -> Option<Label> {
+        self.shard(ino).entries.get(&ino.0)?.label
+    }
+
+    pub(super) fn note_label(&self, ino: InodeId, label: Label) {
+        if let Some(entry) = self.shard(ino).entries.get_mut(&ino.0) {
+            entry.label = Some(label);
+        }
     }
 
     /// The inode's kind, if it is known here.
@@ -183,6 +208,7 @@ impl Table {
         (entry.home, entry.used_at) = (attr.home, self.added.load(Ordering::Relaxed));
         (entry.placement, entry.size) = (attr.placement, attr.size);
         entry.waits_for_copies = attr.waits_for_copies();
+        entry.label = Some(attr.label());
         entry.lookups += 1;
         entry.lookups > 1
     }
@@ -250,16 +276,16 @@ impl Table {
     pub fn path(&self, mut ino: InodeId) -> String {
         let mut path = String::new();
         // Outdated names may form a loop.
-        while ino != InodeId::ROOT && path.len() < PATH_BYTES_MAX {
+        while ino != self.top() && path.len() < PATH_BYTES_MAX {
             let Some((dir, name)) = self.shard(ino).entries.get(&ino.0).and_then(|entry| entry.name.clone()) else {
                 break;
             };
             (path, ino) = (format!("/{}{path}", String::from_utf8_lossy(&name)), dir);
         }
-        match ino {
-            InodeId::ROOT if path.is_empty() => "/".into(),
-            InodeId::ROOT => path,
-            _ => format!("inode {}{path}", ino.0),
+        match ino == self.top() {
+            true if path.is_empty() => "/".into(),
+            true => path,
+            false => format!("inode {}{path}", ino.0),
         }
     }
 
@@ -438,6 +464,7 @@ impl Entry {
             kind,
             placement: home,
             waits_for_copies: false,
+            label: None,
             lookups: 0,
             opens: 0,
             orphan: false,

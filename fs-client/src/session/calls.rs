@@ -114,7 +114,7 @@ impl Engine {
     /// Registers the session again if the group may have closed it. An update that went first would often fail: once an
     /// attempt has no answer, its outcome in an expired session cannot be learned.
     async fn renew_session(&self, group: GroupId) -> Result<()> {
-        let is_in_doubt = || self.core().may_have_expired(group, now_ms());
+        let is_in_doubt = || self.needs_renewal(group, now_ms());
         if is_in_doubt() {
             let _registering = self.permits(group)?.registering.lock().await;
             if is_in_doubt() {
@@ -124,11 +124,30 @@ impl Engine {
         Ok(())
     }
 
+    /// True if the group may have closed the session, or may know fewer of a tenant's rights than this client.
+    pub(super) fn needs_renewal(&self, group: GroupId, now_ms: u64) -> bool {
+        let is_outdated =
+            self.permits(group).is_ok_and(|permits| permits.revision.load(Ordering::Relaxed) < self.revision());
+        (is_outdated && self.group(group).is_ok_and(|group| group.is_registered()))
+            || self.core().may_have_expired(group, now_ms)
+    }
+
+    fn revision(&self) -> u64 {
+        self.config.tenancy.as_ref().map_or(0, |tenancy| tenancy.revision())
+    }
+
+    pub(super) fn check_admitted(&self) -> Result<()> {
+        self.config.tenancy.iter().try_for_each(|tenancy| tenancy.check())
+    }
+
     /// Boxed, because [`Engine::run`] calls it in turn.
     pub(super) fn register(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let call = Call::register(self.core(), group, self.config.label.clone(), now_ms());
-            self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await.map(drop)
+            let revision = self.revision();
+            self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await?;
+            self.permits(group)?.revision.store(revision, Ordering::Relaxed);
+            Ok(())
         })
     }
 
@@ -140,6 +159,7 @@ impl Engine {
         let mut backoff = Backoff::default();
         let mut why = None;
         while Instant::now() < deadline {
+            self.check_admitted()?;
             let (node, follow) = match call.poll(session, |id| self.may_be_up(id)).map_err(fatal)? {
                 Step::Register(group) => {
                     self.ensure_session(group).await?;

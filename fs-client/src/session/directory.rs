@@ -72,6 +72,7 @@ impl Links {
 impl Engine {
     /// Waits until a node has reported the members of a group that was founded since this client began.
     pub(super) async fn discover(&self, group: GroupId) -> Result<()> {
+        self.check_admitted()?;
         let started = Instant::now();
         while !self.core().groups().contains_key(&group) {
             if started.elapsed() >= self.config.patience() {

@@ -12,6 +12,7 @@ use super::keep_alive::now_ms;
 use super::link::Link;
 use super::volume::OrphanBox;
 use crate::counts::Counts;
+use crate::tenancy::Tenancy;
 
 const REPLY_KINDS: [&str; 6] = ["update", "name", "attributes", "listing", "content", "other"];
 
@@ -27,12 +28,14 @@ pub struct Dispatcher {
     pub(super) keep_alive: Notify,
     /// Replies from nodes, by kind.
     pub(super) replies: Counts<{ REPLY_KINDS.len() }>,
+    pub(super) tenancy: Option<Arc<Tenancy>>,
 }
 
 impl Dispatcher {
-    pub(super) fn new(session: Session) -> Dispatcher {
+    pub(super) fn new(session: Session, tenancy: Option<Arc<Tenancy>>) -> Dispatcher {
         Dispatcher {
             session,
+            tenancy,
             orphans: Arc::default(),
             refresh_members: Notify::new(),
             new_members: Notify::new(),
@@ -43,7 +46,7 @@ impl Dispatcher {
 
     pub(super) fn handle_connected(&self, link: &Link, connection: ConnectionId) {
         let connected = self.session.handle_connected(connection, now_ms());
-        if connected.keep_alive {
+        if connected.keep_alive || self.tenancy.as_ref().is_some_and(|tenancy| tenancy.revision() > 0) {
             self.keep_alive.notify_one();
         }
         self.refresh_members.notify_one();

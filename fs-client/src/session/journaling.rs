@@ -10,12 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 use client_core::journal::{Caller, Journals, Loss, Position, ReadStep, UpdateStep};
+use metadata::access::{KeyVersion, Secret, Voucher};
 use metadata::journal::{Batch, JOURNAL_LEVEL};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
+use metadata::subvolume::Label;
 use metadata::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
@@ -26,6 +28,7 @@ use super::volume::{BoxFuture, OrphanBox, Update, Volume};
 use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::tenancy::Tenancy;
 use crate::token::ClockToken;
 use crate::{origin, waiting};
 
@@ -46,6 +49,7 @@ pub struct Journaling {
     patience: Duration,
     refusals: Mutex<full_bucket::Refusals>,
     on_loss: Box<dyn Fn(&Loss) + Send + Sync>,
+    tenancy: Option<Arc<Tenancy>>,
 }
 
 /// Counts sleep: after it, the leases may long be gone.
@@ -65,8 +69,17 @@ impl Journaling {
         inner.cache().defer_to(journals.clone());
         let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
         let (deciding, refusals, on_loss) = (Mutex::new(()), Mutex::default(), Box::new(on_loss));
-        let journaling =
-            Arc::new(Journaling { inner, journals, deciding, due: due.clone(), answered, patience, refusals, on_loss });
+        let journaling = Arc::new(Journaling {
+            inner,
+            journals,
+            deciding,
+            due: due.clone(),
+            answered,
+            patience,
+            refusals,
+            on_loss,
+            tenancy: config.tenancy.clone(),
+        });
         tokio::spawn(send_batches(Arc::downgrade(&journaling), due));
         journaling
     }
@@ -104,7 +117,10 @@ impl Journaling {
     /// sent as a command of its own. See [`Caller::is_uploading`].
     pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
         let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
-        let may_journal = !update.is_uncertain() && self.has_journals(group);
+        // A node would refuse the whole batch for one such entry.
+        let is_allowed =
+            |tenancy: &Arc<Tenancy>| tenancy.check().is_ok() && tenancy.welcome().check_update(&update.op).is_ok();
+        let may_journal = self.tenancy.iter().all(is_allowed) && !update.is_uncertain() && self.has_journals(group);
         let origin = origin::of_asker();
         let caller = {
             let journals = self.journals.lock();
@@ -282,6 +298,15 @@ impl Volume for Journaling {
 
     fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
         self.inner.snapshots_of(dir)
+    }
+
+    fn key(
+        &self,
+        label: Label,
+        version: Option<KeyVersion>,
+        voucher: Option<Voucher>,
+    ) -> BoxFuture<'_, Result<(KeyVersion, Secret)>> {
+        self.inner.key(label, version, voucher)
     }
 
     fn clock_token(&self) -> ClockToken {

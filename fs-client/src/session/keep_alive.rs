@@ -49,7 +49,7 @@ impl Engine {
             for link in voters.iter().filter_map(|id| self.links.get(*id)) {
                 link.want();
             }
-            if session.may_have_expired(id, now_ms) {
+            if self.needs_renewal(id, now_ms) {
                 tokio::spawn(self.clone().register_again(id));
             }
         }

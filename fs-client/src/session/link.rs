@@ -24,6 +24,7 @@ use tracing::Instrument as _;
 use super::dispatch::Dispatcher;
 use super::keep_alive::now_ms;
 use crate::config::NodeInfo;
+use crate::tenancy::{Tenancy, introduce};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -53,6 +54,7 @@ pub struct Link {
     called: Notify,
     up: watch::Sender<Option<u64>>,
     next_request: AtomicU64,
+    tenancy: Option<Arc<Tenancy>>,
 }
 
 struct State {
@@ -107,6 +109,7 @@ impl Link {
             called: Notify::new(),
             up: watch::channel(None).0,
             next_request: AtomicU64::new(1),
+            tenancy: dispatcher.tenancy.clone(),
         });
         tokio::spawn(run(link.clone(), dispatcher));
         link
@@ -252,9 +255,14 @@ fn about(request: &Request) -> (&'static str, Option<u16>) {
         Request::Update { group, .. } => ("update", Some(group.0)),
         Request::Read { group, .. } => ("read", Some(group.0)),
         Request::Operate(_) => ("operate", None),
-        Request::KeepAlive { .. } | Request::Open(_) | Request::Holding(_) | Request::Status | Request::Members => {
-            ("ask", None)
-        }
+        Request::KeepAlive { .. }
+        | Request::Open(_)
+        | Request::Holding(_)
+        | Request::Status
+        | Request::Members
+        | Request::Introduce(_)
+        | Request::Key { .. }
+        | Request::MakeRoom { .. } => ("ask", None),
     }
 }
 
@@ -286,7 +294,7 @@ async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
             let state = link.state.lock();
             (state.closed, state.is_wanted)
         };
-        if closed {
+        if closed || link.tenancy.as_ref().is_some_and(|tenancy| tenancy.check().is_err()) {
             return;
         }
         if !is_wanted {
@@ -338,12 +346,25 @@ async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
 }
 
 async fn connect(link: Arc<Link>) -> net::Result<Channel> {
-    let address = &link.node.address;
+    let (sender, mut receiver, connection) = open_channel(&link.endpoint, &link.node).await?;
+    if let Some(tenancy) = &link.tenancy
+        && let Err(denial) = tenancy.learn(introduce(tenancy.introduction, &sender, &mut receiver).await?)
+    {
+        connection.close("denied");
+        return Err(net::Error::Refused(denial.to_string()));
+    }
+    Ok((sender, receiver, connection))
+}
+
+pub(crate) async fn open_channel(
+    endpoint: &Endpoint,
+    NodeInfo { address, name, .. }: &NodeInfo,
+) -> net::Result<Channel> {
     let failed = |source| net::Error::Resolve { address: address.clone(), source };
     let mut addresses = tokio::net::lookup_host(address.as_str()).await.map_err(failed)?;
     let found =
         addresses.next().ok_or_else(|| failed(std::io::Error::other("the host name resolves to no address")))?;
-    let connection = link.endpoint.connect(found, &link.node.name).await?;
+    let connection = endpoint.connect(found, name).await?;
     let version = u8::try_from(CLIENT_PROTOCOL_VERSION).unwrap_or(u8::MAX);
     let (sender, receiver) = connection.open(ChannelKind::new(CLIENT_CHANNEL_KIND, version)).await?;
     Ok((sender, receiver, connection))
@@ -392,6 +413,9 @@ async fn receive(
                 Ok(ToClient::Reply { request, body }) => link.complete(dispatcher, id, request, body),
                 Ok(ToClient::Event(event)) => dispatcher.handle_event(link, id, &event),
                 Ok(ToClient::Levels(levels)) => dispatcher.session.handle_levels(&levels),
+                Ok(ToClient::Vouchers(vouchers)) => {
+                    link.tenancy.iter().for_each(|tenancy| tenancy.add_vouchers(&vouchers))
+                }
                 Err(error) => bad = Some(error.to_string()),
             }
         }

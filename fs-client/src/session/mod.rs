@@ -1,13 +1,14 @@
 //! The driver of a [`Session`]: it supplies connections, timers and bounds on concurrency. The decisions are in
 //! `client-core`.
 
+mod any_node;
 mod calls;
 mod directory;
 mod dispatch;
 mod holding;
 pub(crate) mod journaling;
 mod keep_alive;
-mod link;
+pub(crate) mod link;
 pub(crate) mod mirror;
 pub(crate) mod past;
 mod probing;
@@ -19,7 +20,7 @@ pub mod volume;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,10 +31,12 @@ use client_core::group::Group;
 use client_core::pending::Update;
 use client_core::route::Member;
 use client_core::session::{Expect, Session, SessionConfig};
+use metadata::access::{KeyVersion, Secret, Voucher};
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::{Reply, Request};
 use metadata::read::{ReadOp, ReadResult};
+use metadata::subvolume::Label;
 use metadata::types::{Attr, InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -73,13 +76,20 @@ struct Permits {
     reads: Semaphore,
     /// Held while the session is being registered.
     registering: tokio::sync::Mutex<()>,
+    /// The [`Tenancy::revision`](crate::Tenancy::revision) at the last registration.
+    revision: AtomicU64,
 }
 
 impl Permits {
     fn new(limits: &Limits) -> Permits {
         let semaphore = |count: usize| Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS));
         let registering = tokio::sync::Mutex::new(());
-        Permits { updates: semaphore(limits.updates_max), reads: semaphore(limits.reads_max), registering }
+        Permits {
+            updates: semaphore(limits.updates_max),
+            reads: semaphore(limits.reads_max),
+            registering,
+            revision: AtomicU64::new(0),
+        }
     }
 }
 
@@ -94,7 +104,7 @@ fn new_session(config: &ClientConfig) -> Session {
         (group.id, if voters.is_empty() { config.nodes.iter().map(member).collect() } else { voters })
     });
     let settings = SessionConfig {
-        id: session,
+        id: config.tenancy.as_ref().map_or(session, |tenancy| tenancy.welcome().session),
         first_sequence: next,
         cache_entries_max: config.limits.cache_entries_max,
         answers_from_cache: config.consistency != Consistency::Linearizable,
@@ -107,7 +117,7 @@ impl Engine {
     /// An engine with a session of its own. Connects when it is used. Must be called inside a tokio runtime.
     pub fn start(config: ClientConfig, endpoint: &Endpoint) -> Result<Arc<Engine>> {
         config.check()?;
-        let dispatcher = Arc::new(Dispatcher::new(new_session(&config)));
+        let dispatcher = Arc::new(Dispatcher::new(new_session(&config), config.tenancy.clone()));
         let links = Links::new(&config.nodes, endpoint.clone(), dispatcher.clone());
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
@@ -261,6 +271,23 @@ impl Volume for Engine {
 
     fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
         Box::pin(self.snapshots_directory(dir))
+    }
+
+    fn key(
+        &self,
+        label: Label,
+        version: Option<KeyVersion>,
+        voucher: Option<Voucher>,
+    ) -> BoxFuture<'_, Result<(KeyVersion, Secret)>> {
+        Box::pin(async move {
+            match self.ask_any(Request::Key { label, version, voucher }).await {
+                Ok(Reply::Key(version, secret)) => Ok((version, secret)),
+                Err(Error::Refused { node, why }) => {
+                    Err(Error::NoKey(format!("no node gives the key of subvolume {label}; {node}: {why}")))
+                }
+                other => Err(other.err().unwrap_or(Errno::EIO.into())),
+            }
+        })
     }
 
     fn clock_token(&self) -> ClockToken {

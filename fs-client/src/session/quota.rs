@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use metadata::op::FsOp;
 use metadata::outcome::{self, OpError, Outcome};
+use metadata::protocol::{Reply, Request};
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{Account, Amount, Label, Ledger, LedgerChange, Rebalance, SubvolumeStatus};
+use metadata::subvolume::{Account, Amount, Label, Ledger, LedgerChange, Rebalance, Room, SubvolumeStatus};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
@@ -49,8 +50,7 @@ impl Shares {
 /// What a round has found.
 struct Round {
     began: Instant,
-    plan: Rebalance,
-    shares: Shares,
+    room: Room,
 }
 
 type LatestRound = tokio::sync::Mutex<Option<Round>>;
@@ -97,9 +97,9 @@ impl Engine {
                 Some(round) => round,
                 None => waiting::awaited(since, self.round(label, (node.home, growth))).await?,
             };
-            let silent = round.shares.silent_holder();
-            let is_freeing = round.shares.is_freeing && since.elapsed() < FREEING.min(self.config.patience() / 2);
-            let is_full = !round.plan.has_room_for(growth) && silent.is_none() && !is_freeing;
+            let Room { quota, free, silent, is_freeing } = round.room;
+            let is_freeing = is_freeing && since.elapsed() < FREEING.min(self.config.patience() / 2);
+            let is_full = !free.covers(quota.limited(growth)) && silent.is_none() && !is_freeing;
             *turn = Some(round);
             drop(turn);
             // Even if it is full: a write that replaces bytes needs less than its length.
@@ -117,9 +117,22 @@ impl Engine {
         }
     }
 
-    async fn round(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Round> {
-        let (began, shares) = (Instant::now(), self.shares(label).await?);
-        Ok(Round { began, plan: self.rebalance(label, &shares, Some(wanting)).await?, shares })
+    async fn round(&self, label: Label, (group, growth): (GroupId, Amount)) -> Result<Round> {
+        let began = Instant::now();
+        if self.config.tenancy.is_none() {
+            return Ok(Round { began, room: self.make_room(label, (group, growth)).await? });
+        }
+        match self.ask_any(Request::MakeRoom { label, group, growth }).await? {
+            Reply::Room(room) => Ok(Round { began, room }),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// Moves room to a group that wants it.
+    pub(crate) async fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Room> {
+        let shares = self.shares(label).await?;
+        let free = self.rebalance(label, &shares, Some(wanting)).await?.free();
+        Ok(Room { quota: shares.ledger.quota, free, silent: shares.silent_holder(), is_freeing: shares.is_freeing })
     }
 
     /// Reads a subvolume's rows. Only the global group must answer.

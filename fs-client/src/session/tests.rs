@@ -127,7 +127,10 @@ fn ordinary(message: &ToNode) -> Option<Vec<ToClient>> {
         | Request::Status
         | Request::Open(_)
         | Request::Holding(_)
-        | Request::Operate(_) => {
+        | Request::Operate(_)
+        | Request::Introduce(_)
+        | Request::Key { .. }
+        | Request::MakeRoom { .. } => {
             return None;
         }
     };

@@ -9,11 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 pub use client_core::pending::Update;
+use metadata::access::{KeyVersion, Secret, Voucher};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
+use metadata::subvolume::Label;
 use metadata::types::{Attr, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
@@ -48,6 +50,14 @@ pub trait Volume: Send + Sync + 'static {
 
     /// The `.snapshots` directory of a directory, if history is on.
     fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>>;
+
+    /// A key of an encrypted subvolume; without a version, the one for new blobs.
+    fn key(
+        &self,
+        label: Label,
+        version: Option<KeyVersion>,
+        voucher: Option<Voucher>,
+    ) -> BoxFuture<'_, Result<(KeyVersion, Secret)>>;
 
     /// All that this client has seen.
     fn clock_token(&self) -> ClockToken;

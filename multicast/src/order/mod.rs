@@ -189,6 +189,11 @@ impl OrderState {
             Record::Abort { id, rejection } => self.apply_abort(*id, *rejection),
             Record::Forget { ids } => (self.apply_forget(ids), None),
             Record::SessionOpen { session, timestamp } => (self.apply_open(*session, *timestamp, machine), None),
+            Record::OwnedSessionOpen { session, timestamp, owner } => {
+                let change = self.apply_open(*session, *timestamp, machine);
+                machine.session_owned(*session, owner);
+                (change, None)
+            }
             Record::SessionClose { sessions, timestamp } => (self.apply_close(sessions, *timestamp, machine), None),
             Record::Tick { timestamp } => {
                 self.raise_clock(*timestamp);

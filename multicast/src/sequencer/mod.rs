@@ -11,7 +11,7 @@ mod explore;
 mod forced;
 mod multi;
 mod peers;
-mod proof;
+pub(crate) mod proof;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -201,8 +201,8 @@ impl Sequencer {
     }
 
     /// Handles a client's command.
-    pub(crate) fn handle_submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
-        self.submit(cx, command, Proof::Wanted);
+    pub(crate) fn handle_submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>, proof: Proof) {
+        self.submit(cx, command, proof);
         self.run(cx);
     }
 
@@ -235,7 +235,7 @@ impl Sequencer {
         if self.is_overloaded() || cx.order.session_is_full(&command) {
             return cx.decline(id, Decline::Overloaded);
         }
-        if proof == Proof::Wanted && !self.prove(cx, &command) {
+        if proof != Proof::Waived && !self.prove(cx, &command, proof) {
             return;
         }
         if command.is_multi_group() {
@@ -257,13 +257,23 @@ impl Sequencer {
     }
 
     /// A session is to be opened or closed.
-    pub(crate) fn handle_session(&mut self, cx: &mut CallContext<'_>, change: SessionChange) {
+    pub(crate) fn handle_session(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        change: SessionChange,
+        owner: Option<bytes::Bytes>,
+    ) {
         let timestamp = self.next_timestamp(cx);
         let declined = match change {
             SessionChange::Open(session) if cx.order.session_count() >= self.limits.sessions_max => {
                 (session, Decline::Overloaded)
             }
-            SessionChange::Open(session) => return cx.append(Record::SessionOpen { session, timestamp }),
+            SessionChange::Open(session) => {
+                return cx.append(match owner {
+                    Some(owner) => Record::OwnedSessionOpen { session, timestamp, owner },
+                    None => Record::SessionOpen { session, timestamp },
+                });
+            }
             SessionChange::Close(session) if !cx.order.knows_session(session) => {
                 (session, Decline::Refused(Refusal::UnknownSession))
             }

@@ -40,7 +40,9 @@ const UNSEEN_PER_SECOND_MAX: u64 = 10_000;
 
 /// Whether a command's clock must be proven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Proof {
+pub(crate) enum Proof {
+    /// Also if the other group does not answer.
+    Required,
     Wanted,
     Waived,
 }
@@ -52,6 +54,7 @@ pub(super) struct UnprovenCommand {
     /// Only answers to questions with a higher serial may clip its clock.
     serial: u64,
     due: Time,
+    proof: Proof,
 }
 
 /// The content of a [`Message::Reached`].
@@ -65,10 +68,10 @@ pub(super) struct ProgressReport {
 
 impl Sequencer {
     /// True if the command may be logged as it is; otherwise it is held for now.
-    pub(super) fn prove(&mut self, cx: &mut CallContext<'_>, command: &Arc<Command>) -> bool {
+    pub(super) fn prove(&mut self, cx: &mut CallContext<'_>, command: &Arc<Command>, proof: Proof) -> bool {
         let is_proven = self.is_proven(cx, command);
         if !is_proven {
-            self.hold_unproven(cx, Arc::clone(command));
+            self.hold_unproven(cx, Arc::clone(command), proof);
         }
         // Renew only after holding the command: a question that predates it could not clip its clock.
         self.renew_subscriptions(cx, command);
@@ -92,13 +95,13 @@ impl Sequencer {
         })
     }
 
-    fn hold_unproven(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
+    fn hold_unproven(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>, proof: Proof) {
         self.serial += 1;
         self.load.add(len_bytes(&command));
         let (id, serial, due) = (command.id, self.serial, cx.now.after_ms(self.timing.resend_ms.saturating_mul(2)));
         self.proof_due.get_or_insert(cx.now.after_ms(self.timing.resend_ms));
         let groups: Vec<GroupId> = self.claims(cx, &command).map(|(group, ..)| group).collect();
-        self.unproven.insert(id, UnprovenCommand { command, serial, due });
+        self.unproven.insert(id, UnprovenCommand { command, serial, due, proof });
         for group in groups {
             let resend_ms = self.timing.resend_ms;
             let is_open = |peer: &Peer| peer.inquiry.is_some() && !peer.last_inquired_before(cx.now, resend_ms);
@@ -224,7 +227,7 @@ impl Sequencer {
             let implausible = self.claims(cx, &unproven.command).find(|(group, index, peer)| {
                 let silent_s = peer.map_or(0, |peer| cx.now.ms_since(peer.reached_at) / 1000);
                 let unseen_max = UNSEEN_MAX.saturating_add(silent_s.saturating_mul(UNSEEN_PER_SECOND_MAX));
-                index.0 > known(cx, *group, *peer).0.saturating_add(unseen_max)
+                unproven.proof == Proof::Required || index.0 > known(cx, *group, *peer).0.saturating_add(unseen_max)
             });
             match implausible.map(|(group, ..)| group) {
                 Some(group) => cx.decline(id, Decline::Unavailable { group }),

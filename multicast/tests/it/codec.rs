@@ -67,6 +67,7 @@ fn sample_records() -> Vec<Record> {
         Record::Skip { index: LogIndex(300) },
         Record::Instruction { instruction: Bytes::from_static(b"do") },
         Record::Beat { time_ns: 300 },
+        Record::OwnedSessionOpen { session: SessionId(1), timestamp: Timestamp(2), owner: "owner".into() },
     ]
 }
 

@@ -49,6 +49,12 @@ impl AppliedBatch {
     pub fn emptied(&self) -> &[InodeId] {
         &self.batch.emptied
     }
+
+    /// See [`metadata::Changes::opened`].
+    #[must_use]
+    pub fn opened(&self) -> &[(SessionId, String)] {
+        &self.batch.opened
+    }
 }
 
 /// The entries of one batch, each with the end offset of its keys in `changed`.
@@ -60,6 +66,9 @@ pub(crate) struct Batch {
     pub undecided: Vec<(LogIndex, InodeId)>,
     pub revoked: Vec<SessionId>,
     pub emptied: Vec<InodeId>,
+    pub opened: Vec<(SessionId, String)>,
+    /// See [`metadata::Changes::refuses_tenant`].
+    pub unannounced: Vec<LogIndex>,
 }
 
 impl Batch {
@@ -68,6 +77,8 @@ impl Batch {
         self.undecided.extend(changes.undecided.into_iter().map(|ino| (applied.index, ino)));
         self.emptied.extend(changes.emptied);
         self.revoked.extend(changes.revoked);
+        self.opened.extend(changes.opened);
+        self.unannounced.extend(changes.refuses_tenant.then_some(applied.index));
         self.entries.push((applied, self.changed.push(changes.keys)));
         self.changed.push(changes.outdated);
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use metadata::access::SessionOwner;
 use metadata::protocol::{Event, Reply};
 
 /// A client's connection.
@@ -11,6 +12,16 @@ pub trait Connection {
 
     /// True if messages no longer reach the client.
     fn is_cut_off(&self) -> bool;
+
+    /// The client's tenant, if it has one.
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
+    /// The owner of the sessions that the client opens.
+    fn owner(&self) -> Option<SessionOwner> {
+        None
+    }
 }
 
 impl<C: Connection> Connection for Arc<C> {
@@ -20,6 +31,14 @@ impl<C: Connection> Connection for Arc<C> {
 
     fn is_cut_off(&self) -> bool {
         C::is_cut_off(self)
+    }
+
+    fn tenant(&self) -> Option<&str> {
+        C::tenant(self)
+    }
+
+    fn owner(&self) -> Option<SessionOwner> {
+        C::owner(self)
     }
 }
 
@@ -45,7 +64,7 @@ pub enum ClientMessage<T: Ticket> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A client by its number; zero is cut off.
+    /// A client by its number; zero is cut off, and those from 1,000 on belong to one tenant.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Peer(pub u64);
 
@@ -60,6 +79,10 @@ pub(crate) mod tests {
 
         fn is_cut_off(&self) -> bool {
             self.0 == 0
+        }
+
+        fn tenant(&self) -> Option<&str> {
+            (self.0 >= 1000).then_some("acme")
         }
     }
 

@@ -7,6 +7,7 @@ mod quarantine;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use metadata::access::ACCESS_LEVEL;
 use metadata::footprint::key_inode;
 use metadata::protocol::Reply;
 use metadata::types::InodeId;
@@ -21,7 +22,7 @@ use multicast::{
 
 use crate::apply::{AppliedBatch, Apply, Batch, changes_locks, contributes};
 use crate::cacheable;
-use crate::client::{ClientMessage, Ticket};
+use crate::client::{ClientMessage, Connection, Ticket};
 use crate::digests::Digests;
 use crate::leases::Leases;
 use crate::orphans::Undecided;
@@ -316,15 +317,19 @@ impl<T: Ticket> ReplicaCore<T> {
         let Some(ticket) = self.admit(ticket) else { return };
         self.beat_if_due(now);
         self.waiting.add_update(now, command.id, ticket);
-        self.ordering.handle_submit(now, command);
+        match metadata::codec::is_tenants(&command.payload) {
+            true => self.ordering.handle_untrusted_submit(now, command),
+            false => self.ordering.handle_submit(now, command),
+        }
     }
 
     /// Opens or closes a client's session.
     pub fn handle_session(&mut self, now: Time, change: SessionChange, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
+        let owner = ticket.client().owner().filter(|_| self.ordering.order().level() >= ACCESS_LEVEL);
         let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
         self.waiting.add_session(now, session, ticket);
-        self.ordering.handle_session(now, change);
+        self.ordering.handle_owned_session(now, change, owner.map(|owner| owner.encode()));
     }
 
     /// Queues a linearizable read, which must see everything executed before now.
@@ -549,7 +554,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
-        let Batch { entries, changed, orphans, undecided, revoked, .. } = step.batch;
+        let Batch { entries, changed, orphans, undecided, revoked, unannounced, .. } = step.batch;
         if let Some(waiting) = &mut self.undecided {
             waiting.extend(undecided);
         }
@@ -577,7 +582,9 @@ impl<T: Ticket> ReplicaCore<T> {
                 Change::Locked(command) => subscriptions.expect(command.id.session),
                 Change::Executed(command) => subscriptions.tell_next(command.id.session),
                 // Another group may send the client the outcome long before the command executes here.
-                Change::Committed(id) if subscriptions.has_stream(id.session) => {
+                Change::Committed(id)
+                    if subscriptions.has_stream(id.session) && !unannounced.contains(&applied.index) =>
+                {
                     let finished = || entries[at..].iter().find_map(|(later, _)| executed(later, *id));
                     if let Some(command) = order.unfinished(*id).or_else(finished) {
                         let keys = cacheable::announced(self.config.group, command).into_iter();

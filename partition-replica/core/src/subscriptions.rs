@@ -324,9 +324,15 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
-    /// Makes room by invalidating everything of the session with the most keys.
+    /// Makes room by invalidating everything of the session with the most keys. A tenant's sessions count together.
     fn shed(&mut self, applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
-        let Some((&session, _)) = self.subscribers.iter().max_by_key(|(_, subscriber)| subscriber.keys.len()) else {
+        let mut tenants: BTreeMap<&str, usize> = BTreeMap::new();
+        for (tenant, keys) in self.subscribers.values().filter_map(|one| Some((one.client.tenant()?, one.keys.len()))) {
+            *tenants.entry(tenant).or_default() += keys;
+        }
+        let weight =
+            |one: &Subscriber<C>| (one.client.tenant().map_or(one.keys.len(), |name| tenants[name]), one.keys.len());
+        let Some((&session, _)) = self.subscribers.iter().max_by_key(|(_, subscriber)| weight(subscriber)) else {
             return;
         };
         self.invalidate_all(session, applied, tell);
@@ -518,5 +524,18 @@ mod tests {
         // The key whose answer comes behind the event is noted still.
         let told = publish(&mut subscriptions, 6, &[Key(9), Key(0)]);
         assert_eq!(told, [(1, 6, vec![Key(9)], false), (2, 6, vec![], false)]);
+    }
+
+    #[test]
+    fn key_limit_counts_the_sessions_of_a_tenant_together() {
+        let mut subscriptions = Subscriptions::new(GROUP, 10);
+        subscriptions.subscribe(SessionId(1), ONE);
+        note(&mut subscriptions, 1, ONE, &[Key(1), Key(2), Key(3)]);
+        for session in 1000..1020 {
+            subscriptions.subscribe(SessionId(session), Peer(session));
+            note(&mut subscriptions, session, Peer(session), &[Key(9)]);
+        }
+        assert!(subscriptions.keys() <= 10);
+        assert_eq!(publish(&mut subscriptions, 6, &[Key(1)])[0], (1, 6, vec![Key(1)], false));
     }
 }

@@ -17,6 +17,7 @@ use replica::{Leases, LogEvent, Output, ReplicaCore};
 use self::halt::{Execution, Tokens};
 use super::mailbox::{Input, Mailbox};
 use super::view::{View, tell};
+use crate::audit::Audit;
 use crate::backup::LogPosition;
 use crate::clock::Clock;
 use crate::config::GroupInfo;
@@ -65,6 +66,8 @@ pub struct DriverParts {
     pub copies: CopyTransport,
     /// The node's time.
     pub clock: Clock,
+    /// The node's audit trail.
+    pub audit: Arc<Audit>,
 }
 
 /// The resources needed to send a state copy.
@@ -340,10 +343,12 @@ impl Driver {
             Execution::Batch(step) => step,
             Execution::Failed(index, problem) => return self.halt(index, problem).map(|()| true),
         };
-        let DriverParts { group, core, state, view, clock, .. } = &mut self.parts;
+        let DriverParts { group, core, state, view, clock, audit, .. } = &mut self.parts;
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
+        // Before replies and rows: a crash then repeats lines, but loses none.
+        audit.note_batch(*group, &step, state);
         for ino in step.emptied() {
             tracing::error!(
                 %group,
@@ -416,6 +421,7 @@ impl Driver {
             installed.map_err(|refused| state.damaged(format!("a state transfer replaced the state, but {refused}")))
         })?;
         tracing::info!(%group, index = index.0, "a state transfer has replaced the state");
+        self.parts.audit.note_transfer(self.parts.group, index);
         (self.is_outsider, self.members_seen) = (false, None);
         self.sync_membership();
         Ok(Ok(()))

@@ -182,7 +182,12 @@ impl View {
             return;
         }
         if let Some(long) = self.begin_long(read) {
-            let result = metadata::answer::read(&long.read_view, self.group(), &long.read.op);
+            let result = metadata::answer::read_as(
+                &long.read_view,
+                self.group(),
+                &long.read.op,
+                long.read.ticket.client().viewer(),
+            );
             self.end_long(long, result);
         }
     }

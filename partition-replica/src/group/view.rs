@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use metadata::Store;
+use metadata::access::Viewer;
 use metadata::answer::{garbage_last, numbered_garbage};
 use metadata::copies::{self, CopyStatus};
 use metadata::protocol::{Event, Reply, ToClient};
 use metadata::types::BlobId;
-use multicast::Time;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
+use multicast::{Moment, Time};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use replica::{ClientMessage, ParkedReads, StateHeader, Subscriptions, Verdict};
 use tokio::sync::Notify;
@@ -109,6 +110,11 @@ impl View {
         self.header.read().clone()
     }
 
+    /// The moment of the current state.
+    pub fn moment(&self) -> Moment {
+        self.header.read().dependencies.moment()
+    }
+
     /// The last known primary.
     pub fn primary(&self) -> Option<ReplicaId> {
         self.header.read().primary
@@ -163,7 +169,7 @@ impl View {
             return Some(read);
         }
         let rows = RowLimitedStore::new(&self.state, self.rows_at_once);
-        match metadata::answer::read(&rows, self.group, &read.op) {
+        match metadata::answer::read_as(&rows, self.group, &read.op, read.ticket.client().viewer()) {
             Ok(result) => {
                 let verdict = read.conclude(self.group, header, header, |_| false, keys, result);
                 self.settle(read, header, verdict)
@@ -183,7 +189,9 @@ impl View {
     pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let body = header.refusal(self.group).unwrap_or(body);
-        let (session, keys) = (read.session, noted.unwrap_or_default());
+        let may_subscribe = read.ticket.client().admission().is_none()
+            || matches!(&body, Reply::Read { result, .. } if Viewer::may_subscribe(result));
+        let (session, keys) = (read.session, noted.filter(|_| may_subscribe).unwrap_or_default());
         let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
         read.ticket.reply_after(body, |client| {
             let mut subscriptions = self.subscriptions.lock();
@@ -354,7 +362,8 @@ pub(super) mod tests {
         let db = StateDb::open(folder.path(), &[GROUP], 1, 16 << 20).unwrap();
         let state = db.group(GROUP).unwrap();
         let mut overlay = Overlay::new(&state).unwrap();
-        let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+        let start =
+            Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
         genesis(&mut overlay, GROUP, &start).unwrap();
         state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
         let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
@@ -391,7 +400,7 @@ pub(super) mod tests {
             }
             ToClient::Reply { request, body: Reply::Behind { applied } } => format!("behind {request} at {applied}"),
             ToClient::Reply { body: Reply::Session(position), .. } => format!("session at {}", position.index),
-            other @ (ToClient::Reply { .. } | ToClient::Levels(_)) => format!("{other:?}"),
+            other @ (ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_)) => format!("{other:?}"),
         };
         client.taken().into_iter().map(word).collect()
     }

@@ -79,6 +79,8 @@ impl NodeContext {
                 tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
             }
             self.wal.mark();
+            self.audit.sync();
+            self.access.shed_slow_readers();
             self.router.ask_for_clocks();
             self.mirrors.expire(self.config.timeouts.session_lease);
             self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));

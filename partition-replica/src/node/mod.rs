@@ -25,6 +25,7 @@ use self::dialing::endpoint_config;
 pub use self::led::{LedGroup, Records};
 use self::stop_signal::StopSignal;
 use crate::CollectorTimes;
+use crate::audit::Audit;
 use crate::clock::Clock;
 use crate::collector::{BlobDeleter, Collector};
 use crate::config::{GroupInfo, NodeConfig};
@@ -38,6 +39,7 @@ use crate::nodes::Nodes;
 use crate::recovery;
 use crate::replicas::{ReplicaHandle, Replicas};
 use crate::server::accept;
+use crate::server::access::AccessControl;
 use crate::server::client::Clients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
@@ -111,6 +113,8 @@ pub(crate) struct NodeContext {
     compactor: Mutex<CompactorStatus>,
     backup: Mutex<BackupStatus>,
     pub mirrors: Arc<Mirrors>,
+    pub access: Arc<AccessControl>,
+    pub audit: Arc<Audit>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
 }
@@ -127,6 +131,7 @@ impl Node {
         let begun = Instant::now();
         config.check()?;
         let me = config.node()?.clone();
+        let audit = Arc::new(Audit::open(config.audit.clone())?);
         let folder = DataFolder::open(&config.data_dir, &recovery::stamp(&config), config.first_start)?;
         let stop_signal = StopSignal::default();
         let wal = {
@@ -186,6 +191,8 @@ impl Node {
             compactor: Mutex::default(),
             backup: Mutex::default(),
             mirrors: Arc::default(),
+            access: Arc::new(AccessControl::new(clock)),
+            audit,
             folder,
         });
         let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, endpoint };
@@ -249,6 +256,12 @@ impl Node {
     /// Records the state of this node's backups, for its status. While they are on, its replicas keep their recent log.
     pub fn note_backup(&self, status: BackupStatus) {
         *self.shared.backup.lock() = status;
+    }
+
+    /// Takes the access document and the keys from the node's process.
+    #[must_use]
+    pub fn access_control(&self) -> Arc<AccessControl> {
+        self.shared.access.clone()
     }
 
     /// Names the certificates of read-only mirrors, each with its region's number.
@@ -374,6 +387,7 @@ impl Node {
         if orderly {
             self.close_endpoint(&runtime);
             self.shared.wal.stop();
+            self.shared.audit.sync();
             self.shared.flush_before(Instant::now() + FLUSH_TIMEOUT);
         }
         self.shared.state.stop_background_work();

@@ -9,7 +9,9 @@ use multicast::ids::{GroupId, ReplicaId};
 use super::NodeContext;
 use crate::config::NodeInfo;
 use crate::replicas::ReplicaHandle;
-use crate::status::{ClockStatus, GroupStatus, NodeStatus, PeerStatus, ReplicaRole, StorageStatus, retention_reason};
+use crate::status::{
+    AccessStatus, ClockStatus, GroupStatus, NodeStatus, PeerStatus, ReplicaRole, StorageStatus, retention_reason,
+};
 
 /// A replica that does not report its status within this time is shown as `late`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,6 +58,7 @@ impl NodeContext {
             scrubs: self.scrubs.lock().clone(),
             swept: self.swept.lock().clone(),
             compactor: self.compactor.lock().clone(),
+            access: AccessStatus { audit_problem: self.audit.problem(), ..self.access.status() },
             backup: self.backup.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),

@@ -8,7 +8,7 @@ use net::{Endpoint, Incoming, Role};
 
 use super::client::Client;
 use super::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
-use super::requests;
+use super::{access, requests};
 use crate::copy::{self, COPY_CHANNEL};
 use crate::inspect::{self, INSPECT_CHANNEL};
 use crate::node::NodeContext;
@@ -23,8 +23,8 @@ pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
             hear_knock(&incoming, &shared);
         } else if role == Role::Node && kind == COPY_CHANNEL {
             accept_copy(incoming, &shared);
-        } else if kind == INSPECT_CHANNEL {
-            // Clients may read everything anyway.
+        } else if role != Role::Tenant && kind == INSPECT_CHANNEL {
+            // Other clients may read everything anyway.
             inspect::accept(incoming, &shared);
         } else if kind.kind == CLIENT_CHANNEL_KIND {
             // Nodes are clients too: their collectors must reach every group.
@@ -61,20 +61,17 @@ fn accept_copy(incoming: Incoming, shared: &Arc<NodeContext>) {
     }
 }
 
-fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
+fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
     if u16::from(incoming.kind.version) != CLIENT_PROTOCOL_VERSION {
         return refuse(&incoming, "unsupported version of the client protocol");
     }
-    if !shared.clients.admit() {
-        return refuse(&incoming, "too many clients");
-    }
-    let Incoming { peer, sender, mut receiver, connection, .. } = incoming;
-    // Only nodes send longer frames.
-    receiver.limit_frames(codec::MESSAGE_BYTES_MAX);
-    let client = Client::new(shared.clients.next_number(), peer, sender, connection.clone());
-    client.send_levels(&shared.replicas);
     let shared = shared.clone();
     tokio::spawn(async move {
+        let Some(client) = admit(&shared, &mut incoming).await else {
+            return incoming.connection.close("not admitted");
+        };
+        let Incoming { receiver, connection, .. } = incoming;
+        client.send_levels(&shared.replicas);
         tokio::select! {
             () = requests::serve(&shared, &client, receiver) => {}
             // `serve` may be waiting for capacity that only replies to this client would free.
@@ -87,6 +84,20 @@ fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
         shared.clients.release();
         connection.close("done");
     });
+}
+
+async fn admit(shared: &NodeContext, incoming: &mut Incoming) -> Option<Arc<Client>> {
+    if incoming.peer.role == Role::Tenant {
+        return access::introduce(shared, incoming).await;
+    }
+    if !shared.clients.admit() {
+        refuse(incoming, "too many clients");
+        return None;
+    }
+    let Incoming { peer, sender, receiver, connection, .. } = incoming;
+    // Only nodes send longer frames.
+    receiver.limit_frames(codec::MESSAGE_BYTES_MAX);
+    Some(Client::new(shared.clients.next_number(), peer.clone(), sender.clone(), connection.clone(), None))
 }
 
 fn refuse(incoming: &Incoming, why: &str) {

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use metadata::access::{ACCESS_LEVEL, Admission, SessionOwner, Viewer};
 use metadata::codec;
 use metadata::operate::OPERATOR;
 use metadata::protocol::{Reply, Request, ToClient};
 use multicast::Level;
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::budget::{Budget, InFlight};
 use crate::replicas::Replicas;
 use crate::request_log;
 
@@ -28,33 +30,9 @@ pub struct Client {
     peer: PeerName,
     outlet: Outlet,
     cut_off: AtomicBool,
-    updates: InFlight,
-    others: InFlight,
-    freed: Notify,
-}
-
-/// A client's unanswered requests of one class.
-#[derive(Default)]
-struct InFlight {
-    requests: AtomicUsize,
-    bytes: AtomicUsize,
-}
-
-impl InFlight {
-    fn has_room(&self, bytes: usize, max: InFlightMax) -> bool {
-        let (requests, held) = (self.requests.load(Ordering::Acquire), self.bytes.load(Ordering::Acquire));
-        requests == 0 || (requests < max.requests && held + bytes <= max.bytes)
-    }
-
-    fn add(&self, bytes: usize) {
-        self.requests.fetch_add(1, Ordering::AcqRel);
-        self.bytes.fetch_add(bytes, Ordering::AcqRel);
-    }
-
-    fn remove(&self, bytes: usize) {
-        self.requests.fetch_sub(1, Ordering::AcqRel);
-        self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-    }
+    budget: Arc<Budget>,
+    /// Only for a tenant.
+    admission: Option<Admission>,
 }
 
 /// Requests are limited per class: updates may wait as long as another group is unreachable, and must not block other
@@ -89,24 +67,30 @@ pub struct InFlightMax {
 
 impl Client {
     /// Creates a remote client. `number` is unique to the connection.
-    pub fn new(number: u64, peer: PeerName, sender: FrameSender, connection: Connection) -> Arc<Client> {
-        Client::over(number, peer, Outlet::Channel { sender, connection })
+    pub fn new(
+        number: u64,
+        peer: PeerName,
+        sender: FrameSender,
+        connection: Connection,
+        tenant: Option<(Admission, Arc<Budget>)>,
+    ) -> Arc<Client> {
+        Client::over(number, peer, Outlet::Channel { sender, connection }, tenant)
     }
 
     /// Creates a client inside this node.
     pub fn local(number: u64, replies: SyncSender<Reply>) -> Arc<Client> {
-        Client::over(number, PeerName { role: Role::Node, name: "local".into() }, Outlet::Local(replies))
+        Client::over(number, PeerName { role: Role::Node, name: "local".into() }, Outlet::Local(replies), None)
     }
 
-    fn over(number: u64, peer: PeerName, outlet: Outlet) -> Arc<Client> {
+    fn over(number: u64, peer: PeerName, outlet: Outlet, tenant: Option<(Admission, Arc<Budget>)>) -> Arc<Client> {
+        let (admission, budget) = tenant.unzip();
         Arc::new(Client {
             number,
             peer,
             outlet,
             cut_off: AtomicBool::new(false),
-            updates: InFlight::default(),
-            others: InFlight::default(),
-            freed: Notify::new(),
+            budget: budget.unwrap_or_default(),
+            admission,
         })
     }
 
@@ -123,6 +107,31 @@ impl Client {
     /// That name with its role.
     pub fn peer(&self) -> &PeerName {
         &self.peer
+    }
+
+    /// `None` unless the client is a tenant's.
+    pub fn admission(&self) -> Option<&Admission> {
+        self.admission.as_ref()
+    }
+
+    /// The client's name in the audit trail.
+    pub fn identity(&self) -> String {
+        self.admission().map_or_else(|| format!("{}.{}", self.peer.role, self.peer.name), Admission::identity)
+    }
+
+    /// What the client may read.
+    pub fn viewer(&self) -> Viewer<'_> {
+        match &self.admission {
+            Some(admission) => Viewer::Tenant(&admission.welcome.grant),
+            None if self.knows(ACCESS_LEVEL) => Viewer::Trusted,
+            None => Viewer::Outdated,
+        }
+    }
+
+    /// Counts requests against a tenant's rate, and returns how long it must wait.
+    pub fn spend(&self, requests: u32) -> Duration {
+        self.admission()
+            .map_or(Duration::ZERO, |tenant| self.budget.spend(requests, tenant.welcome.grant.limits.requests))
     }
 
     /// False if the client's program is older than this level.
@@ -156,6 +165,11 @@ impl Client {
     fn push_after<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
         if let ToClient::Reply { request, body } = message {
             request_log::replied(self, *request, body);
+            if let Some(vouchers) =
+                self.admission().map(|tenant| tenant.vouchers_for(body)).filter(|all| !all.is_empty())
+            {
+                self.push(&ToClient::Vouchers(vouchers));
+            }
         }
         match &self.outlet {
             Outlet::Channel { sender, connection } => {
@@ -219,7 +233,7 @@ impl Client {
         self.cut_off.load(Ordering::Relaxed)
     }
 
-    /// Admits a request and returns its ticket. Only one task may admit for a client. At the limit an update is
+    /// Admits a request and returns its ticket. Only the network thread may call it. At the limit an update is
     /// refused, so that later requests are still read; any other request waits for capacity.
     pub async fn admit(
         self: &Arc<Client>,
@@ -230,7 +244,7 @@ impl Client {
     ) -> Option<Ticket> {
         loop {
             // Created before the counters are read, so that a wake-up in between is not lost.
-            let freed = self.freed.notified();
+            let freed = self.budget.freed.notified();
             let ticket = self.admit_now(request, bytes, kind, max);
             if ticket.is_some() || kind == RequestClass::Update {
                 return ticket;
@@ -252,8 +266,8 @@ impl Client {
 
     fn in_flight(&self, kind: RequestClass) -> &InFlight {
         match kind {
-            RequestClass::Update => &self.updates,
-            RequestClass::Other => &self.others,
+            RequestClass::Update => &self.budget.updates,
+            RequestClass::Other => &self.budget.others,
         }
     }
 
@@ -358,6 +372,14 @@ impl replica::Connection for Client {
     fn is_cut_off(&self) -> bool {
         Client::is_cut_off(self)
     }
+
+    fn tenant(&self) -> Option<&str> {
+        Some(&self.admission()?.tenant)
+    }
+
+    fn owner(&self) -> Option<SessionOwner> {
+        Some(self.admission().map_or_else(|| SessionOwner { identity: self.identity(), scope: None }, Admission::owner))
+    }
 }
 
 impl replica::Ticket for Ticket {
@@ -413,7 +435,7 @@ impl Drop for Ticket {
             meter.record(began.elapsed(), *bytes as u64);
         }
         self.client.in_flight(self.kind).remove(self.bytes);
-        self.client.freed.notify_waiters();
+        self.client.budget.freed.notify_waiters();
     }
 }
 
@@ -425,6 +447,7 @@ impl Client {
             number,
             PeerName { role: Role::Client, name: "test".into() },
             Outlet::Test(parking_lot::Mutex::default()),
+            None,
         )
     }
 

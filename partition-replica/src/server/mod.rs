@@ -1,6 +1,8 @@
 //! Peers' and clients' channels.
 
 pub mod accept;
+pub mod access;
+mod budget;
 pub mod client;
 mod operate;
 pub mod peers;

@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::codec;
-use metadata::footprint::key_topology;
+use metadata::footprint::{key_access, key_topology};
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError};
 use metadata::protocol::{Position, Reply, Request, ToClient};
 use metadata::read::ReadOp;
-use multicast::command::Command;
+use multicast::command::{Command, Key};
 use multicast::core::SessionChange;
 use multicast::ids::GroupId;
 use net::FrameReceiver;
+use serde_json::json;
 
+use super::access::{self, EXPENSIVE_REQUEST};
 use super::client::{Client, InFlightMax, RequestClass, Ticket};
 use super::operate;
 use crate::config::Limits;
@@ -52,7 +54,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
         }
         let mut burst = Burst::default();
         for frame in frames.drain(..) {
-            let message = match codec::decode_to_node(&frame) {
+            let mut message = match codec::decode_to_node(&frame) {
                 Ok(message) => message,
                 Err(error) => {
                     tracing::warn!(
@@ -72,13 +74,23 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
             let (kind, group) = kind(&message.body);
             request_log::received(client, message.request, group, &message.body);
             let bytes = frame.len().max(reply_bytes(&message.body));
+            let pause = client.spend(weight(&message.body, frame.len()));
+            if !pause.is_zero() {
+                burst.wake();
+                tokio::time::sleep(pause).await;
+            }
             let mut ticket = client.admit_now(message.request, bytes, kind, max);
             if ticket.is_none() {
                 burst.wake();
                 ticket = client.admit(message.request, bytes, kind, max).await;
             }
             match ticket.map(|ticket| ticket.timed(shared.clients.meter(&message.body), frame.len())) {
-                Some(ticket) => handle(shared, message.body, ticket, &mut burst),
+                // A tenant may have been revoked while its request waited.
+                Some(_) if client.is_cut_off() => return,
+                Some(ticket) => match access::refusal(shared, client, &mut message.body) {
+                    Some(refusal) => ticket.reply(refusal),
+                    None => handle(shared, message.body, ticket, &mut burst),
+                },
                 None => client.push(&ToClient::Reply {
                     request: message.request,
                     body: unavailable(group, "the client has too many updates in progress"),
@@ -101,6 +113,16 @@ async fn drain(client: &Client, limits: &Limits) {
 fn is_behind(client: &Client, limits: &Limits) -> bool {
     let (frames, bytes) = client.queued();
     frames > limits.client_queue_frames_max / 2 || bytes > limits.client_queue_bytes_max / 2
+}
+
+/// How many times a request counts against a tenant's rate.
+fn weight(request: &Request, frame_bytes: usize) -> u32 {
+    match request {
+        Request::OpenSession { .. } | Request::Subscribe { .. } | Request::Key { .. } | Request::MakeRoom { .. } => {
+            EXPENSIVE_REQUEST
+        }
+        _ => 1 + (frame_bytes / (4 << 10) + reply_bytes(request) / (32 << 10)) as u32,
+    }
 }
 
 /// The estimated size of a large reply; zero for requests with small replies.
@@ -127,6 +149,9 @@ fn reply_bytes(request: &Request) -> usize {
         | Request::Members
         | Request::Open(_)
         | Request::Holding(_)
+        | Request::Introduce(_)
+        | Request::Key { .. }
+        | Request::MakeRoom { .. }
         | Request::Operate(_) => 0,
     }
 }
@@ -134,12 +159,17 @@ fn reply_bytes(request: &Request) -> usize {
 /// A request's admission class and its group; the global group if it names none.
 fn kind(request: &Request) -> (RequestClass, GroupId) {
     match request {
-        Request::Update { group, .. } | Request::OpenSession { group, .. } | Request::CloseSession { group, .. } => {
-            (RequestClass::Update, *group)
-        }
-        Request::KeepAlive { .. } | Request::Open(_) | Request::Holding(_) | Request::Status | Request::Members => {
-            (RequestClass::Other, GroupId::GLOBAL)
-        }
+        Request::Update { group, .. }
+        | Request::OpenSession { group, .. }
+        | Request::CloseSession { group, .. }
+        | Request::MakeRoom { group, .. } => (RequestClass::Update, *group),
+        Request::KeepAlive { .. }
+        | Request::Open(_)
+        | Request::Holding(_)
+        | Request::Status
+        | Request::Members
+        | Request::Introduce(_)
+        | Request::Key { .. } => (RequestClass::Other, GroupId::GLOBAL),
         Request::Operate(operation) => (RequestClass::Update, operation.group()),
         Request::Subscribe { group, .. } | Request::Read { group, .. } => (RequestClass::Other, *group),
     }
@@ -154,6 +184,10 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         Request::OpenSession { group, session, label } => {
             let label = shared.labels.on_open(session, ticket.client().name(), &label);
             tracing::info!(%group, %session, label, peer = ticket.client().name(), "opening a session");
+            shared.audit.note(|| {
+                let (identity, session) = (ticket.client().identity(), session.to_string());
+                json!({ "event": "session", "identity": identity, "session": session, "label": label })
+            });
             shared.leases.lock().note(session, shared.clock.now());
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
                 change: SessionChange::Open(session),
@@ -183,6 +217,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             let client = ticket.client();
             if let Some(why) = objection(shared, client, &command) {
                 tracing::warn!(peer = client.name(), "refused an update: {why}");
+                shared.audit.note_refusal(client, "update", why);
                 let (outcome, position) = (Err(OpError::Errno(Errno::NotPermitted)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }
@@ -196,6 +231,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             to_thread(shared, group, ticket, burst, |ticket| Input::Submit { command: Arc::new(command), ticket });
         }
         Request::Read { group, session, clock, linearizable, op } => {
+            shared.audit.note_read(ticket.client(), group, &op);
             let patience = u64::try_from(shared.config.timeouts.parked_read.as_nanos()).unwrap_or(u64::MAX);
             let deadline = shared.clock.now() + patience;
             let (index, effects) = (clock.index(group), clock.effects(group));
@@ -230,25 +266,41 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             ticket.reply(Reply::Alive);
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
-        Request::Operate(operation) => operate::handle(shared, operation, ticket),
+        Request::Operate(operation) => {
+            shared
+                .audit
+                .note(|| json!({ "event": "operator", "identity": ticket.client().identity(), "request": operation }));
+            operate::handle(shared, operation, ticket);
+        }
+        Request::Key { label, version, .. } => {
+            let reply = access::key(shared, ticket.client(), label, version);
+            ticket.reply(reply);
+        }
+        Request::MakeRoom { label, group, growth } => access::make_room(shared, label, (group, growth), ticket),
+        Request::Introduce(_) => ticket.reply(Reply::Invalid("only tenants introduce themselves".into())),
     }
 }
 
 /// Why this client may not send this command, if so.
 fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option<&'static str> {
-    if !client.is_operator() && (changes_topology(command) || !shared.mirrors.allows(client.peer(), command)) {
+    if !client.is_operator() && (touches(command, key_topology()) || !shared.mirrors.allows(client.peer(), command)) {
         return Some("the client's certificate does not allow this update");
+    }
+    // A tenant's command that gets here is a join.
+    if touches(command, key_access())
+        && !(client.is_operator() || access::is_member(shared, client) || client.admission().is_some())
+    {
+        return Some("the client's certificate does not allow changing tenants or keys");
     }
     // It would write the topology back without what it does not know, such as cache nodes or revocations.
     let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
-    let is_outdated = changes_topology(command) && level().is_some_and(|level| !client.knows(level));
+    let is_outdated = touches(command, key_topology()) && level().is_some_and(|level| !client.knows(level));
     is_outdated.then_some("the client's version is too old to change the topology; upgrade it")
 }
 
 /// Judges by the declared footprint; an update with a false footprint is refused later.
-fn changes_topology(command: &Command) -> bool {
-    let (keys, topology) = (command.footprint(GroupId::GLOBAL).unwrap_or_default(), key_topology());
-    keys.iter().any(|(key, _)| *key == topology)
+fn touches(command: &Command, global: Key) -> bool {
+    command.footprint(GroupId::GLOBAL).unwrap_or_default().iter().any(|(key, _)| *key == global)
 }
 
 /// Finds a destination or placement that is not known here, perhaps because it was founded recently. Nothing may be

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use metadata::access::Introduction;
 use metadata::codec;
 use metadata::op::{FsOp, NewNode, RenameMode};
 use metadata::outcome::{Done, Outcome};
@@ -13,7 +14,7 @@ use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::{Dirent, FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
-use net::{ChannelKind, Connection, Endpoint, FrameSender};
+use net::{ChannelKind, Connection, Endpoint, EndpointConfig, FrameSender};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -25,6 +26,7 @@ pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Director
 pub struct Client {
     runtime: Runtime,
     endpoint: Endpoint,
+    introduction: Option<Introduction>,
     pub session: SessionId,
     pub clock: VectorClock,
     sequence: u64,
@@ -62,14 +64,19 @@ impl Client {
 
     /// Who shows a certificate of that name.
     pub fn with_certificate(cluster: &Cluster, session: u64, name: &str) -> Client {
+        Client::with_endpoint(cluster.client_endpoint(name), session, None)
+    }
+
+    pub fn with_endpoint(config: EndpointConfig, session: u64, introduction: Option<Introduction>) -> Client {
         let runtime = net::runtime("client").unwrap();
         let endpoint = {
             let _inside = runtime.enter();
-            Endpoint::bind(cluster.client_endpoint(name)).unwrap()
+            Endpoint::bind(config).unwrap()
         };
         Client {
             runtime,
             endpoint,
+            introduction,
             session: SessionId(session),
             clock: VectorClock::new(),
             sequence: 0,
@@ -270,6 +277,15 @@ impl Client {
         })
     }
 
+    /// Whether node 1 ends a channel of this kind unasked.
+    pub fn is_refused(&mut self, cluster: &Cluster, kind: ChannelKind) -> bool {
+        let connection = self.channel(cluster, ReplicaId(1)).unwrap().connection.clone();
+        self.runtime.block_on(async {
+            let Ok((_sender, mut receiver)) = connection.open(kind).await else { return true };
+            matches!(tokio::time::timeout(Duration::from_secs(2), receiver.recv()).await, Ok(Err(_) | Ok(None)))
+        })
+    }
+
     pub fn raw_channel(&mut self, cluster: &Cluster, node: u32) -> FrameSender {
         self.channel(cluster, ReplicaId(node)).unwrap().sender.clone()
     }
@@ -289,6 +305,15 @@ impl Client {
                 let (sender, receiver) = connection.open(kind).await.ok()?;
                 Some((connection, sender, receiver))
             })?;
+            if let Some(introduction) = self.introduction {
+                sender
+                    .try_send(codec::encode_to_node(&ToNode {
+                        request: u64::MAX,
+                        body: Request::Introduce(introduction),
+                    }))
+                    .ok()?;
+                self.runtime.block_on(receiver.recv()).ok()?;
+            }
             let shared = Arc::new(Incoming::default());
             let incoming = shared.clone();
             self.runtime.spawn(async move {

@@ -32,6 +32,15 @@ impl Cluster {
         Cluster::start_with(Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() })
     }
 
+    pub fn start_with_sole_voter(group: GroupId, node: u32) -> Cluster {
+        let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
+        let mut cluster = Cluster::stopped(Timeouts::default(), limits, 0);
+        cluster.groups[usize::from(group.0)].voters = vec![ReplicaId(node)];
+        (1..=3).for_each(|node| cluster.start_node(node));
+        cluster.wait_for_primaries();
+        cluster
+    }
+
     pub fn start_with(timeouts: Timeouts) -> Cluster {
         let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
         Cluster::start_limited(timeouts, limits)
@@ -88,8 +97,16 @@ impl Cluster {
             cluster_id: "test-cluster".into(),
             nodes: self.infos.clone(),
             groups: self.groups.clone(),
-            genesis: Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) },
+            genesis: Genesis {
+                inline_bytes_max: 4096,
+                uid: 0,
+                gid: 0,
+                mode: 0o755,
+                time: TimeNs(1),
+                is_encrypted: false,
+            },
             seed: None,
+            audit: None,
             founding_level: Level::NEWEST,
             identity: self.identities[&node].clone(),
             wan: None,

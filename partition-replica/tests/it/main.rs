@@ -16,3 +16,4 @@ mod hostile;
 mod measure;
 mod members;
 mod reads;
+mod tenants;

@@ -92,7 +92,7 @@ fn trust(cluster: &Cluster) -> Result<Trust> {
     Trust::load(&cluster.authority_file()).or_kind(ErrorKind::Config)
 }
 
-fn authority(cluster: &Cluster) -> Result<ClusterCa> {
+pub(crate) fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
     ca.or_kind_with(ErrorKind::Config, || "issuing certificates requires ca.key: run this on the machine that has it")
 }

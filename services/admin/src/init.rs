@@ -13,7 +13,7 @@ use anyhow::Context;
 use cluster::config::template::{self, Plan};
 use cluster::config::{self, Cluster, Limits, TOOL_CLIENT, Volume};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use datastore::BucketConfig;
+use datastore::{BucketConfig, Keyring};
 use multicast::Level;
 use net::{ClusterCa, Role};
 
@@ -103,6 +103,17 @@ fn buckets(layout: &Layout) -> Result<Vec<BucketConfig>> {
 ///
 /// Files get their final names only when complete. Leftovers of an interrupted call are replaced.
 pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
+    create_with(dir, plan, starts_here, &Keyring::generate())
+}
+
+/// As [`create`], for a cluster that encrypts all file contents.
+pub fn create_encrypted(dir: &Path, plan: &Plan) -> Result<Cluster> {
+    let (mut plan, keys) = (plan.clone(), Keyring::generate());
+    plan.volume.key = Some(Keyring::parse(&keys).map_err(anyhow::Error::msg)?.newest());
+    create_with(dir, &plan, false, &keys)
+}
+
+fn create_with(dir: &Path, plan: &Plan, starts_here: bool, keys: &str) -> Result<Cluster> {
     let (file, tls) = (dir.join(FILE_NAME), dir.join("tls"));
     let (new_file, new_tls) = (dir.join("cluster.toml.unfinished"), dir.join("tls.unfinished"));
     let stamps = plan.nodes().into_iter().map(|(name, _)| dir.join("nodes").join(name).join("stamp"));
@@ -127,7 +138,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     }
     let nodes = plan.nodes().into_iter().map(|(name, _)| name).collect();
     certificates(&new_tls, &plan.cluster, nodes, plan.regions.iter().map(|(name, _)| name.clone()).collect())?;
-    create_key_file(&new_tls)?;
+    write_secret(&new_tls.join(config::KEY_FILE), keys.as_bytes())?;
     if starts_here {
         begin(plan.nodes().iter().map(|(name, _)| dir.join("nodes").join(name)))?;
     }
@@ -175,7 +186,7 @@ pub(crate) fn certificates(tls: &Path, cluster: &str, nodes: Vec<String>, region
 
 /// Creates the file with the cluster's first master key.
 pub(crate) fn create_key_file(tls: &Path) -> Result {
-    write_secret(&tls.join(config::KEY_FILE), datastore::Keyring::generate().as_bytes())
+    write_secret(&tls.join(config::KEY_FILE), Keyring::generate().as_bytes())
 }
 
 pub(crate) fn write_secret(file: &Path, bytes: &[u8]) -> Result {

@@ -3,6 +3,7 @@
 //! A procedure takes a plan and a [`Progress`](cluster::progress::Progress), usually inside an [`operator::Operator`],
 //! and returns a report. Nothing here parses arguments, prints or chooses an exit code.
 
+pub mod access;
 pub mod backup;
 pub mod compact;
 pub mod data;
@@ -24,6 +25,7 @@ pub mod profile;
 pub mod region;
 pub mod status;
 pub mod subvolume;
+pub mod tenant;
 pub mod top;
 pub mod upgrade;
 pub mod usage;

@@ -7,7 +7,6 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
-use metadata::subvolume::Label;
 
 use crate::operator::Operator;
 use crate::subvolume::quota;
@@ -54,7 +53,7 @@ pub async fn set(
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
     // Without a share the group would need other regions for its first write.
-    if let Some(label) = client.stat(path).await.ok().map(|attr| attr.label()).filter(|label| *label != Label::NONE)
+    if let Some(label) = client.stat(path).await.ok().map(|attr| attr.label()).filter(|label| label.is_subvolume())
         && let Err(error) = quota::divide(client, label, Some(group.id)).await
     {
         progress.warn(format!("group {} has no share of the quota yet ({error}): repeat the command", group.name));

@@ -3,6 +3,7 @@
 //!
 //! Each takes a plan and a [`program::Program`], and runs until a signal arrives. None parses arguments or prints.
 
+mod access;
 pub mod cache;
 mod console;
 pub mod csi;

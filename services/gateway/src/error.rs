@@ -62,7 +62,7 @@ impl From<Error> for S3Error {
             Errno::EROFS => {
                 s3_error!(AccessDenied, "the bucket is read-only: it is a snapshot, or the gateway runs in a mirror")
             }
-            Errno::EACCES | Errno::EPERM => s3_error!(AccessDenied, "the file system does not permit this change"),
+            Errno::EACCES | Errno::EPERM => s3_error!(AccessDenied, "the file system does not permit this request"),
             Errno::EBUSY => s3_error!(AccessDenied, "the directory is a subvolume: use `globalfs subvolume delete`"),
             Errno::EDQUOT => {
                 custom(StatusCode::FORBIDDEN, "QuotaExceeded", "the quota is used up: delete objects, or raise it")

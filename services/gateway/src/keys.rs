@@ -32,6 +32,9 @@ pub struct Key {
     /// The only buckets that it may use; all if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub buckets: Option<Vec<String>>,
+    /// The tenant as which it acts. The gateway's machine must have joined it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -53,6 +56,7 @@ impl Key {
             gid: rustix::process::getegid().as_raw(),
             read_only: false,
             buckets: None,
+            tenant: None,
         }
     }
 

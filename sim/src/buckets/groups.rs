@@ -68,7 +68,8 @@ impl Groups {
         for group in GROUPS {
             let mut store = MemStore::new();
             let mut overlay = Overlay::new(&store).map_err(text)?;
-            let first = Genesis { inline_bytes_max: 10, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0) };
+            let first =
+                Genesis { inline_bytes_max: 10, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false };
             genesis(&mut overlay, group, &first).map_err(text)?;
             store.apply(overlay.into_writes());
             groups.stores.push(store);

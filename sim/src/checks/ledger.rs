@@ -432,6 +432,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Catalog(_)
         | FsOp::Ledger { .. }
         | FsOp::Share { .. }
+        | FsOp::Access(_)
         | FsOp::Retain { .. } => {}
     }
     if let Ok(Done::Node { attr, .. }) = outcome {

@@ -458,6 +458,7 @@ impl Operands {
             | FsOp::Catalog(_)
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
+            | FsOp::Access(_)
             | FsOp::Retain { .. } => {}
         }
         named

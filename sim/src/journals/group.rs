@@ -32,7 +32,7 @@ impl Group {
     pub fn new(id: GroupId) -> Checked<Group> {
         let mut store = MemStore::new();
         let mut overlay = Overlay::new(&store).map_err(|error| error.to_string())?;
-        let first = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0) };
+        let first = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false };
         genesis(&mut overlay, id, &first).map_err(|error| error.to_string())?;
         store.apply(overlay.into_writes());
         Ok(Group { order: OrderState::without_rows(id), store, prepared: BTreeMap::new(), finished: BTreeMap::new() })

@@ -46,6 +46,7 @@ pub enum OpKind {
     Share,
     Unprotect,
     Publish,
+    Access,
 }
 
 impl OpKind {
@@ -94,6 +95,7 @@ impl OpKind {
             FsOp::Share { .. } => OpKind::Share,
             FsOp::Unprotect { .. } => OpKind::Unprotect,
             FsOp::Publish(_) => OpKind::Publish,
+            FsOp::Access(_) => OpKind::Access,
         }
     }
 }
@@ -131,6 +133,7 @@ impl Application {
             OpKind::Ledger | OpKind::Share => self.use_subvolumes().await,
             OpKind::Unprotect => self.unprotect().await,
             OpKind::Publish => self.publish(None).await,
+            OpKind::Access => self.change_access().await,
         }
     }
 }

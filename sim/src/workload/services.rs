@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use client_core::compaction::{Regions, Scope, plan};
+use metadata::access::AccessChange;
 use metadata::compaction::{Rewrite, Wear};
 use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
 use metadata::op::FsOp;
@@ -78,6 +79,13 @@ impl Application {
         let Ok(ReadAnswer::Topology(known)) = read else { return };
         let after = known.map_or(0, |known| known.version);
         self.submit(FsOp::SetTopology { after, document: Bytes::from_static(b"topology") }).await;
+    }
+
+    pub(super) async fn change_access(&self) {
+        let read = self.context.read(GroupId::GLOBAL, ReadOp::Access { known: 0 }, false).await;
+        let Ok(ReadAnswer::Access(known)) = read else { return };
+        let change = AccessChange::Replace { next: *known.unwrap_or_default(), summary: String::new() };
+        self.submit(FsOp::Access(Box::new(change))).await;
     }
 
     fn some_regions(&self) -> Vec<u16> {

@@ -329,7 +329,8 @@ impl Cluster {
         let log = format!("log={}", self.folder.join(format!("second-{region}.log")).display());
         let fixed = ["mount", "--config", config.to_str().unwrap(), "--region", region, point.to_str().unwrap()];
         self.globalfs_ok(&[&fixed[..], &["-o", &log], options].concat());
-        assert!(is_mounted(&point) && point.join("us").is_dir(), "{} is not mounted", point.display());
+        let is_part = options.contains(&"--subvolume");
+        assert!(is_mounted(&point) && (is_part || point.join("us").is_dir()), "{} is not mounted", point.display());
         point
     }
 

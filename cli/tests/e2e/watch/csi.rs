@@ -212,3 +212,32 @@ fn in_a_container_the_driver_places_restricts_and_unpublishes_volumes() {
     info.arg("info").arg(writer.join("file"));
     assert!(run_ok(info, PATIENCE).contains("/kubernetes/pvc-1/file"));
 }
+
+#[test]
+fn volumes_on_a_tenants_mount_are_directories_in_its_subvolume() {
+    const ID: &str = "/kubernetes/pvc-1";
+    let cluster = Cluster::up(Options::default());
+    let [token, tenants, mount, pod] = ["token", "tenants", "tenant", "pod"].map(|name| cluster.folder().join(name));
+    cluster.globalfs_ok(&["subvolume", "create", "/us/team"]);
+    cluster.globalfs_ok(&["tenant", "create", "acme", "--write", "/us/team"]);
+    fs::write(&token, cluster.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
+    let [mut join, mut mounting] = [(); 2].map(|()| Command::new(binary()));
+    join.args(["join", "--name", "worker"]).env("GLOBALFS_TENANTS", &tenants).stdin(File::open(token).unwrap());
+    run_ok(join, PATIENCE);
+    fs::create_dir(&mount).unwrap();
+    mounting.args(["mount", "--foreground", "--region", "us", "-o", "tenant=acme,subvolume=/us/team,cache_size=0"]);
+    mounting.arg(&mount).env("GLOBALFS_TENANTS", &tenants);
+    let _mount = Service::of(&cluster, "tenant", mounting);
+
+    let driver = Driver::start(&cluster, "csi", &mount);
+    driver.call("Controller/CreateVolume", &[field(1, "pvc-1"), capability(3)], 0);
+    driver.call("Controller/ControllerExpandVolume", &[field(1, ID), field(2, [8, 100])], 0);
+    assert!(driver.call("Controller/CreateSnapshot", &[field(1, ID), field(2, "s")], 9).contains("tenant"));
+    driver.publish(ID, &pod, false, 0);
+    fs::write(pod.join("file"), "text").unwrap();
+    cluster.globalfs_ok(&["sync", cluster.mount("us").to_str().unwrap()]);
+    assert_eq!(text(&cluster.path("us", "us/team/kubernetes/pvc-1/file")), "text");
+    driver.call("Node/NodeUnpublishVolume", &[field(1, ID), field(2, pod.to_str().unwrap())], 0);
+    driver.call("Controller/DeleteVolume", &[field(1, ID)], 0);
+    assert!(!exists(&mount.join(&ID[1..])));
+}

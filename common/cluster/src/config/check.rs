@@ -5,7 +5,8 @@ use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::time::Duration;
 
-use datastore::BucketConfig;
+use datastore::{BucketConfig, KeyId};
+use metadata::access::ACCESS_LEVEL;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 use toml::Spanned;
@@ -47,6 +48,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
     let raw: file::File = toml::from_str(source.text).map_err(|error| source.syntax(&error))?;
     let base = source.file.parent().unwrap_or(Path::new("/"));
     name(source, "cluster", &raw.cluster)?;
+    raw.tenant.iter().try_for_each(|tenant| name(source, "tenant", tenant))?;
     let regions = regions(source, base, raw.region)?;
     let nodes = nodes(source, base, raw.node, &regions)?;
     let groups = groups(source, raw.group, &nodes)?;
@@ -60,6 +62,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
     Ok(Cluster {
         file: source.file.into(),
         name: raw.cluster.into_inner(),
+        tenant: raw.tenant.map(Spanned::into_inner),
         regions,
         removed_regions: Vec::new(),
         nodes,
@@ -273,8 +276,15 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
             Err(source.error(level.span(), problem))
         }
     });
+    let level = level.transpose()?.unwrap_or(default.level);
+    let key = raw.key.map(|key| match u64::from_str_radix(key.get_ref(), 16) {
+        Ok(id) if level >= ACCESS_LEVEL => Ok(KeyId(id)),
+        _ => Err(source
+            .error(key.span(), "`key` must be the id that `globalfs init --encrypt` has written, and needs level 5")),
+    });
     Ok(Volume {
-        level: level.transpose()?.unwrap_or(default.level),
+        level,
+        key: key.transpose()?,
         created_unix_s: created.transpose()?.unwrap_or(default.created_unix_s),
         uid: raw.uid.unwrap_or(default.uid),
         gid: raw.gid.unwrap_or(default.gid),

@@ -12,6 +12,7 @@ use crate::units::{ByteSize, TimeSpan};
 #[serde(deny_unknown_fields)]
 pub(super) struct File {
     pub cluster: Spanned<String>,
+    pub tenant: Option<Spanned<String>>,
     #[serde(default)]
     pub region: Vec<Spanned<Region>>,
     #[serde(default)]
@@ -78,6 +79,7 @@ pub(super) struct Volume {
     pub mode: Option<Spanned<String>>,
     pub level: Option<Spanned<u16>>,
     pub restored: Option<u64>,
+    pub key: Option<Spanned<String>>,
 }
 
 #[derive(Default, Deserialize)]

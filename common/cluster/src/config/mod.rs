@@ -6,6 +6,7 @@ mod error;
 mod file;
 pub mod live;
 pub mod template;
+pub mod tenant;
 #[cfg(test)]
 mod tests;
 pub mod topology;
@@ -21,7 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use datastore::{BucketConfig, Keyring, Owner};
+use datastore::{BucketConfig, KeyId, Keyring, Owner};
+use metadata::subvolume::Label;
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::wan::Wan;
@@ -52,6 +54,8 @@ pub struct Cluster {
     pub file: PathBuf,
     /// The cluster's name: that of its authority.
     pub name: String,
+    /// Every client that uses this file acts as this tenant. `globalfs join` writes such files.
+    pub tenant: Option<String>,
     /// The regions, ordered by number.
     pub regions: Vec<Region>,
     /// Removed regions; blob ids may still contain their numbers.
@@ -183,6 +187,8 @@ pub struct Volume {
     pub level: Level,
     /// The number of the restore whose rows the groups are founded with, if any.
     pub restored: Option<u64>,
+    /// If the whole cluster is encrypted: the master key with which it was founded.
+    pub key: Option<KeyId>,
 }
 
 /// Resource limits. The file that `globalfs init` writes explains them.
@@ -229,7 +235,7 @@ pub struct Timeouts {
 
 impl Default for Volume {
     fn default() -> Self {
-        Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST, restored: None }
+        Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST, restored: None, key: None }
     }
 }
 
@@ -451,8 +457,9 @@ impl Cluster {
         self.tls.join(KEY_FILE)
     }
 
-    /// The paths of a member's certificate and key.
+    /// The paths of a member's certificate and key. A tenant's machine has only one.
     pub fn identity_files(&self, role: Role, name: &str) -> (PathBuf, PathBuf) {
+        let (role, name) = self.tenant.as_deref().map_or((role, name), |tenant| (Role::Tenant, tenant));
         (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
     }
 
@@ -508,6 +515,15 @@ pub fn load_keys(path: &Path) -> Result<Keyring> {
     let hint = if bytes.contains(&0) { "; it must be saved as UTF-8" } else { "" };
     Keyring::parse(&String::from_utf8_lossy(&bytes))
         .map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}{hint}", about())))
+}
+
+/// Derives a subvolume's key from a file with master keys.
+pub fn subvolume_key(path: &Path, label: Label, master: KeyId, generation: u64) -> Result<[u8; 32]> {
+    let problem =
+        || format!("key file {} is old or from another cluster: it lacks the master key {master}", path.display());
+    load_keys(path)?
+        .subvolume_key(master, label.0, generation)
+        .ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
 }
 
 /// Parses `--bucket`: a table as in `cluster.toml`, or only a URL or path.

@@ -250,6 +250,13 @@ fn rest(out: &mut String, plan: &Plan) {
     );
     put!(out, "# `globalfs upgrade`, not here.");
     put!(out, "level = {}", plan.volume.level);
+    if let Some(key) = plan.volume.key {
+        put!(
+            out,
+            "# All file contents are encrypted, and are lost without tls/content.keys. This is the id of its first key."
+        );
+        put!(out, "key = \"{key}\"");
+    }
     put!(out, "");
     put!(
         out,

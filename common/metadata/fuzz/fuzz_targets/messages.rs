@@ -31,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
         payload: again,
     };
     let mut store = MemStore::new();
-    let seed = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+    let seed = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
     genesis(&mut store, GroupId::GLOBAL, &seed).expect("an empty store takes a volume");
     let mut namespace = Namespace::open(GroupId::GLOBAL, store).expect("a new volume opens");
     namespace.session_opened(SessionId(1));

@@ -6,6 +6,7 @@ use multicast::ids::{GroupId, SessionId};
 
 use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
+use crate::access::{Access, SessionOwner};
 use crate::compaction::Candidate;
 use crate::error::Error;
 use crate::history::past::Version;
@@ -180,7 +181,7 @@ fn check_window(
     for row in window.inodes.values() {
         let Attr { ino, kind, nlink, parent, .. } = row.attr;
         see(ScanFact::Inode { ino, kind, nlink, parent })?;
-        if row.attr.label() != Label::NONE && !row.attr.is_subvolume_root() {
+        if row.attr.label().is_subvolume() && !row.attr.is_subvolume_root() {
             see(ScanFact::Labelled { ino, label: row.attr.label() })?;
         }
     }
@@ -191,7 +192,7 @@ fn check_window(
     }
     for ((dir, name), entry) in window.dirents {
         see(ScanFact::Name { dir, name: name.into(), node: entry.node })?;
-        if let Some(label) = window.inodes.get(&dir).map(|row| row.attr.label()).filter(|label| *label != Label::NONE) {
+        if let Some(label) = window.inodes.get(&dir).map(|row| row.attr.label()).filter(|label| label.is_subvolume()) {
             see(ScanFact::LabelledName { ino: entry.node.ino, label })?;
         }
     }
@@ -204,7 +205,10 @@ impl GroupRows {
         let corrupt = || Error::CorruptRow { key: key.to_vec() };
         let number = |at| keys::number_at(key, at).ok_or_else(corrupt);
         match key[0] {
-            keys::SESSION => drop(self.sessions.insert(SessionId(number(1)?))),
+            keys::SESSION => {
+                SessionOwner::decode(key, value)?;
+                self.sessions.insert(SessionId(number(1)?));
+            }
             keys::CLOSING => drop(self.closing.insert(SessionId(number(1)?))),
             keys::LOCKED => {
                 let locked = (SessionId(number(1)?), InodeId(number(9)?), key.last() == Some(&1));
@@ -236,6 +240,7 @@ impl GroupRows {
             keys::RETIRED => drop(rows::decode::<rows::Retired>(key, value)?),
             _ if key == keys::unfinished() => self.unfinished = rows::decode::<rows::Unfinished>(key, value)?.count,
             _ if key == keys::moves() => drop(rows::decode::<rows::Moves>(key, value)?),
+            _ if key == keys::access() => drop(rows::decode::<Access>(key, value)?),
             _ if key == keys::topology() => drop(rows::decode::<rows::Topology>(key, value)?),
             _ if key == keys::counters() => self.counters = rows::decode(key, value)?,
             _ if key == keys::volume() => {
@@ -465,7 +470,7 @@ impl<'c> Window<'c> {
             match &extent.source {
                 Source::Zero => {}
                 Source::Blob(range) => {
-                    if u64::from(range.start) + extent.len > u64::from(range.blob_len) {
+                    if u64::from(range.start) + extent.len > u64::from(range.content_len()) {
                         note(format!("inode {ino} refers to bytes beyond the end of a blob"));
                     }
                 }
@@ -581,7 +586,7 @@ impl<'c> Window<'c> {
             DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => None,
         });
         for row in self.inodes.values().chain(deleted) {
-            if row.attr.label() != Label::NONE {
+            if row.attr.label().is_subvolume() {
                 let used = Amount { inodes: self.inodes.contains_key(&row.attr.ino).into(), ..Amount::of(&row.attr) };
                 sums.accounts.entry(row.attr.label()).or_default().add(&row.attr, used);
             }

@@ -14,6 +14,7 @@ use crate::op::FsOp;
 use crate::outcome::{Errno, OpError, Outcome};
 use crate::rows::JournalRow;
 use crate::store::StoreMut;
+use crate::subvolume::Amount;
 use crate::types::{Attr, InodeId, TimeNs};
 use crate::validate::validate;
 use crate::{codec, keys, rows};
@@ -82,18 +83,24 @@ impl<S: StoreMut> Namespace<S> {
         if batch.journal <= last.id {
             return Ok(None);
         }
+        self.set_overdraft(session, Amount::ZERO)?;
         let ended = self.end_journal(session, last)?;
         Ok(Some(JournalRow { id: batch.journal, ..ended }))
     }
 
     /// Executes an entry if the journal has all leases that it needs. A new inode is leased from its birth.
     fn run_entry(&mut self, session: SessionId, journal: &mut JournalRow, entry: &Entry) -> Result<Outcome, Error> {
-        let op = codec::decode_op(&entry.op).ok().filter(|op| op.journal_home() == Some(self.group));
+        let op = codec::decode_op(&entry.op)
+            .ok()
+            .filter(|op| !codec::is_tenants(&entry.op) && op.journal_home() == Some(self.group));
         let Some(op) = op else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
         for node in op.guarded_inodes() {
             if self.holder(node.ino)? != Some(session) {
                 return Ok(Err(OpError::Errno(Errno::NotPermitted)));
             }
+        }
+        if !self.may_overdraw(session, &op)? {
+            return Ok(Err(OpError::Errno(Errno::QuotaExceeded)));
         }
         let (outcome, born) = self.run_leased(entry.time, session, &op, &mut journal.numbers)?;
         if let Some(ino) = born {

@@ -60,13 +60,13 @@ impl<S: StoreMut> Namespace<S> {
         if self.is_retired(blob)? {
             return Ok(());
         }
-        self.put(keys::retired(blob), rows::encode(&Retired { sequence: blob.sequence }))
+        self.put(keys::retired(blob), rows::encode(&Retired { sequence: blob.counter() }))
     }
 
     /// True if it is too late for a first reference.
     pub(crate) fn is_retired(&self, blob: BlobId) -> Result<bool, Error> {
         let retired: Option<Retired> = self.read(&keys::retired(blob))?;
-        Ok(retired.is_some_and(|retired| blob.sequence <= retired.sequence))
+        Ok(retired.is_some_and(|retired| blob.counter() <= retired.sequence))
     }
 
     /// Records the departure of a file with blobs.

@@ -140,7 +140,7 @@ impl<S: StoreMut> Namespace<S> {
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
         let wanted = row.as_ref().map(|row| regions(&self.store, row)).transpose()?.unwrap_or_default();
-        if row.is_some()
+        if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
             && !self.is_retired(blob.id)?
             && !is_busy(&self.store, node.ino)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))

@@ -122,7 +122,8 @@ impl<S: StoreMut> Namespace<S> {
         let wanted: BTreeSet<u16> = group.iter().chain(&own.regions).copied().collect();
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
             let (queue, may_exist) = match how {
-                Reference::Written if own.sync > 0 => ((Queue::New, WRITER_FIRST_MS), true),
+                // Tenants cannot copy blobs.
+                Reference::Written if own.sync > 0 && self.scope.is_none() => ((Queue::New, WRITER_FIRST_MS), true),
                 Reference::Written => ((Queue::New, 0), false),
                 Reference::Arrived => ((Queue::New, 0), true),
                 Reference::Scanned => ((Queue::Old, 0), true),

@@ -146,8 +146,12 @@ impl<S: StoreMut> Namespace<S> {
         if inherited.default_acl.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
             return Err(EarlyExit::again());
         }
-        if matches!(node, NewNode::Subvolume { .. }) && dir.attr.label() != Label::NONE {
+        if matches!(node, NewNode::Subvolume { .. }) && dir.attr.label().is_subvolume() {
             return Err(EarlyExit::errno(Rank::Kind, Errno::NotSupported));
+        }
+        if dir.attr.label().is_encrypted() && matches!(node, NewNode::Subvolume { label, .. } if !label.is_encrypted())
+        {
+            return Err(EarlyExit::errno(Rank::Kind, Errno::NotPermitted));
         }
         self.check_room_for_inode(&dir.attr)?;
         Ok((ParentFacts::of(&dir.attr), inherited))

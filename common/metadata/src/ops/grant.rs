@@ -125,6 +125,9 @@ impl<S: StoreMut> Namespace<S> {
         }
         // An orphan goes when its holders release it, which needs no lease.
         let Some(row) = self.inode(ino)?.filter(|row| row.attr.nlink > 0) else { return Ok(None) };
+        if self.check_change_of(&row.attr, false).is_err() {
+            return Ok(None);
+        }
         let label = row.attr.label();
         if label != Label::NONE && !(granting.knows_subvolumes && self.has_room_for_journal(label)?) {
             return Ok(None);

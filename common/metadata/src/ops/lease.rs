@@ -32,7 +32,11 @@ impl<S: StoreMut> Namespace<S> {
     pub(crate) fn leases_against(&self, op: &FsOp) -> Result<Vec<(InodeId, SessionId)>, Error> {
         let mut leases = Vec::new();
         for node in op.guarded_inodes().into_iter().filter(|node| node.home == self.group) {
-            leases.extend(self.holder(node.ino)?.map(|holder| (node.ino, holder)));
+            if let Some(holder) = self.holder(node.ino)?
+                && self.may_recall(node.ino)?
+            {
+                leases.push((node.ino, holder));
+            }
         }
         Ok(leases)
     }

@@ -1,6 +1,7 @@
 //! The operations, one file per family. Those that may have several destinations come in two halves: a check in each
 //! group before the verdict, and each group's own part after it.
 
+mod access;
 mod batch;
 mod bundle;
 mod catalog;
@@ -23,6 +24,7 @@ mod publish;
 mod recording;
 mod rename;
 mod rewinding;
+mod scope;
 mod setattr;
 mod subvolume;
 mod topology;

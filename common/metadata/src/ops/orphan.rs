@@ -1,9 +1,12 @@
 //! Orphans (inodes without a name that a session may hold open), session cleanup, and inode deletion.
 
+use std::collections::btree_map::{BTreeMap, Entry};
+
 use multicast::LockedKeys;
 use multicast::ids::SessionId;
 
 use super::content::FileEdit;
+use crate::access::{Scope, owner_of};
 use crate::error::Error;
 use crate::footprint::{key_home, key_inode, key_locks};
 use crate::holders::{Decision, HOLDERS_LEVEL};
@@ -52,6 +55,7 @@ impl<S: StoreMut> Namespace<S> {
     pub(crate) fn apply_decision(&mut self, locked: LockedKeys<'_>, decision: &Decision) -> Result<(), Error> {
         let at_once = self.step_rows / decision.inodes.len().max(1);
         let silent = self.open_of(decision.silent.iter().copied())?;
+        let mut scopes = BTreeMap::new();
         for (ino, open) in &decision.inodes {
             let (ino, key) = (*ino, keys::of_inode(keys::UNDECIDED, *ino));
             // Since the primary looked, the inode may have got a name, and may have lost it again.
@@ -62,6 +66,7 @@ impl<S: StoreMut> Namespace<S> {
                 new = self.open_of(open.iter().copied())?;
                 new.extend(&silent);
                 new.retain(|session| *session != remover);
+                self.keep_readers(ino, &mut new, &mut scopes)?;
             }
             let holders: Vec<SessionId> = self.read(&keys::of_inode(keys::ORPHAN, ino))?.unwrap_or_default();
             if holders.is_empty() && new.is_empty() {
@@ -69,6 +74,25 @@ impl<S: StoreMut> Namespace<S> {
             } else {
                 self.add_holders(ino, holders, new)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Removes the tenants that cannot have the inode open, and would keep its space. `scopes` spares reads.
+    fn keep_readers(
+        &self,
+        ino: InodeId,
+        sessions: &mut Vec<SessionId>,
+        scopes: &mut BTreeMap<SessionId, Option<Scope>>,
+    ) -> Result<(), Error> {
+        let label = if sessions.is_empty() { None } else { self.inode(ino)?.map(|row| row.attr.label()) };
+        for session in std::mem::take(sessions) {
+            let scope = match scopes.entry(session) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(free) => free.insert(owner_of(&self.store, session)?.and_then(|owner| owner.scope)),
+            };
+            let may_read = scope.as_ref().zip(label).is_none_or(|(scope, label)| scope.rights.contains_key(&label));
+            sessions.extend(may_read.then_some(session));
         }
         Ok(())
     }

@@ -50,7 +50,10 @@ impl<S: StoreMut> Namespace<S> {
     /// Updates the `atime` of the files that have not been modified since they were read.
     pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> OpResult<Done> {
         for (ino, modified) in files {
-            if let Some(mut row) = self.inode(*ino)?.filter(|row| row.attr.mtime == *modified) {
+            if let Some(mut row) = self
+                .inode(*ino)?
+                .filter(|row| row.attr.mtime == *modified && self.check_change_of(&row.attr, false).is_ok())
+            {
                 row.attr.set_accessed(now, false);
                 self.put_inode(&row)?;
             }

@@ -40,7 +40,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// `None` outside subvolumes.
     pub(super) fn account_of(&self, label: Label) -> Result<Option<Account>, Error> {
-        if label == Label::NONE {
+        if !label.is_subvolume() {
             return Ok(None);
         }
         Ok(Some(self.read(&keys::account(label))?.unwrap_or_default()))

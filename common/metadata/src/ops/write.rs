@@ -2,13 +2,14 @@
 
 use super::content::{FileEdit, pieces_from};
 use super::setattr::{kill_privileges, require_file};
+use crate::access::ACCESS_LEVEL;
 use crate::keys;
 use crate::namespace::Namespace;
 use crate::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::outcome::{Done, Errno, Fact};
 use crate::rows::{BlobRow, InodeRow, Source};
 use crate::store::StoreMut;
-use crate::subvolume::{Amount, growth_by};
+use crate::subvolume::{Amount, Label, growth_by};
 use crate::types::{BlobId, FILE_BYTES_MAX, NodeRef, TimeNs};
 use crate::verdict::{EarlyExit, OpResult, Rank};
 
@@ -66,7 +67,7 @@ impl<S: StoreMut> Namespace<S> {
         let size_before = row.attr.size;
         let mut size = size_before.max(end_of(base, size_min)?);
         for change in changes {
-            size = size.max(self.check_change(base, change)?);
+            size = size.max(self.check_change(row.attr.label(), base, change)?);
         }
         // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
         let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
@@ -147,11 +148,20 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Validates a change, and returns the file size that it requires.
-    fn check_change(&self, base: u64, change: &Change) -> OpResult<u64> {
+    fn check_change(&self, label: Label, base: u64, change: &Change) -> OpResult<u64> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;
         match change {
             Change::Inline { bytes, .. } | Change::Tail { bytes, .. } => Ok(if bytes.is_empty() { 0 } else { end }),
+            Change::Blob { source, fresh, .. }
+                if self.level >= ACCESS_LEVEL && source.blob.label().is_encrypted() != label.is_encrypted() =>
+            {
+                match fresh {
+                    // The client's release cannot encrypt.
+                    true => Err(EarlyExit::errno(Rank::Kind, Errno::AccessDenied)),
+                    false => Err(EarlyExit::stale(Fact::BlobGone(source.blob))),
+                }
+            }
             Change::Blob { source, fresh, .. } => {
                 self.check_reference(source.blob, *fresh)?;
                 Ok(end)

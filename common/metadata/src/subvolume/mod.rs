@@ -39,18 +39,38 @@ pub const ENTRY_GROWTH_MAX: i128 = 16 << 20;
 /// So many removed inodes are examined for [`SubvolumeStatus::is_freeing`].
 const UNDECIDED_MAX: usize = 256;
 
-/// The number of a subvolume. It is never used again.
+/// The number of a subvolume, which is never used again, and whether its blobs are encrypted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Label(pub u32);
 
 impl Label {
-    /// The label of all inodes outside subvolumes.
+    /// The label of all inodes outside subvolumes, unless the whole cluster is encrypted.
     pub const NONE: Label = Label(0);
-    /// The largest label. Inodes have room for one more bit, which is reserved.
+    /// The largest number.
     pub const MAX: Label = Label((1 << 23) - 1);
 
+    const ENCRYPTED: u32 = 1 << 23;
+
+    /// False outside subvolumes.
+    #[must_use]
+    pub fn is_subvolume(self) -> bool {
+        self.0 & Label::MAX.0 != 0
+    }
+
+    /// True if blobs with this label are encrypted.
+    #[must_use]
+    pub fn is_encrypted(self) -> bool {
+        self.0 & Label::ENCRYPTED != 0
+    }
+
+    /// The same number, with encryption or without.
+    #[must_use]
+    pub fn with_encryption(self, is_encrypted: bool) -> Label {
+        Label(self.0 & Label::MAX.0 | if is_encrypted { Label::ENCRYPTED } else { 0 })
+    }
+
     pub(crate) fn is_valid(self) -> bool {
-        self != Label::NONE && self <= Label::MAX
+        self.is_subvolume() && self <= Label::MAX.with_encryption(true)
     }
 }
 
@@ -208,6 +228,19 @@ pub struct SubvolumeStatus {
     pub is_freeing: bool,
 }
 
+/// What a [`Rebalance`] has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Room {
+    /// The subvolume's limits.
+    pub quota: Quota,
+    /// What the groups that answered have left of them.
+    pub free: Amount,
+    /// A group that did not answer, and has a share.
+    pub silent: Option<GroupId>,
+    /// See [`SubvolumeStatus::is_freeing`].
+    pub is_freeing: bool,
+}
+
 /// Reads a group's rows of a subvolume.
 pub fn status(store: &(impl Store + ?Sized), label: Label) -> Result<SubvolumeStatus, Error> {
     let account: Option<Account> = rows::read(store, &keys::account(label))?;
@@ -232,7 +265,7 @@ pub fn recount(store: &mut impl StoreMut) -> Result<(), Error> {
     let mut accounts: BTreeMap<Vec<u8>, Account> = BTreeMap::new();
     for_each_row(store, keys::ACCOUNT, |key, _: Account| _ = accounts.insert(key, Account::default()))?;
     let mut count = |attr: &Attr, inodes| {
-        if attr.label() != Label::NONE {
+        if attr.label().is_subvolume() {
             accounts.entry(keys::account(attr.label())).or_default().add(attr, Amount { inodes, ..Amount::of(attr) });
         }
     };

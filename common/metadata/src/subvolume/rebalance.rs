@@ -72,6 +72,12 @@ impl Rebalance {
         self.free.covers(self.ledger.quota.limited(growth))
     }
 
+    /// What the accounts together have left of the quota.
+    #[must_use]
+    pub fn free(&self) -> Amount {
+        self.free
+    }
+
     /// The next updates, which may be sent together. Pass their results to [`Rebalance::note`].
     pub fn next_step(&mut self) -> Option<Vec<FsOp>> {
         let (step, label) = (self.steps.next()?, self.label);

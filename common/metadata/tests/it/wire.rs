@@ -3,6 +3,10 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
+use metadata::access::{
+    Access, AccessChange, Denial, Grant, Introduction, KeyVersion, Owners, PathStep, Right, Secret, Tenant, Token,
+    Voucher,
+};
 use metadata::backup::Backup;
 use metadata::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
@@ -588,6 +592,48 @@ fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
     (to_node, to_client)
 }
 
+/// The document, a session's owner, and the messages of tenants and keys.
+fn access_formats() -> Vec<Bytes> {
+    let (secret, label, version) =
+        (Secret([7; 32]), Label(5).with_encryption(true), KeyVersion { master: 1, generation: 2 });
+    let paths = [PathStep { parent: ROOT.ino, name: name("s"), child: InodeId(9) }].into();
+    let tenant = Tenant {
+        epoch: 3,
+        grant: Grant { rights: [(label, Right::Write)].into(), paths, owners: Owners::Fixed(1, 2), ..Grant::default() },
+        machines: [(secret.hash(), "m".into())].into(),
+        tokens: [(secret.hash(), Token { expires: TimeNs(4), uses: 5 })].into(),
+    };
+    let access = Access {
+        version: 6,
+        secret,
+        tenants: [("t".into(), tenant)].into(),
+        masters: vec![1],
+        generations: [(label, 2)].into(),
+    };
+    let (introduction, voucher) = (Introduction { secret, nonce: 8 }, Voucher { blob: source().blob, proof: secret });
+    let admission = access.admit("t", &introduction, TimeNs(0)).unwrap();
+    let mut all = vec![admission.owner().encode(), encode_to_client(&ToClient::Vouchers(vec![voucher]))];
+    let changes = [
+        AccessChange::Replace { next: access, summary: "s".into() },
+        AccessChange::Restore(Access::default()),
+        AccessChange::Join { tenant: "t".into(), token: secret.hash(), name: "m".into(), machine: secret.hash() },
+    ];
+    all.extend(changes.map(|change| encode_op(&FsOp::Access(Box::new(change)))));
+    let requests = [
+        Request::Introduce(introduction),
+        Request::Key { label, version: Some(version), voucher: Some(voucher) },
+        Request::MakeRoom { label, group: GroupId(1), growth: Amount::new(2, 3) },
+    ];
+    all.extend(requests.map(|body| encode_to_node(&ToNode { request: 1, body })));
+    let replies = [
+        Reply::Introduced { version: 6, result: Ok(Box::new(admission.welcome)) },
+        Reply::Introduced { version: 6, result: Err(Denial::Busy) },
+        Reply::Key(version, secret),
+    ];
+    all.extend(replies.map(|body| encode_to_client(&ToClient::Reply { request: 1, body })));
+    all
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -686,6 +732,9 @@ fn golden() -> String {
     line("rows-of-steps", &step_rows_digest().to_be_bytes());
     let (through, silent, inodes) = (LogIndex(9), vec![SessionId(7)], vec![(InodeId(300), vec![SessionId(8)])]);
     line("decision", &metadata::codec::encode_decision(&metadata::holders::Decision { through, silent, inodes }));
+    for bytes in access_formats() {
+        writeln!(text, "access {}", hex(&bytes)).unwrap();
+    }
     text
 }
 
@@ -728,7 +777,7 @@ fn leftovers_and_unknown_versions_are_errors() {
     longer.push(0);
     assert!(decode_op(&longer).is_err());
     let mut newer = bytes.to_vec();
-    newer[0] = 2;
+    newer[0] = 3;
     assert!(decode_op(&newer).is_err());
     assert!(decode_op(&[]).is_err());
     assert!(decode_op(&vec![1; (1 << 20) + 2]).is_err());

@@ -7,7 +7,7 @@ use client_core::cache::NotedName;
 use fs_client::fs::Thread;
 
 use super::*;
-use crate::convert::file_attr;
+use crate::convert::system_time;
 use crate::name_leases::{DirectoryRequest, HeldName, Place, Term};
 
 impl KernelCaches {
@@ -55,7 +55,7 @@ impl KernelCaches {
             }
             // Some kernels do not expire names that do not exist.
             dirent?;
-            let modified = file_attr(&*self.cache.attr_hint(place.dir.home, place.dir.ino)?).mtime;
+            let modified = system_time(self.cache.attr_hint(place.dir.home, place.dir.ino)?.modified_ns());
             let unchanged_for = SystemTime::now().duration_since(modified).ok()?;
             self.lease_briefly(place, usable, noted, Term::New { unchanged_for }, thread)
         });

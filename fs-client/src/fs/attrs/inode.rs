@@ -137,6 +137,7 @@ impl<'a> Attrs<'a> {
         if set.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(Errno::EFBIG);
         }
+        let set = self.fs.checked_change(node.kind, set)?;
         if let Some(shown) = self.fs.writes().hold_attrs(node, &set) {
             return Ok(shown);
         }

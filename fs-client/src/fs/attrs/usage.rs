@@ -37,12 +37,8 @@ impl Attrs<'_> {
     }
 
     async fn subvolume_usage(self, node: NodeRef) -> Option<Usage> {
-        // A label never changes, so outdated attributes will do.
-        let label = match self.fs.volume.cache().attr_hint(node.home, node.ino) {
-            Some(attr) => attr.label(),
-            None => self.briefly(self.attr(node)).await?.label(),
-        };
-        if label == Label::NONE {
+        let label = self.briefly(self.fs.label(node)).await?;
+        if !label.is_subvolume() {
             return None;
         }
         let accounts = join_all(self.fs.groups().into_iter().map(|group| self.account(label, group))).await;

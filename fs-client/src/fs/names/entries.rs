@@ -143,7 +143,7 @@ impl Names<'_> {
             return Err(Errno::ENAMETOOLONG);
         }
         self.fs.writes().settle_drafts_named(parent.ino, name).await;
-        let (created, parent) = self.create_now(parent, name, entry).await?;
+        let (created, parent) = self.create_now(parent, name, &self.fs.squashed(entry)).await?;
         if matches!(created, CreateOutcome::New(_)) {
             self.fs.attrs().expect_attr(parent);
         }

@@ -41,6 +41,7 @@ impl Drop for Nameless {
 impl Names<'_> {
     /// Creates and opens a file without a name, which inherits from `dir` as if it were created there.
     pub async fn create_nameless(self, dir: NodeRef, entry: &NewEntry) -> FsResult<Nameless> {
+        let entry = &self.fs.squashed(entry);
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
             let parent = facts.at_home(dir);

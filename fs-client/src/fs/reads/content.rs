@@ -21,6 +21,7 @@ use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::attrs::inode::FLUSH_PATIENCE;
 use crate::fs::blobs::blob_ref;
+use crate::fs::encryption::Span;
 use crate::fs::file::OpenFile;
 use crate::fs::writes::buffer::Overlay;
 use crate::fs::writes::state::ReadOverlay;
@@ -265,7 +266,12 @@ impl Reads<'_> {
     }
 
     async fn fetch(self, range: &BlobRange, len: u64, access: Access) -> Result<Bytes, Error> {
-        if let Some(bytes) = self.blob_pending(range, len) {
+        let span = span_of(range, len);
+        self.fs.decode(&span, self.fetch_stored(range, span.stored.clone(), access).await?).await
+    }
+
+    async fn fetch_stored(self, range: &BlobRange, wanted: Range<u32>, access: Access) -> Result<Bytes, Error> {
+        if let Some(bytes) = self.blob_pending(range.blob, &wanted) {
             return Ok(bytes);
         }
         let blobs = self.fs.blobs.as_ref().ok_or(Error::Posix(Errno::EIO))?;
@@ -275,8 +281,6 @@ impl Reads<'_> {
         // Uncommitted data name a diverted blob as it was submitted.
         let blob = BlobRef { id: blobs.uploader.stored_as(blob_ids::object_id(range.blob)), ..blob_ref(range) };
         let since = waiting::since();
-        // Pieces lie within their blobs.
-        let wanted = range.start..range.start + len as u32;
         let getting = match access {
             Access::Sequential => Either::Left(blobs.store.get(&blob, wanted)),
             // Boxed, because it is large and most reads do not need it.
@@ -302,13 +306,17 @@ impl Reads<'_> {
 
     fn blob_at_hand(self, range: &BlobRange, len: u64) -> Option<Bytes> {
         let blobs = self.fs.blobs.as_ref()?;
-        let kept = blobs.store.try_get(&blob_ref(range), range.start..range.start + len as u32);
-        kept.or_else(|| self.blob_pending(range, len))
+        let span = span_of(range, len);
+        let stored = blobs
+            .store
+            .try_get(&span.blob, span.stored.clone())
+            .or_else(|| self.blob_pending(range.blob, &span.stored));
+        self.fs.try_decode(&span, stored?)
     }
 
     fn blob_at_hand_into(self, range: &BlobRange, buffer: &mut [u8]) -> Option<()> {
         let blobs = self.fs.blobs.as_ref()?;
-        if blobs.store.try_get_into(&blob_ref(range), range.start, buffer) {
+        if !range.blob.label().is_encrypted() && blobs.store.try_get_into(&blob_ref(range), range.start, buffer) {
             return Some(());
         }
         buffer.copy_from_slice(&self.blob_at_hand(range, buffer.len() as u64)?);
@@ -316,14 +324,13 @@ impl Reads<'_> {
     }
 
     /// A blob that is still on its way to the bucket.
-    fn blob_pending(self, range: &BlobRange, len: u64) -> Option<Bytes> {
+    fn blob_pending(self, blob: BlobId, wanted: &Range<u32>) -> Option<Bytes> {
         // Only this session's own blobs can be.
-        if range.blob.writer != self.fs.volume.session().0 {
+        if blob.writer != self.fs.volume.session().0 {
             return None;
         }
-        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_ids::object_id(range.blob))?;
-        let start = range.start as usize;
-        (start + len as usize <= bytes.len()).then(|| bytes.slice(start..start + len as usize))
+        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_ids::object_id(blob))?;
+        (wanted.end as usize <= bytes.len()).then(|| bytes.slice(wanted.start as usize..wanted.end as usize))
     }
 }
 
@@ -343,6 +350,11 @@ impl FailedFetches {
         missed.retain(|_, (when, _)| when.elapsed() < MISSED_FOR);
         missed.entry(blob).or_insert_with(|| (Instant::now(), error.clone()));
     }
+}
+
+fn span_of(range: &BlobRange, len: u64) -> Span {
+    // Pieces lie within their blobs.
+    Span::new(blob_ref(range), range.start..range.start + len as u32)
 }
 
 /// The piece that answers all of `from..to` alone, if one does.

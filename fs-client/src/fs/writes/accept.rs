@@ -11,7 +11,7 @@ use super::buffer::WriteBuffer;
 use crate::errno::Errno;
 use crate::fs::blobs::blob_range;
 use crate::fs::file::{FileState, OpenFile};
-use crate::fs::{FsResult, Write};
+use crate::fs::{FsResult, Write, log_errno};
 
 /// Buffered appends are flushed when they reach this length.
 const APPEND_BYTES_MAX: usize = 1 << 20;
@@ -140,11 +140,15 @@ impl Writes<'_> {
     async fn upload_full(self, file: &OpenFile) -> FsResult<()> {
         let Some(blobs) = &self.fs.blobs else { return Ok(()) };
         let _work = file.work.lock().await;
+        if !self.with_state(file, |state| state.buffered_writes().is_some_and(WriteBuffer::has_full)) {
+            return Ok(());
+        }
+        let encoding = self.fs.encoding(self.fs.node(file.ino)).await.map_err(|error| log_errno(&error))?;
         loop {
             let Some((chunk, bytes)) = self.with_state(file, |state| state.buffered_writes_mut()?.freeze_full()) else {
                 return Ok(());
             };
-            let id = blobs.new_id(self.fs.volume.session().0);
+            let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes);
             let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
             let unused = self.with_state(file, |state| {
                 let blob = submitted.as_ref().map(blob_range);

@@ -21,7 +21,8 @@ use super::Writes;
 use crate::blob_ids;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::fs::MOVES_MAX;
+use crate::fs::encryption::Span;
+use crate::fs::{Fs, MOVES_MAX};
 
 /// New blobs of one file that are under way, and requests for the pieces of each.
 const BATCHES_AT_ONCE: usize = 2;
@@ -113,8 +114,9 @@ impl Writes<'_> {
     /// Returns the bytes that have moved.
     async fn rewrite(self, node: NodeRef, batch: &Batch) -> Result<u64> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
-        let data = gather(&blobs.store, batch).await?;
-        let id = datastore::BlobId { origin: Region(batch.origin), ..blobs.new_id(self.fs.volume.session().0) };
+        let encoding = self.fs.encoding(node).await?;
+        let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?);
+        let id = datastore::BlobId { origin: Region(batch.origin), ..id };
         let blob = blobs.store.describe(id, &data)?;
         let places: Vec<Region> = batch.places.iter().copied().map(Region).collect();
         let uploaded = blobs.store.put_everywhere(&blob, data, &places).await;
@@ -134,7 +136,7 @@ impl Writes<'_> {
 }
 
 /// The verified bytes of a batch's pieces, back to back. Each blob costs one request.
-async fn gather(store: &BlobStore, batch: &Batch) -> Result<Bytes> {
+async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
     let mut data = vec![0; batch.bytes() as usize];
     // For each blob: where its pieces are in it, and where they go.
     let mut wanted: BTreeMap<StoredBlob, Vec<(Range<u32>, usize)>> = BTreeMap::new();
@@ -155,8 +157,9 @@ async fn gather(store: &BlobStore, batch: &Batch) -> Result<Bytes> {
     let read = |(blob, pieces): (StoredBlob, Vec<(Range<u32>, usize)>)| async move {
         let start = pieces.iter().map(|(range, _)| range.start).min().unwrap_or(0);
         let end = pieces.iter().map(|(range, _)| range.end).max().unwrap_or(0);
-        let span = store.get_scattered(&blob_ids::blob_ref(blob), start..end).await?;
-        Ok::<_, Error>((span, start, pieces))
+        let span = Span::new(blob_ids::blob_ref(blob), start..end);
+        let stored = store.get_scattered(&span.blob, span.stored.clone()).await?;
+        Ok::<_, Error>((fs.decode(&span, stored).await?, start, pieces))
     };
     let mut spans = futures::stream::iter(wanted).map(read).buffer_unordered(READS_AT_ONCE);
     while let Some((span, start, pieces)) = spans.try_next().await? {

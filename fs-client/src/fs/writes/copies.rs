@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use datastore::{BlobStore, Fallback, Region};
@@ -29,6 +30,7 @@ use crate::fs::{Fs, FsResult, MOVES_MAX, log_errno};
 
 /// Copies under way per file and region.
 const COPIES_AT_ONCE: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Writes<'_> {
     /// An inode's own policy.
@@ -177,6 +179,10 @@ impl Writes<'_> {
     async fn bring(self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
         let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
         let name = store.region_name(target).ok_or_else(unknown)?;
+        if self.fs.tenancy.is_some() {
+            self.await_replicators(home, blobs, target).await?;
+            return self.fs.volume.await_region(name, home).await;
+        }
         for part in blobs.chunks(TASKS_MAX) {
             let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
             let task = |(blob, places): (&StoredBlob, Option<Places>)| {
@@ -199,6 +205,34 @@ impl Writes<'_> {
             }
         }
         self.fs.volume.await_region(name, home).await
+    }
+
+    /// A tenant can neither copy blobs nor report copies.
+    async fn await_replicators(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
+        for part in blobs.chunks(TASKS_MAX) {
+            let (mut left, mut since) = (part.len(), Instant::now());
+            loop {
+                let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
+                let is_pending = |places: &&Places| places.pending.iter().any(|(region, _)| *region == target.0);
+                match places.iter().flatten().filter(is_pending).count() {
+                    0 => break,
+                    pending if pending < left => {
+                        (left, since) = (pending, Instant::now());
+                        crate::waiting::note_progress();
+                    }
+                    _ if since.elapsed() < self.fs.timeouts.deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                    _ => {
+                        let why = format!("a file waits for its copies in {target}; ask the cluster's operator");
+                        return Err(Error::Timeout {
+                            group: home,
+                            elapsed_ms: since.elapsed().as_millis() as u64,
+                            why,
+                        });
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }
 

@@ -197,6 +197,8 @@ impl Writes<'_> {
         {
             return None;
         }
+        self.fs.check_writable(parent).ok()?;
+        let entry = &self.fs.squashed(entry);
         let ino = self.take_number(parent.home)?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = TimeNs(i64::try_from(now.as_nanos()).unwrap_or(i64::MAX));

@@ -29,6 +29,7 @@ use super::state::{Delivery, Failure};
 use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_range};
+use crate::fs::encryption::Encoding;
 use crate::fs::file::{ErrorRecipient, FileState, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{FsResult, Thread, known_asker, log_errno};
@@ -272,7 +273,7 @@ impl Writes<'_> {
         match &self.fs.blobs {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
                 // The entry names its blobs before they are stored, so they cannot be diverted.
-                let submitted = self.pack(blobs, file, &mut delivery.segments, None).await;
+                let submitted = self.pack(blobs, &self.encoding(file).await?, file, &mut delivery.segments, None).await;
                 submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
             }
             _ => self.upload_new(file, delivery).await?,
@@ -327,8 +328,9 @@ impl Writes<'_> {
     /// Uploads all segments and waits until they are in a bucket.
     async fn upload(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(blobs) = &self.fs.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
+        let encoding = self.encoding(file).await?;
         let uploaded = async {
-            self.pack(blobs, file, &mut delivery.segments, Some(self.fallback(file))).await?;
+            self.pack(blobs, &encoding, file, &mut delivery.segments, Some(self.fallback(file))).await?;
             let ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
@@ -340,7 +342,17 @@ impl Writes<'_> {
             blobs.uploader.release(&ids);
             Ok(())
         };
-        self.note_bucket(uploaded.await).map_err(Failure::Retry)
+        self.note_bucket(uploaded.await).map_err(|errno| match self.fs.is_locked_out() {
+            true => Failure::Dropped(Errno::EACCES),
+            false => Failure::Retry(errno),
+        })
+    }
+
+    async fn encoding(self, file: &OpenFile) -> Result<Encoding, Failure> {
+        self.fs.encoding(self.fs.node(file.ino)).await.map_err(|error| match log_errno(&error) {
+            errno @ (Errno::ESTALE | Errno::EACCES) => Failure::Dropped(errno),
+            errno => Failure::Retry(errno),
+        })
     }
 
     /// Remembers whether the bucket takes blobs.
@@ -456,13 +468,14 @@ impl Writes<'_> {
     async fn pack(
         self,
         blobs: &Blobs,
+        encoding: &Encoding,
         file: &OpenFile,
         segments: &mut [Segment],
         fallback: Option<Fallback>,
     ) -> datastore::Result<()> {
-        let writer = self.fs.volume.session().0;
-        let submit = |bytes| {
-            let submitted = blobs.uploader.submit_with(blobs.new_id(writer), bytes, fallback.clone());
+        let submit = |content| {
+            let (id, bytes) = blobs.encode(self.fs.session(), encoding, content);
+            let submitted = blobs.uploader.submit_with(id, bytes, fallback.clone());
             async {
                 submitted.await.inspect(|blob| self.with_state(file, |state| state.note_upload(blob_range(blob).blob)))
             }
@@ -536,6 +549,7 @@ fn has_no_effect(settled: &Result<Outcome, Error>, update: &Update) -> bool {
 fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
     let errno = log_errno(error);
     match error {
+        Error::Denied(_) => Failure::Dropped(errno),
         _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
         // The outcome will never be known, and a repeated append might appear twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),

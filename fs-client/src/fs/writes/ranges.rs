@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client_core::content::Source;
 use metadata::op::Change;
+use metadata::subvolume::Label;
 use metadata::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::Writes;
@@ -108,7 +109,7 @@ impl Writes<'_> {
         }
         let target = self.fs.node(to.0.ino);
         if target.home == map.attr.home
-            && let Some((changes, copied)) = self.shared_changes(&map, from.1, end, to.1)
+            && let Some((changes, copied)) = self.shared_changes(&map, self.fs.label(target).await?, from.1, end, to.1)
         {
             let facts = self.change(to.0, changes, to.1 + copied, kill_privileges).await?;
             if facts.blob_gone.is_none() {
@@ -122,14 +123,17 @@ impl Writes<'_> {
         Ok(bytes.len() as u64)
     }
 
-    /// Changes that share what `from..end` refers to; `None` if there are inline bytes, which cannot be shared.
+    /// Changes that share what `from..end` refers to; `None` if a file with this label cannot share all of it.
     pub(super) fn shared_changes(
         self,
         map: &client_core::content::FileMap,
+        label: Label,
         from: u64,
         end: u64,
         to: u64,
     ) -> Option<(Vec<Change>, u64)> {
+        // Whoever may read a part of a blob can fetch all of it, so no blob crosses a subvolume's border here.
+        let may_share = |blob| map.attr.label() == label && (blob == label || self.fs.tenancy.is_none());
         let (mut changes, mut at) = (Vec::new(), from);
         for piece in map.pieces(from, end) {
             if changes.len() + 2 > self.fs.limits.changes_max {
@@ -140,9 +144,11 @@ impl Writes<'_> {
             }
             let offset = to + (piece.offset - from);
             changes.push(match piece.source {
-                Source::Blob(source) => Change::Blob { offset, len: piece.len, source, fresh: false },
+                Source::Blob(source) if may_share(source.blob.label()) => {
+                    Change::Blob { offset, len: piece.len, source, fresh: false }
+                }
                 Source::Zeros => Change::Zero { offset, len: piece.len },
-                Source::Inline(_) => return None,
+                Source::Blob(_) | Source::Inline(_) => return None,
             });
             at = piece.end();
         }

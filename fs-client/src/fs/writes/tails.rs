@@ -43,6 +43,10 @@ impl Writes<'_> {
 
     /// Counts a delivery that was sent as tails, and folds the file's tails if that is due.
     pub(super) fn note_tails(self, file: &OpenFile, delivery: &Delivery, has_fitted: bool) {
+        // A tenant may not rewrite files, and leaves this to the nodes.
+        if self.fs.tenancy.is_some() {
+            return;
+        }
         let taken: u32 = delivery.segments.iter().map(|segment| (segment.len as u32).max(ROW_BYTES)).sum();
         let bytes = file.tails.bytes.fetch_add(taken, Ordering::Relaxed).saturating_add(taken);
         if (has_fitted && bytes < TAIL_BYTES_MAX / 2) || file.tails.is_folding.swap(true, Ordering::Acquire) {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::op::{Change, SetAttr, XattrCondition};
 use metadata::publish::{FinalAttributes, NewContent, Published};
-use metadata::types::{Attr, BlobRange, FILE_BYTES_MAX, NodeRef};
+use metadata::subvolume::Label;
+use metadata::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -18,7 +19,7 @@ use crate::errno::Errno;
 use crate::fs::blobs::blob_range;
 use crate::fs::file::OpenFile;
 use crate::fs::names::publish::{Condition, Publication};
-use crate::fs::{Fs, FsResult, NewEntry};
+use crate::fs::{Fs, FsResult, NewEntry, log_errno};
 
 /// The largest file that stays in memory, and the largest piece of a write to any other.
 const SMALL_BYTES_MAX: usize = 1 << 20;
@@ -56,7 +57,8 @@ impl Writes<'_> {
         if self.fs.is_read_only() || crate::is_past(near.ino) {
             return Err(Errno::EROFS);
         }
-        let (fs, runtime) = (self.fs.clone(), Handle::current());
+        self.fs.check_writable(near)?;
+        let (fs, runtime, entry) = (self.fs.clone(), Handle::current(), self.fs.squashed(&entry));
         Ok(Unpublished { fs, near, entry, small: Vec::new(), room: None, nameless: None, is_usable: true, runtime })
     }
 }
@@ -168,12 +170,15 @@ impl Unpublished {
         let (reads, writes, home) = (self.fs.reads(), self.fs.writes(), self.fs.node(file.ino).home);
         let maps =
             sources.iter().map(|source| reads.map(source.file.node(), source.range.start, source.range.end, false));
+        let label = self.fs.label(self.fs.node(file.ino)).await?;
         let (mut changes, mut shared) = (Vec::new(), Vec::new());
         for (SharedRange { range, to, .. }, map) in sources.iter().zip(futures::future::try_join_all(maps).await?) {
             let end = range.end.min(map.known_to()).min(map.attr.size);
             let is_sharable = map.attr.home == home && range.start < end;
-            let (more, len) =
-                is_sharable.then(|| writes.shared_changes(&map, range.start, end, *to)).flatten().unwrap_or_default();
+            let (more, len) = is_sharable
+                .then(|| writes.shared_changes(&map, label, range.start, end, *to))
+                .flatten()
+                .unwrap_or_default();
             changes.extend(more);
             shared.push(len);
         }
@@ -196,9 +201,11 @@ impl Unpublished {
     ) -> FsResult<Attr> {
         self.begin_call()?;
         self.near = parent.node();
+        let set = self.fs.checked_change(FileKind::File, attributes.set.clone())?;
+        let attributes = &FinalAttributes { set, ..attributes.clone() };
         let mut outcome = Publication::NeedsNameless;
         if self.nameless.is_none() {
-            outcome = self.publish_small(name, condition, attributes).await?;
+            outcome = self.publish_small(parent.label(), name, condition, attributes).await?;
         }
         if let Publication::NeedsNameless = outcome {
             // Boxed, because thousands of small files may be under way.
@@ -206,7 +213,7 @@ impl Unpublished {
         }
         match outcome {
             Publication::Done(attr) => {
-                if attr.home != parent.placement {
+                if attr.home != parent.placement && self.fs.tenancy.is_none() {
                     // A file that cannot move works where it is.
                     let _ = Box::pin(self.fs.names().move_inode(parent.node(), name, parent.placement)).await;
                 }
@@ -222,6 +229,7 @@ impl Unpublished {
 
     async fn publish_small(
         &self,
+        label: Label,
         name: &Bytes,
         condition: Condition,
         attributes: &FinalAttributes,
@@ -231,7 +239,7 @@ impl Unpublished {
             0 => (Vec::new(), None),
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
             _ => {
-                let source = self.upload(bytes).await?;
+                let source = self.upload(label, bytes).await?;
                 (vec![Change::Blob { offset: 0, len, source, fresh: true }], Some(source))
             }
         };
@@ -249,9 +257,10 @@ impl Unpublished {
         Ok(outcome)
     }
 
-    async fn upload(&self, bytes: Bytes) -> FsResult<BlobRange> {
+    async fn upload(&self, label: Label, bytes: Bytes) -> FsResult<BlobRange> {
         let (blobs, writes, near) = (self.fs.blobs.as_ref().ok_or(Errno::EIO)?, self.fs.writes(), self.near);
-        let (id, uploader) = (blobs.new_id(self.fs.session().0), &blobs.uploader);
+        let encoding = self.fs.encoding_in(label).await.map_err(|error| log_errno(&error))?;
+        let ((id, bytes), uploader) = (blobs.encode(self.fs.session(), &encoding, bytes), &blobs.uploader);
         let uploaded = async {
             let mut blob = uploader.submit_with(id, bytes, Some(writes.fallback_of(move |_| near))).await?;
             uploader.flush(&[id]).await.inspect_err(|_| uploader.abandon(&[id]))?;

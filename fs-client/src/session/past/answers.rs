@@ -102,12 +102,19 @@ impl Engine {
     }
 
     async fn read_cached(&self, group: GroupId, moment: Moment, op: &ReadOp) -> Result<ReadResult> {
-        if let Some(answer) = self.past.answers.0.get(&question(group, moment, op)) {
+        if let Some(answer) = self.past.answers.0.get(&question(group, moment, op))
+            && self.has_vouchers(&answer)
+        {
             return Ok(Ok(ReadAnswer::clone(&answer)));
         }
         Ok(match self.read_behind(group, op.at(moment), None).await? {
             Err(OpError::Errno(Errno::OutOfRange)) => Err(OpError::Errno(Errno::StaleHandle)),
             result => result.inspect(|answer| self.past.answers.learn(group, moment, op, answer)),
         })
+    }
+
+    fn has_vouchers(&self, answer: &ReadAnswer) -> bool {
+        let (ReadAnswer::Content { content, .. }, Some(tenancy)) = (answer, &self.config.tenancy) else { return true };
+        content.blobs().all(|blob| tenancy.can_fetch(blob))
     }
 }

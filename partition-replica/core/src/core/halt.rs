@@ -133,7 +133,7 @@ mod tests {
     /// Executes what is committed, and returns the applied index.
     fn execute(replica: &mut ReplicaCore<TestTicket>) -> LogIndex {
         let mut store = MemStore::new();
-        let start = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+        let start = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
         genesis(&mut store, GROUP, &start).unwrap();
         replica.execute(NOW, &store, &mut Plain).unwrap();
         replica.ordering().order().applied()

@@ -16,6 +16,7 @@ use crate::recovery;
 use crate::status::HaltStatus;
 
 /// The result of executing committed entries.
+#[expect(clippy::large_enum_variant, reason = "it is returned, never stored")]
 pub(super) enum Execution {
     /// There were none.
     Idle,

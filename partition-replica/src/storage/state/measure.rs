@@ -30,7 +30,7 @@ fn measure_memory_of_many_inodes() {
     let state = db.group(group).unwrap();
     let before = resident_bytes();
     let mut overlay = Overlay::new(&state).unwrap();
-    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
     genesis(&mut overlay, group, &start).unwrap();
     state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
     let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: group };
@@ -83,7 +83,7 @@ fn measure_execution_of_creates() {
     let db = StateDb::open(folder.path(), &[group], 1, 64 << 20).unwrap();
     let state = db.group(group).unwrap();
     let mut overlay = Overlay::new(&state).unwrap();
-    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
     genesis(&mut overlay, group, &start).unwrap();
     state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
     let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: group };

@@ -27,14 +27,13 @@ use tokio::time::{Instant, sleep};
 pub use rebuild::{Findings, GroupFindings, Plan, verify};
 pub use restore::{Restored, restore};
 
-use crate::status::{self, NodeReport};
+use crate::access::late_nodes;
+use crate::status;
 use crate::{history, init};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that takes longer to report counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Nodes notice a change of their key file or of the topology within this time.
-const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A problem with the first checkpoints that lasts longer ends the wait for them.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -93,7 +92,7 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
         Some(key) => key.clone(),
         None => config::load_keys(&file)?.ids().last().map(|id| id.to_string()).unwrap_or_default(),
     };
-    let lacking = await_nodes(client, cluster, |status| status.keys.contains(&key)).await;
+    let lacking = late_nodes(client, cluster, &|status| status.backup.keys.contains(&key)).await;
     if !lacking.is_empty() {
         let problem = format!(
             "these nodes are down, or lack the key {key}: {}. Start them, and copy {} into their `tls` directories; \
@@ -157,7 +156,7 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
     progress_of(client).await?;
     set_key(client, cluster, None).await?;
     history::change(client, CatalogChange::SetBackup(false)).await?.map_err(history::refused)?;
-    let late = await_nodes(client, cluster, |status| !status.is_on).await;
+    let late = late_nodes(client, cluster, &|status| !status.backup.is_on).await;
     if !late.is_empty() {
         progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
     }
@@ -183,25 +182,6 @@ async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
     let is_wanted = |region: &&Region| region.is_in_use() && places.insert(config::place_of(&region.bucket));
     let open = async |region| Ok((region, connect::open_bucket(cluster, region).await?));
     try_join_all(cluster.regions.iter().filter(is_wanted).map(open)).await
-}
-
-/// Gives the nodes a moment to reach a state, and returns those that have not. A lost region's do not count.
-async fn await_nodes(
-    client: &Client,
-    cluster: &Cluster,
-    is_ready: impl Fn(&partition_replica::status::BackupStatus) -> bool,
-) -> Vec<String> {
-    let deadline = Instant::now() + NOTICE_TIMEOUT;
-    let counts = |node: &NodeReport<'_>| cluster.region(node.region).is_ok_and(Region::is_in_use);
-    loop {
-        let nodes = status::ask(client, cluster, STATUS_TIMEOUT).await.into_iter().filter(counts);
-        let late = nodes.filter(|node| !node.answer.as_ref().is_ok_and(|status| is_ready(&status.backup)));
-        let late: Vec<String> = late.map(|node| node.name.to_owned()).collect();
-        if late.is_empty() || Instant::now() >= deadline {
-            return late;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 async fn progress_of(client: &Client) -> Result<Option<Backup>> {

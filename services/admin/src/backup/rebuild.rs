@@ -212,7 +212,7 @@ fn choose(
 fn found_empty(state: &mut ScratchState, group: GroupId, global: &ScratchState) -> Result {
     let inline_bytes_max = volume(global).map_err(scratch_failure)?.inline_bytes_max;
     // The rest is only for the root directory.
-    let settings = Genesis { inline_bytes_max, uid: 0, gid: 0, mode: 0, time: TimeNs(0) };
+    let settings = Genesis { inline_bytes_max, uid: 0, gid: 0, mode: 0, time: TimeNs(0), is_encrypted: false };
     let mut overlay = Overlay::new(&*state).map_err(scratch_failure)?;
     genesis(&mut overlay, group, &settings).map_err(scratch_failure)?;
     let writes = overlay.into_writes();

@@ -17,7 +17,7 @@ use metadata::history::Bookmark;
 use metadata::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::outcome::OpError;
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{Label, Quota};
+use metadata::subvolume::Quota;
 use metadata::types::{InodeId, NodeRef};
 use multicast::Moment;
 use serde::Serialize;
@@ -64,7 +64,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         subvolume::obstacle(client, plan.target).await?.map_or(Ok(()), Err)?;
     }
     let hash = metadata::footprint::key_dirent(dir.ino, &name).0;
-    let job = Job { client, plan, progress, dir: dir.node(), is_in_subvolume: dir.label() != Label::NONE, name, hash };
+    let job = Job { client, plan, progress, dir: dir.node(), is_in_subvolume: dir.label().is_subvolume(), name, hash };
     if !job.lock(Some(LockKind::Write)).await? {
         progress.notice(format!(
             "waiting for another command that writes {}; if that was killed, until its session has expired",
@@ -218,6 +218,10 @@ impl Job<'_> {
             fs_client::Error::Posix(Errno::ESTALE) => {
                 format!("the source's snapshot or the unfinished copy of {target} was deleted meanwhile")
             }
+            fs_client::Error::Posix(Errno::EXDEV) => format!(
+                "{target} would be encrypted and its source not, or the reverse, so they cannot share contents: \
+                 use `globalfs copy`"
+            ),
             fs_client::Error::Posix(Errno::EDQUOT) => {
                 format!("the subvolume of {target} has no room for the copy: delete files, or use `globalfs quota set`")
             }

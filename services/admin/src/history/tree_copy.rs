@@ -66,6 +66,7 @@ struct Destination {
     /// A directory of the same subvolume, for the benches.
     workshop: NodeRef,
     subvolumes: Subvolumes,
+    is_encrypted: bool,
 }
 
 /// A directory of the source, and its copy.
@@ -112,7 +113,8 @@ impl<'a> TreeCopy<'a> {
         name: Bytes,
         subvolumes: Subvolumes,
     ) -> Result<Report> {
-        let into = Destination { dir: workshop, placement: None, workshop, subvolumes };
+        let is_encrypted = self.client.fs().attrs().attr(workshop).await?.label().is_encrypted();
+        let into = Destination { dir: workshop, placement: None, workshop, subvolumes, is_encrypted };
         let top = ListEntry { cookie: 0, name, dirent: source, attr: None };
         let mut directories: Vec<Directory> = Vec::from_iter(self.copy_entry(into, top).await?);
         let (mut waiting, mut running) =
@@ -168,6 +170,9 @@ impl<'a> TreeCopy<'a> {
             let copy = self.copy_directory(&source, into, &name).await?;
             return Ok(Some(Directory { source, copy }));
         }
+        if source.label().is_encrypted() != into.is_encrypted {
+            return Err(Errno::EXDEV.into());
+        }
         self.report.borrow_mut().files += 1;
         let Destination { dir: parent, placement, workshop, .. } = into;
         if source.nlink == 1 && placement == Some(source.home) {
@@ -197,10 +202,16 @@ impl<'a> TreeCopy<'a> {
             (_, true) => self.client.shares(source.label()).await?.ledger.quota,
             (_, false) => Quota::default(),
         };
-        let label = take_label(self.client, Quota::default()).await?;
+        let label = take_label(self.client, Quota::default(), source.label().is_encrypted()).await?;
         self.quotas.borrow_mut().push((label, limits));
         let dir = self.create(into.dir, name, NewNode::Subvolume { placement, label }).await?;
-        Ok(Destination { dir, placement, workshop: dir, subvolumes: Subvolumes::Never })
+        Ok(Destination {
+            dir,
+            placement,
+            workshop: dir,
+            subvolumes: Subvolumes::Never,
+            is_encrypted: label.is_encrypted(),
+        })
     }
 
     async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {

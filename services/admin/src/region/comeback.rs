@@ -82,7 +82,7 @@ pub async fn run(
     let (standings, members) = replicas(operator, region).await?;
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
-    let folder = plan.save.map(|path| SaveDirectory::open(path, &store)).transpose()?;
+    let folder = plan.save.map(|path| SaveDirectory::open(path, &store, cluster.key_file())).transpose()?;
     let directories: BTreeMap<Vec<u8>, Attr> = changed
         .iter()
         .filter(|(_, inode)| inode.attr.kind == FileKind::Directory)

@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use bytes::Bytes;
+use cluster::config::subvolume_key;
 use cluster::error::{ErrorKind, OrKind, Result};
-use datastore::BlobStore;
+use datastore::{BlobStore, ContentKey, Frames};
 use fs_client::blob_ids::blob_ref;
 use metadata::rows::Source;
-use metadata::types::Attr;
+use metadata::types::{Attr, BlobRange};
 use tempfile::NamedTempFile;
 
 const PRIVATE: u32 = 0o700;
@@ -30,12 +32,13 @@ pub struct Changed {
 pub struct SaveDirectory<'a> {
     path: &'a Path,
     store: &'a BlobStore,
+    key_file: PathBuf,
 }
 
 impl<'a> SaveDirectory<'a> {
     /// Nobody else may enter the directory: ACLs are not saved, and the owners of directories in it could redirect
     /// writes.
-    pub fn open(path: &'a Path, store: &'a BlobStore) -> Result<SaveDirectory<'a>> {
+    pub fn open(path: &'a Path, store: &'a BlobStore, key_file: PathBuf) -> Result<SaveDirectory<'a>> {
         let open = || {
             DirBuilder::new().recursive(true).mode(PRIVATE).create(path)?;
             let found = fs::symlink_metadata(path)?;
@@ -47,7 +50,7 @@ impl<'a> SaveDirectory<'a> {
             File::open(path.join(".."))?.sync_all()
         };
         open().or_kind_with(ErrorKind::InvalidInput, || format!("--save {}", path.display()))?;
-        Ok(SaveDirectory { path, store })
+        Ok(SaveDirectory { path, store, key_file })
     }
 
     /// Saves a file under its `path` in the volume, and returns its place. `directory` gives the attributes of the
@@ -99,6 +102,19 @@ impl<'a> SaveDirectory<'a> {
         Ok(())
     }
 
+    async fn read(&self, range: &BlobRange, len: u32) -> anyhow::Result<Bytes> {
+        let (blob, wanted, label) =
+            (blob_ref((*range).into()), range.start..range.start.saturating_add(len), range.blob.label());
+        if !label.is_encrypted() {
+            return Ok(self.store.get(&blob, wanted).await?);
+        }
+        let frames = Frames::of(blob, wanted);
+        let stored = self.store.get(&blob, frames.stored()).await?;
+        let (master, generation) = frames.version(&stored)?;
+        let secret = subvolume_key(&self.key_file, label, master, generation).map_err(|failure| failure.error)?;
+        Ok(ContentKey::new(master, generation, &secret).decrypt(&frames, &stored)?)
+    }
+
     async fn fill(&self, file: &File, Changed { attr, pieces }: &Changed) -> anyhow::Result<()> {
         file.set_len(attr.size)?;
         for (offset, len, source) in pieces {
@@ -106,9 +122,7 @@ impl<'a> SaveDirectory<'a> {
             let bytes = match source {
                 Source::Zero => continue,
                 Source::Inline(bytes) => bytes.slice(..bytes.len().min(len as usize)),
-                Source::Blob(range) => {
-                    self.store.get(&blob_ref((*range).into()), range.start..range.start.saturating_add(len)).await?
-                }
+                Source::Blob(range) => self.read(range, len).await?,
             };
             file.write_all_at(&bytes, *offset)?;
         }

@@ -93,6 +93,15 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, 
     found.extend(backup::failures(nodes).map(|what| (what, "Check the bucket, and the node's `content.keys`.")));
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
+        if let Some(key) = status.access.keys_in_use.iter().find(|key| !status.backup.keys.contains(key)) {
+            found.push((
+                format!("{name} lacks the master key {key}, which encrypted files need"),
+                "Copy the current `content.keys` into its `tls` directory.",
+            ));
+        }
+        if let Some(problem) = &status.access.audit_problem {
+            found.push((format!("{name} cannot write its audit trail: {problem}"), "Check that file's disk."));
+        }
         if status.storage.state_stalled {
             found.push((
                 format!("the disk of {name} is too slow for the state store"),

@@ -44,13 +44,23 @@ pub struct Listed {
     pub bytes_limit: Option<u64>,
     /// The limit of `inodes`.
     pub inodes_limit: Option<u64>,
+    /// Its blobs are encrypted.
+    pub encrypted: bool,
 }
 
 impl Listed {
     fn new(label: Label, path: Option<String>, accounts: &BTreeMap<GroupId, Account>) -> Listed {
         let (used, quota) = Account::total(accounts.values());
         let (bytes, inodes) = used.clamped();
-        Listed { id: label.0, path, bytes, inodes, bytes_limit: quota.bytes, inodes_limit: quota.inodes }
+        Listed {
+            id: label.0,
+            path,
+            bytes,
+            inodes,
+            bytes_limit: quota.bytes,
+            inodes_limit: quota.inodes,
+            encrypted: label.is_encrypted(),
+        }
     }
 
     /// True if it has more than a limit allows.
@@ -71,11 +81,11 @@ pub(crate) async fn split(client: &Client, path: &str) -> Result<(Attr, Bytes)> 
 }
 
 /// The root of the subvolume at `path`.
-async fn find(client: &Client, path: &str) -> Result<Attr> {
+pub(crate) async fn find(client: &Client, path: &str) -> Result<Attr> {
     let attr = client.stat(path).await.map_err(|error| path_failure(path, error))?;
     let advice = match attr.label() {
         _ if attr.is_subvolume_root() => return Ok(attr),
-        Label::NONE => "`globalfs clone --subvolume` makes one from a directory",
+        label if !label.is_subvolume() => "`globalfs clone --subvolume` makes one from a directory",
         _ => "it lies inside one, whose root `globalfs subvolume list` shows",
     };
     Err(Failure::new(ErrorKind::InvalidInput, format!("{} is not a subvolume: {advice}", plain(path))))
@@ -84,7 +94,7 @@ async fn find(client: &Client, path: &str) -> Result<Attr> {
 /// Why no subvolume can be made at `path`, if so.
 pub async fn obstacle(client: &Client, path: &str) -> Result<Option<Failure>> {
     let (parent, _) = split(client, path).await?;
-    if parent.label() != Label::NONE {
+    if parent.label().is_subvolume() {
         let problem =
             format!("{} is inside a subvolume, and subvolumes do not nest: choose a path outside", plain(path));
         return Ok(Some(Failure::new(ErrorKind::InvalidInput, problem)));
@@ -98,8 +108,8 @@ pub async fn obstacle(client: &Client, path: &str) -> Result<Option<Failure>> {
     Ok(None)
 }
 
-/// Makes an empty subvolume, whose root belongs to this process's user.
-pub async fn create(client: &Client, path: &str, quota: Quota) -> Result<Listed> {
+/// Makes an empty subvolume, whose root belongs to this process's user. Encryption needs an active master key.
+pub async fn create(client: &Client, path: &str, quota: Quota, is_encrypted: bool) -> Result<Listed> {
     obstacle(client, path).await?.map_or(Ok(()), Err)?;
     let (parent, name) = split(client, path).await?;
     let made = async {
@@ -107,7 +117,10 @@ pub async fn create(client: &Client, path: &str, quota: Quota) -> Result<Listed>
             Err(fs_client::Error::Posix(Errno::ENOENT)) => {}
             found => return found.and(Err(Errno::EEXIST.into())),
         }
-        let node = NewNode::Subvolume { placement: None, label: take_label(client, quota).await? };
+        let node = NewNode::Subvolume {
+            placement: None,
+            label: take_label(client, quota, is_encrypted || parent.label().is_encrypted()).await?,
+        };
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let entry = NewEntry { node, mode: 0o777, umask: 0o022, uid, gid };
         match client.fs().names().create(parent.node(), &name, &entry).await? {
@@ -131,9 +144,9 @@ pub async fn create(client: &Client, path: &str, quota: Quota) -> Result<Listed>
 }
 
 /// Opens a ledger. The label is random, so that one which a failover has lost hardly comes again.
-pub(crate) async fn take_label(client: &Client, quota: Quota) -> fs_client::Result<Label> {
+pub(crate) async fn take_label(client: &Client, quota: Quota, is_encrypted: bool) -> fs_client::Result<Label> {
     for draw in 0..DRAWS_MAX {
-        let label = Label(1 + RandomState::new().hash_one(draw) as u32 % Label::MAX.0);
+        let label = Label(1 + RandomState::new().hash_one(draw) as u32 % Label::MAX.0).with_encryption(is_encrypted);
         match client.update(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await? {
             Ok(_) => return Ok(label),
             Err(OpError::Errno(outcome::Errno::Exists)) => {}

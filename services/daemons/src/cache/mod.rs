@@ -1,6 +1,7 @@
 //! Cache nodes, which keep blobs on their disks for the mounts of a region.
 
 mod server;
+mod tenants;
 
 use std::path::PathBuf;
 
@@ -96,7 +97,7 @@ pub async fn usage(
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let ask = async |entry: &CacheEntry| match tokio::time::timeout(
         client_options.deadline,
-        Member::new(entry, &endpoint).ask(Request::Status),
+        Member::new(entry, &endpoint, None).ask(Request::Status),
     )
     .await
     {

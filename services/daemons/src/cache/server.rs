@@ -11,17 +11,21 @@ use cluster::config::{self, Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use datastore::BlobStore;
-use fs_client::connect::cache_protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, Usage, VERSION};
+use datastore::{BlobRef, BlobStore, RelayError};
+use fs_client::connect::cache_protocol::{
+    CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
+};
 use fs_client::connect::cache_ring::{Asker, Ring};
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
-use net::{Endpoint, EndpointConfig, Incoming, Role, codec};
+use net::{Endpoint, EndpointConfig, FrameReceiver, FrameSender, Incoming, Role, codec};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::tenants::Tenants;
+use crate::access::Follower;
 use crate::program::Program;
 
 /// The maximum number of replies in memory. Mounts and other cache nodes each have this many, because a cache node must
@@ -52,6 +56,8 @@ struct Server {
     for_mounts: Semaphore,
     for_nodes: Semaphore,
     usage: Mutex<Usage>,
+    for_tenants: Semaphore,
+    tenants: Arc<Tenants>,
 }
 
 /// Serves until a signal arrives.
@@ -90,10 +96,13 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         }
         let ring = Ring::new(dialling.clone(), Asker::Node(name.into()));
         store.share_cache(ring.clone());
+        let tenants = Arc::<Tenants>::default();
         let latest = Mutex::new(Topology::default());
         let learn = |live: &LiveConfig| {
             latest.lock().clone_from(live.topology());
             ring.follow(&live.cluster(), &region);
+            let is_writable = live.cluster().region(&region).is_ok_and(|own| own.is_in_use() && !own.is_read_only());
+            *tenants.writable.lock() = is_writable.then(|| store.local());
             connect::learn_regions(&live.cluster(), &store);
             if let Err(error) = live.topology().save(folder) {
                 tracing::warn!(%error, folder = %folder.display(), "cannot save the topology; check the disk");
@@ -104,7 +113,20 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         let config = connect::client_config(&cluster, &client_options);
         let client = fs_client::Client::connect(config, dialling, None).map_err(connect::client_failure)?;
         let (for_mounts, for_nodes) = (Semaphore::new(REPLIES_MAX), Semaphore::new(REPLIES_MAX));
-        let server = Arc::new(Server { store: store.clone(), for_mounts, for_nodes, usage: Mutex::default() });
+        let server = Arc::new(Server {
+            store: store.clone(),
+            for_mounts,
+            for_nodes,
+            for_tenants: Semaphore::new(2 * REPLIES_MAX),
+            tenants: tenants.clone(),
+            usage: Mutex::default(),
+        });
+        let enforced = tenants.clone();
+        tokio::spawn(Follower::load(&cluster, folder)?.follow(
+            client.clone(),
+            false,
+            Box::new(move |access| *enforced.access.write() = access),
+        ));
         let accept = async {
             while let Some(incoming) = endpoint.accept().await {
                 tokio::spawn(server.clone().serve(incoming));
@@ -146,11 +168,30 @@ impl Server {
         }
         receiver.limit_frames(REQUEST_BYTES_MAX);
         let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
-        let Ok(request) = codec::decode(VERSION, &frame, REQUEST_BYTES_MAX) else {
-            return connection.close("malformed request");
+        let (request, turn) = match peer.role {
+            Role::Tenant => match codec::decode::<TenantRequest>(VERSION, &frame, REQUEST_BYTES_MAX) {
+                Ok(asked) => (Ok(asked.request), self.tenants.admit(&peer.name, &asked).await),
+                Err(error) => (Err(error), Ok(None)),
+            },
+            Role::Node | Role::Client => (codec::decode(VERSION, &frame, REQUEST_BYTES_MAX), Ok(None)),
         };
-        let _room = if peer.role == Role::Node { &self.for_nodes } else { &self.for_mounts }.acquire().await;
-        let Ok(frame) = codec::encode(VERSION, &self.answer(request).await) else { return };
+        let Ok(request) = request else { return connection.close("malformed request") };
+        let rooms = match peer.role {
+            Role::Node => &self.for_nodes,
+            Role::Client => &self.for_mounts,
+            Role::Tenant => &self.for_tenants,
+        };
+        let _room = if turn.is_ok() { Some(rooms.acquire().await) } else { None };
+        let reply = match (&turn, request, peer.role) {
+            (Err(refusal), ..) => Reply::Refused(refusal.clone()),
+            (_, Request::Put(blob), Role::Tenant) => {
+                self.put(blob, &sender, &mut receiver).await.unwrap_or_else(Reply::Refused)
+            }
+            (.., Role::Tenant) => self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into())),
+            _ => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
+        };
+        let Ok(frame) = codec::encode(VERSION, &reply) else { return };
+        drop(reply);
         // The peer ends the channel when it has the reply; until then that is in memory.
         let delivered = async {
             sender.send(frame).await?;
@@ -161,25 +202,45 @@ impl Server {
         }
     }
 
+    /// Never replaces an object, and succeeds again for the same bytes.
+    async fn put(
+        &self,
+        blob: BlobRef,
+        sender: &FrameSender,
+        receiver: &mut FrameReceiver,
+    ) -> std::result::Result<Reply, RelayError> {
+        receiver.allow_frames(blob.len_bytes as usize);
+        let receive = async {
+            sender.send(codec::encode(VERSION, &Reply::Ready)?).await?;
+            receiver.recv().await
+        };
+        match timeout(PEER_TIMEOUT, receive).await {
+            Ok(Ok(Some(data))) if blob.matches(&data) => {
+                Ok(self.store.put(blob.id, data).await.map(|_| Reply::Stored)?)
+            }
+            _ => Err(RelayError::Unavailable("the blob did not arrive whole".into())),
+        }
+    }
+
     fn count(&self, is_hit: bool, served_bytes: usize) {
         let mut usage = self.usage.lock();
         *(if is_hit { &mut usage.hits } else { &mut usage.misses }) += 1;
         usage.served_bytes += served_bytes as u64;
     }
 
-    async fn answer(&self, request: Request) -> Reply {
-        match request {
+    async fn answer(&self, request: Request) -> datastore::Result<Reply> {
+        Ok(match request {
             Request::Get(blob) => {
                 let is_hit = self.store.cache().is_some_and(|cache| cache.contains(&blob));
                 let data = self.store.get(&blob, 0..blob.len_bytes).await;
                 self.count(is_hit, data.as_ref().map_or(0, |data| data.len()));
-                data.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Blob)
+                Reply::Blob(data?)
             }
             Request::GetBlocks { blob, start, end } => {
                 let is_hit = self.store.has_cached(&blob, start..end);
                 let found = self.store.get_blocks(&blob, start..end).await;
                 self.count(is_hit, found.as_ref().map_or(0, |(_, data)| data.len()));
-                found.map_or_else(|error| Reply::Failed(error.to_string()), |(table, data)| Reply::Blocks(table, data))
+                found.map(|(table, data)| Reply::Blocks(table, data))?
             }
             Request::Warm(blob, action) => {
                 self.store.warm_here(&blob, action).await.map_or_else(Reply::Failed, Reply::Warmed)
@@ -188,6 +249,8 @@ impl Server {
                 let status = self.store.cache().map(datastore::Cache::status).unwrap_or_default();
                 Reply::Status(Usage { blobs: status.blobs as u64, bytes: status.bytes, ..*self.usage.lock() })
             }
-        }
+            Request::AccessVersion => Reply::AccessVersion(self.tenants.access.read().version),
+            Request::Put(_) => Reply::Failed("only tenants write through cache nodes".into()),
+        })
     }
 }

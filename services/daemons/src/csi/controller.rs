@@ -32,6 +32,8 @@ use crate::mount::sync;
 
 /// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
 const CAPACITY: &str = "trusted.globalfs.capacity";
+/// Tenants cannot set trusted attributes.
+const TENANT_CAPACITY: &str = "user.globalfs.capacity";
 const PARENT_DEFAULT: &str = "/kubernetes";
 /// The interface's limit.
 const ID_BYTES_MAX: usize = 128;
@@ -41,20 +43,6 @@ const SNAPSHOT_PREFIX: &str = "csi-";
 const DEADLINE: Duration = Duration::from_secs(30);
 /// A call goes on without the latest state of a group that takes longer.
 const PATIENCE: Duration = Duration::from_secs(3);
-
-fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
-    let mut value = [0; 32];
-    match rustix::fs::fgetxattr(directory, CAPACITY, &mut value[..]) {
-        Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(CAPACITY)),
-        Err(Errno::NODATA) => Ok(None),
-        Err(errno) => Err(failed(CAPACITY)(errno)),
-    }
-}
-
-fn set_capacity(directory: &OwnedFd, bytes: i64) -> Result<()> {
-    let set = rustix::fs::fsetxattr(directory, CAPACITY, bytes.to_string().as_bytes(), XattrFlags::empty());
-    set.and_then(|()| rustix::fs::fsync(directory)).map_err(failed(CAPACITY))
-}
 
 /// A capacity of zero is no limit.
 fn limit(capacity: i64) -> Option<u64> {
@@ -88,15 +76,56 @@ fn absolute(id: &str) -> String {
 }
 
 impl Volumes {
+    /// The mount's region and configuration.
+    fn origin(&self) -> cluster::error::Result<(String, Cluster)> {
+        let origin = mounts::holding(&self.mount)?.and_then(|entry| entry.origin());
+        let (region, config) = origin
+            .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not record its configuration file"))?;
+        Ok((region, Cluster::load(&config)?))
+    }
+
+    fn is_tenant(&self) -> bool {
+        self.origin().is_ok_and(|(_, cluster)| cluster.tenant.is_some())
+    }
+
+    /// True if the driver cannot manage subvolumes and snapshots through its mount.
+    fn is_restricted(&self) -> cluster::error::Result<bool> {
+        let top = mounts::holding(&self.mount)?.map(|entry| mounts::volume_path(&entry, &self.mount)).transpose()?;
+        Ok(self.is_tenant() || top.is_some_and(|top| top != "/"))
+    }
+
+    fn capacity_name(&self) -> &'static str {
+        if self.is_tenant() { TENANT_CAPACITY } else { CAPACITY }
+    }
+
+    fn capacity(&self, directory: &OwnedFd) -> Result<Option<i64>> {
+        let name = self.capacity_name();
+        let mut value = [0; 32];
+        match rustix::fs::fgetxattr(directory, name, &mut value[..]) {
+            Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(name)),
+            Err(Errno::NODATA) => Ok(None),
+            Err(errno) => Err(failed(name)(errno)),
+        }
+    }
+
+    fn set_capacity(&self, directory: &OwnedFd, bytes: i64) -> Result<()> {
+        let name = self.capacity_name();
+        let set = rustix::fs::fsetxattr(directory, name, bytes.to_string().as_bytes(), XattrFlags::empty());
+        set.and_then(|()| rustix::fs::fsync(directory)).map_err(failed(name))
+    }
+
     /// Runs `work` with a client that has the mount's configuration and region.
     fn with_client<T>(
         &self,
         work: impl AsyncFnOnce(&Client, &Cluster) -> cluster::error::Result<T>,
     ) -> cluster::error::Result<T> {
-        let origin = mounts::holding(&self.mount)?.and_then(|entry| entry.origin());
-        let (region, config) = origin
-            .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not record its configuration file"))?;
-        let cluster = topology::current(Cluster::load(&config)?);
+        if self.is_restricted()? {
+            let problem =
+                "the driver's mount has tenant=, subvolume= or subdir=, so it has no quotas, snapshots or clones";
+            return Err(Failure::new(ErrorKind::Config, problem));
+        }
+        let (region, file) = self.origin()?;
+        let cluster = topology::current(file);
         // Any certificate of a writable region will do, and the secret need not have the operator's.
         let options = ClientOptions::read_only(&cluster, Some(&region), DEADLINE)?;
         cluster::process::runtime()?.block_on(connect::with_client(&cluster, &options, async |client| {
@@ -124,7 +153,7 @@ impl Volumes {
             }
         }
         let directory = self.find(&id)?;
-        let capacity_bytes = match capacity(&directory)? {
+        let capacity_bytes = match self.capacity(&directory)? {
             Some(has) if range.contains(has) => has,
             Some(has) => {
                 return Err(Status::already_exists(format!(
@@ -140,7 +169,7 @@ impl Volumes {
             None => {
                 // Pods run as any user.
                 rustix::fs::fchmod(&directory, Mode::from_raw_mode(0o777)).map_err(failed(&id))?;
-                set_capacity(&directory, size)?;
+                self.set_capacity(&directory, size)?;
                 size
             }
         };
@@ -160,7 +189,9 @@ impl Volumes {
     /// Makes a subvolume or, where there can be none, a directory.
     fn make_empty(&self, id: &str, size: i64) -> Result<()> {
         let made = self.with_client(async |client, _| match subvolume::obstacle(client, id).await? {
-            None => subvolume::create(client, id, Quota { bytes: limit(size), inodes: None }).await.map(|_| None),
+            None => {
+                subvolume::create(client, id, Quota { bytes: limit(size), inodes: None }, false).await.map(|_| None)
+            }
             obstacle => Ok(obstacle),
         });
         match made {
@@ -201,7 +232,7 @@ impl Volumes {
             self.remove(target)?;
             return Err(Status::out_of_range(format!("{source} does not fit into {size} bytes: request more")));
         }
-        set_capacity(&directory, size)?;
+        self.set_capacity(&directory, size)?;
         let parent = self.find(split(id).0)?;
         let renamed = rustix::fs::renameat(&parent, split(target).1, &parent, split(id).1);
         renamed.and_then(|()| rustix::fs::fsync(&parent)).map_err(failed(id))
@@ -228,13 +259,15 @@ impl Volumes {
         require(!id.is_empty(), "the volume ID")?;
         require(capacity_range.is_some(), "the capacity")?;
         let (_turn, directory, ()) = (self.turn(id)?, self.find(id)?, self.check_writable()?);
-        let has = capacity(&directory)?.ok_or_else(|| {
+        let has = self.capacity(&directory)?.ok_or_else(|| {
             Status::failed_precondition(format!("this driver did not create {id}: use `globalfs quota set`"))
         })?;
         let capacity_bytes = size_in(capacity_range.unwrap_or_default())?.max(has);
-        self.with_client(async |client, cluster| set_quota(client, cluster, &absolute(id), capacity_bytes).await)
-            .map_err(status)?;
-        set_capacity(&directory, capacity_bytes).map(|()| Expanded { capacity_bytes })
+        if !self.is_restricted().map_err(status)? {
+            self.with_client(async |client, cluster| set_quota(client, cluster, &absolute(id), capacity_bytes).await)
+                .map_err(status)?;
+        }
+        self.set_capacity(&directory, capacity_bytes).map(|()| Expanded { capacity_bytes })
     }
 
     pub fn delete(&self, Id { id }: &Id) -> Result<Empty> {
@@ -242,7 +275,7 @@ impl Volumes {
         let _turn = self.turn(id)?;
         let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
         self.check_writable()?;
-        if capacity(&directory)?.is_none() || ["", "."].contains(&split(id).1) {
+        if self.capacity(&directory)?.is_none() || ["", "."].contains(&split(id).1) {
             return Err(Status::failed_precondition(format!(
                 "this driver did not create {id} and will not delete it: use the reclaim policy Retain"
             )));
@@ -292,7 +325,7 @@ impl Volumes {
         let taken = taken.map_err(status)?.filter(|taken| taken.name == *name);
         let taken = taken.ok_or_else(|| Status::already_exists(format!("{asked} is a snapshot of another volume")))?;
         let snapshot = Snapshot {
-            size_bytes: capacity(&directory)?.unwrap_or(0),
+            size_bytes: self.capacity(&directory)?.unwrap_or(0),
             snapshot_id: format!("{id}@{name}"),
             source_volume_id: id.clone(),
             creation_time: Some(Timestamp { seconds: parse_time(&taken.time).map_err(failed(name))?.into() }),

@@ -5,6 +5,7 @@ mod end;
 pub mod host;
 mod log;
 pub mod observe;
+mod part;
 pub mod remount;
 pub mod sync;
 pub mod umount;
@@ -23,6 +24,7 @@ use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_fuse::{Mount, MountOptions, mounts};
+use metadata::access::Owners;
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -32,6 +34,7 @@ use crate::replicate;
 use host::UtabEntry;
 use log::Log;
 use observe::AccessFile;
+pub use part::Part;
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -59,6 +62,8 @@ pub struct Plan {
     pub access_log: Option<PathBuf>,
     /// Other users have no access, although no option says so.
     pub is_private_by_default: bool,
+    /// The directory to show.
+    pub part: Part,
 }
 
 /// What a mount must know about its region before it starts.
@@ -76,6 +81,8 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
     let is_in_file = file.region(region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
     // The process that serves must also know whether the region is a mirror.
     let present = match file.region(region) {
+        Ok(_) if file.tenant.is_some() && !will_serve => file.clone(),
+        _ if file.tenant.is_some() => topology::required(file)?,
         Ok(_) if !is_in_file => topology::required(file).map_err(|failure| {
             Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
         })?,
@@ -115,6 +122,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
         let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
         if let Some(rate) = plan.replicate {
+            connect::refuse_tenant(&plan.file)?;
             // A client of its own, with none of the mount's options for waiting and reading.
             let client_options = ClientOptions {
                 identity: plan.client_options.identity.clone(),
@@ -217,6 +225,13 @@ async fn start(plan: &Plan) -> Result<(Mount, Attachment, Vec<String>)> {
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (attachment, warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
     certificates.follow(attachment.endpoint.clone())?;
+    if plan.client_options.as_user.is_some() && attachment.client.fs().owners() == Owners::Any {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "as_user= needs a tenant with a fixed owner or a squashed root: leave it out",
+        ));
+    }
+    plan.part.select(&attachment.client).await?;
     let mount = Mount::start(attachment.client.clone(), &plan.options, &plan.point).await?;
     if let Err(error) = mount.client().ready().await {
         let failure = match error {

@@ -2,6 +2,7 @@
 
 mod rebuild;
 mod restored;
+mod services;
 mod settings;
 mod tasks;
 
@@ -34,7 +35,7 @@ use rebuild::RunningNode;
 use settings::limits;
 use tasks::Setup;
 
-pub use partition_replica::FirstStart;
+pub use partition_replica::{AuditConfig, FirstStart};
 pub use settings::config_of;
 
 /// How often the node is asked whether it has failed, and which copies its groups lack.
@@ -59,6 +60,8 @@ pub struct Plan {
     pub metrics: Option<Address>,
     /// Where to serve the console.
     pub console: Option<Address>,
+    /// The audit trail.
+    pub audit: Option<AuditConfig>,
 }
 
 /// Runs a node of the cluster that `file` describes, until a signal arrives or the node fails.
@@ -197,6 +200,7 @@ fn node_config(cluster: &Cluster, plan: &Plan) -> Result<NodeConfig> {
     Ok(NodeConfig {
         data_dir: plan.data.clone().unwrap_or(config.data_dir),
         first_start: plan.first_start,
+        audit: plan.audit.clone(),
         limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
         ..config
     })

@@ -21,6 +21,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         groups: group_infos(cluster),
         genesis: genesis(cluster),
         seed: None,
+        audit: None,
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,
         wan: cluster.watch_wan()?,
@@ -65,6 +66,7 @@ fn genesis(cluster: &Cluster) -> Genesis {
         gid: volume.gid,
         mode: volume.mode,
         time: TimeNs(volume.created_unix_s as i64 * 1_000_000_000),
+        is_encrypted: volume.key.is_some(),
     }
 }
 

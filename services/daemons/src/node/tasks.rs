@@ -1,6 +1,7 @@
 //! The periodic work of a node process, as a list of tasks that its main loop runs in turn.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -24,7 +25,9 @@ use tokio::sync::watch;
 
 use super::QUESTION_TIMEOUT;
 use super::rebuild::{self, Rejoin};
+use super::services::Services;
 use super::settings::{group_infos, node_infos};
+use crate::access::Follower;
 use crate::program;
 
 /// How often the node polls the topology. `group create` waits for the next poll.
@@ -59,6 +62,7 @@ pub fn start(
         let config = connect::client_config(setup.cluster, &client_options);
         (endpoint.clone(), Client::connect(config, endpoint, None).map_err(connect::client_failure)?)
     };
+    control_access(setup, node, client.clone())?;
     let tasks = [
         Some(distribute_retention(setup, client.clone())),
         Some(back_up(setup, client.clone())),
@@ -73,6 +77,15 @@ pub fn start(
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
     Ok(tasks.into_iter().flatten().collect())
+}
+
+/// Gives the node its tenants and keys.
+fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
+    let (control, key_file, founding_key) = (node.access_control(), setup.cluster.key_file(), setup.cluster.volume.key);
+    let follower = Follower::load(setup.cluster, setup.data)?;
+    control.set_services(Arc::new(Services { key_file, founding_key, client: client.clone() }));
+    setup.runtime.spawn(follower.follow(client, true, Box::new(move |access| control.enforce(access))));
+    Ok(())
 }
 
 /// Applies changes of the configuration to the node, and publishes them.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::error::{ErrorKind, OrKind, Result};
-use fs_client::Client;
+use fs_client::{Client, ConnectOptions};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -34,6 +34,7 @@ use crate::error::refuse;
 use crate::keys;
 use crate::s3::{Api, Backlog};
 use crate::store::buckets::{Exports, Store};
+use crate::store::tenants::Stores;
 
 /// A connection's buffer, which also limits the headers of a request.
 const BUFFER_BYTES: usize = 128 << 10;
@@ -62,6 +63,8 @@ pub struct Settings {
     pub connections_max: u32,
     /// A client that neither sends nor receives for so long is disconnected.
     pub stall_timeout: Duration,
+    /// The options of the clients for keys that act as tenants.
+    pub tenant_clients: ConnectOptions,
 }
 
 /// A gateway that listens, and does not answer yet.
@@ -69,7 +72,7 @@ pub struct Server {
     /// With the port that the kernel has chosen for 0.
     pub address: SocketAddr,
     listener: TcpListener,
-    store: Arc<Store>,
+    stores: Arc<Stores>,
     shared: Arc<Shared>,
 }
 
@@ -95,10 +98,11 @@ impl Server {
         let listener = listen(address)
             .or_kind_with(ErrorKind::Config, || format!("cannot listen on {address}; choose another address"))?;
         let store = Arc::new(Store::open(client, settings.exports.clone(), settings.is_causal).await?);
-        let service = service(&store, &keys);
+        let stores = Arc::new(Stores::new(store, settings.tenant_clients.clone()));
+        let service = service(&stores, &keys);
         let shared =
             Arc::new(Shared { settings, service, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
-        Ok(Server { address: listener.local_addr()?, listener, store, shared })
+        Ok(Server { address: listener.local_addr()?, listener, stores, shared })
     }
 
     /// Its counters.
@@ -111,17 +115,18 @@ impl Server {
     #[must_use]
     pub fn serve(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Server { listener, store, shared, .. } = self;
+            let Server { listener, stores, shared, .. } = self;
             let stopping = watch::Sender::new(());
             tokio::select! {
                 () = stop => {}
                 () = shared.accept(listener, &stopping) => {}
                 () = shared.keep_reloading("keys", Shared::reload_keys) => {}
                 () = shared.keep_reloading("certificate", Shared::reload_certificate) => {}
-                () = store.keep_removing_idle_uploads() => {}
+                () = stores.own.keep_removing_idle_uploads() => {}
             }
             stopping.send_replace(());
             let _ = timeout(STOP_TIMEOUT, stopping.closed()).await;
+            stores.close().await;
         })
     }
 }
@@ -135,10 +140,10 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 #[inline(never)]
-fn service(store: &Arc<Store>, keys: &Keys) -> S3Service {
+fn service(stores: &Arc<Stores>, keys: &Keys) -> S3Service {
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
-    let mut builder = S3ServiceBuilder::new(Api::new(store.clone()));
+    let mut builder = S3ServiceBuilder::new(Api::new(stores.clone()));
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     builder.set_auth(keys.clone());
     builder.set_access(keys.clone());

@@ -18,12 +18,13 @@ use tokio::sync::Semaphore;
 
 use crate::error::{Result, refuse};
 use crate::keys::Key;
-use crate::store::buckets::{Store, View};
+use crate::store::buckets::View;
+use crate::store::tenants::Stores;
 
 pub use receive::Backlog;
 
 pub struct Api {
-    store: Arc<Store>,
+    stores: Arc<Stores>,
     downloads: Arc<Semaphore>,
 }
 
@@ -35,13 +36,13 @@ fn answer<T>(output: T) -> Answer<T> {
 }
 
 impl Api {
-    pub fn new(store: Arc<Store>) -> Api {
-        Api { store, downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)) }
+    pub fn new(stores: Arc<Stores>) -> Api {
+        Api { stores, downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)) }
     }
 
-    fn view<T>(&self, request: &S3Request<T>) -> Result<View> {
-        let Some(key) = request.extensions.get::<Arc<Key>>() else { refuse!(AccessDenied) };
-        Ok(self.store.view(key.clone(), request.method.is_safe()))
+    async fn view(&self, key: Option<&Arc<Key>>, is_read: bool) -> Result<View> {
+        let Some(key) = key else { refuse!(AccessDenied) };
+        Ok(self.stores.of(key).await?.view(key.clone(), is_read))
     }
 }
 
@@ -50,7 +51,8 @@ macro_rules! operations {
         #[async_trait::async_trait]
         impl S3 for Api {
             $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
-                Ok($module::$name(self.view(&request)?, request $(, &self.$state)?).await?)
+                let view = self.view(request.extensions.get(), request.method.is_safe()).await?;
+                Ok($module::$name(view, request $(, &self.$state)?).await?)
             })*
         }
     };

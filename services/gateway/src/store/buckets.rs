@@ -80,6 +80,10 @@ impl Store {
         Ok(Store { client, exports, is_causal })
     }
 
+    pub fn with_client(&self, client: Client) -> Store {
+        Store { client, exports: self.exports.clone(), is_causal: self.is_causal }
+    }
+
     /// `is_read`: the request changes nothing. Others always see the latest state.
     pub fn view(self: &Arc<Self>, key: Arc<Key>, is_read: bool) -> View {
         View { store: self.clone(), key, since: (!(self.is_causal && is_read)).then(Instant::now) }
@@ -174,13 +178,15 @@ impl View {
 
     /// The buckets that the key may use, in the order of their names.
     pub async fn buckets(&self) -> Result<Vec<Bucket>> {
+        // A tenant's key does not see the others.
+        let granted = |found| if matches!(found, Err(Error::File(Errno::EACCES))) { Ok(None) } else { found };
         let mut roots = BTreeMap::new();
-        if let Some(parent) = self.parent_of_buckets().await? {
+        if let Some(parent) = granted(self.parent_of_buckets().await)? {
             let directories = self.entries(&parent).await?.into_iter().filter(|(_, entry)| entry.is_directory());
             roots.extend(directories.map(|(name, dir)| (String::from_utf8_lossy(&name).into_owned(), Some(dir.attr))));
         }
         for name in self.store.exports.named.keys().filter(|name| self.key.may_use(name)) {
-            roots.insert(name.clone(), self.root_of(name).await?);
+            roots.insert(name.clone(), granted(self.root_of(name).await)?);
         }
         roots.retain(|name, _| is_bucket_name(name) && self.key.may_use(name));
         Ok(roots

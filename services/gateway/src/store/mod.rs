@@ -4,6 +4,7 @@ pub mod buckets;
 mod directories;
 pub mod key;
 pub mod object;
+pub mod tenants;
 pub mod uploads;
 pub mod walk;
 pub mod writing;

@@ -47,7 +47,14 @@ impl Cluster {
             transfer: 0,
         };
         for group in (0..groups).map(GroupId) {
-            let first = Genesis { inline_bytes_max: INLINE_BYTES_MAX, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1000) };
+            let first = Genesis {
+                inline_bytes_max: INLINE_BYTES_MAX,
+                uid: 0,
+                gid: 0,
+                mode: 0o755,
+                time: TimeNs(1000),
+                is_encrypted: false,
+            };
             let mut store = MemStore::new();
             let mut overlay = Overlay::new(&store).unwrap();
             genesis(&mut overlay, group, &first).unwrap();

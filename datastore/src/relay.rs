@@ -1,0 +1,125 @@
+//! The store of a process that has no credentials for buckets. Other processes get and put its blobs.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::backoff::Backoff;
+use crate::read::ahead::ReadAhead;
+use crate::store::StoreInner;
+use crate::{BlobRef, BlobStore, Cache, Direct, Error, ErrorClass, Region, Result, StoreLimits};
+
+/// Stands for all buckets. Its bytes are verified like theirs.
+#[async_trait]
+pub trait Relay: Send + Sync + 'static {
+    /// The whole blob.
+    async fn fetch(&self, blob: &BlobRef) -> Result<Bytes, RelayError>;
+
+    /// Returns when the bucket of the blob's origin has it.
+    async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<(), RelayError>;
+
+    /// A region's name, and the region in which its bucket stands.
+    fn describe(&self, region: Region) -> Option<(String, Region)>;
+}
+
+/// Why a relayed request failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayError {
+    /// Another attempt may succeed.
+    Unavailable(String),
+    /// None will.
+    Failed(String),
+    /// See [`Error::Full`].
+    Full {
+        /// A quota was reached.
+        by_quota: bool,
+    },
+}
+
+impl From<Error> for RelayError {
+    fn from(error: Error) -> RelayError {
+        match error {
+            Error::Full { by_quota, .. } => RelayError::Full { by_quota },
+            error if error.class() == ErrorClass::Retry => RelayError::Unavailable(error.to_string()),
+            error => RelayError::Failed(error.to_string()),
+        }
+    }
+}
+
+pub(crate) struct Relayed {
+    pub(crate) relay: Arc<dyn Relay>,
+    ahead: ReadAhead,
+}
+
+impl BlobStore {
+    /// A store that can only get and put. Blobs that it abandons are left to the sweep.
+    pub fn relayed(
+        local: Region,
+        relay: Arc<dyn Relay>,
+        cache: Option<Cache>,
+        limits: StoreLimits,
+    ) -> Result<BlobStore> {
+        let store = BlobStore::with_outage(
+            (local, Some(Error::NoBucket { region: local })),
+            [],
+            cache,
+            Arc::new(Direct),
+            limits,
+        )?;
+        store.shared.relayed.get_or_init(|| Relayed { relay, ahead: ReadAhead::new() });
+        Ok(store)
+    }
+}
+
+impl StoreInner {
+    pub(crate) fn relay(&self) -> Option<&dyn Relay> {
+        self.relayed.get().map(|relayed| &*relayed.relay)
+    }
+
+    /// Uses the window of the blobs from this origin, if there is one.
+    pub(crate) fn with_ahead<T>(&self, origin: Region, work: impl FnOnce(&ReadAhead) -> T) -> Option<T> {
+        match self.relayed.get() {
+            Some(relayed) => Some(work(&relayed.ahead)),
+            None => self.backends.get(origin).map(|backend| work(&backend.ahead)),
+        }
+    }
+
+    pub(crate) async fn fetch_relayed(&self, relay: &dyn Relay, blob: &BlobRef) -> Result<Bytes> {
+        let data = self.repeat_relayed(blob, || relay.fetch(blob)).await?;
+        let wrong = || Error::Relay {
+            id: blob.id,
+            reason: "a cache node returned wrong bytes".into(),
+            class: ErrorClass::Corrupt,
+        };
+        if blob.matches(&data) { Ok(data) } else { Err(wrong()) }
+    }
+
+    pub(crate) async fn repeat_relayed<T, F>(&self, blob: &BlobRef, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, RelayError>>,
+    {
+        let (id, deadline) = (blob.id, Instant::now() + self.limits.deadline);
+        let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
+        let mut reason = "no answer before the deadline".to_owned();
+        while let Ok(result) = timeout_at(deadline, attempt()).await {
+            reason = match result {
+                Ok(done) => return Ok(done),
+                Err(RelayError::Unavailable(reason)) => reason,
+                Err(RelayError::Failed(reason)) => return Err(Error::Relay { id, reason, class: ErrorClass::Caller }),
+                Err(RelayError::Full { by_quota }) => {
+                    return Err(Error::Full {
+                        url: format!("of {}", id.origin),
+                        by_quota,
+                        reason: "ask the cluster's operator".into(),
+                    });
+                }
+            };
+            let Some(next) = Some(Instant::now() + backoff.next_pause()).filter(|next| *next < deadline) else { break };
+            sleep_until(next).await;
+        }
+        Err(Error::Relay { id, reason, class: ErrorClass::Retry })
+    }
+}

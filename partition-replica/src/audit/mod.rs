@@ -1,0 +1,166 @@
+//! The audit trail: a file with one JSON object per line. Every replica writes the updates that it executes, so a
+//! client cannot hide one by disconnecting.
+
+mod updates;
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use chrono::{DateTime, SecondsFormat};
+use metadata::Store;
+use metadata::read::ReadOp;
+use multicast::ids::{GroupId, LogIndex};
+use parking_lot::Mutex;
+use replica::AppliedBatch;
+use serde_json::{Value, json};
+
+use crate::error::{Error, Result};
+use crate::server::client::Client;
+
+/// The settings of a node's audit trail.
+#[derive(Clone, Debug)]
+pub struct AuditConfig {
+    /// The file, which is opened again after it has been moved away.
+    pub path: PathBuf,
+    /// Also record requests for contents and listings.
+    pub has_reads: bool,
+}
+
+/// Does nothing without a configuration.
+pub struct Audit(Option<(AuditConfig, Mutex<Trail>)>);
+
+struct Trail {
+    file: Arc<File>,
+    is_synced: bool,
+    /// The lines that were not written since the last that was, and why.
+    gap: Option<(usize, String)>,
+}
+
+fn open(path: &Path) -> io::Result<Arc<File>> {
+    let file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    cut_torn_line(&file)?;
+    Ok(Arc::new(file))
+}
+
+/// Removes the beginning of a line that a crash or a full disk has left.
+fn cut_torn_line(file: &File) -> io::Result<()> {
+    const LINE_BYTES_MAX: u64 = 64 << 10;
+    let len = file.metadata()?.len();
+    let mut tail = vec![0; len.min(LINE_BYTES_MAX) as usize];
+    file.read_exact_at(&mut tail, len.saturating_sub(LINE_BYTES_MAX))?;
+    match tail.rsplit(|byte| *byte == b'\n').next().unwrap_or_default() {
+        [] => Ok(()),
+        torn @ [b'{' | 0, ..] => file.set_len(len - torn.len() as u64),
+        _ => Err(io::Error::other("it has other contents than an audit trail")),
+    }
+}
+
+fn now() -> String {
+    let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    DateTime::from_timestamp_nanos(nanos.try_into().unwrap_or(i64::MAX)).to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+fn line(mut event: Value) -> Vec<u8> {
+    event["time"] = now().into();
+    format!("{event}\n").into()
+}
+
+impl Trail {
+    /// A failure does not stop the node: other replicas have the same updates.
+    fn append(&mut self, lines: &[u8]) {
+        let gap = self.gap.take();
+        let notice = gap.as_ref().map(|(lost, why)| line(json!({ "event": "gap", "lines": lost, "why": why })));
+        self.is_synced = false;
+        if let Err(error) = self.file.write_all(&notice.unwrap_or_default()).and_then(|()| self.file.write_all(lines)) {
+            let _ = cut_torn_line(&self.file);
+            if gap.is_none() {
+                tracing::error!(%error, "cannot write the audit trail; check its disk");
+            }
+            let lost = gap.map_or(0, |(lost, _)| lost) + lines.iter().filter(|byte| **byte == b'\n').count();
+            self.gap = Some((lost, error.to_string()));
+        }
+    }
+}
+
+impl Audit {
+    pub fn open(config: Option<AuditConfig>) -> Result<Audit> {
+        let Some(config) = config else { return Ok(Audit(None)) };
+        let failed =
+            |error| Error::Config(format!("cannot write the audit trail to {}: {error}", config.path.display()));
+        let trail = Trail { file: open(&config.path).map_err(failed)?, is_synced: true, gap: None };
+        Ok(Audit(Some((config, Mutex::new(trail)))))
+    }
+
+    /// Writes an object, with the time.
+    pub fn note(&self, event: impl FnOnce() -> Value) {
+        if let Some((_, trail)) = &self.0 {
+            trail.lock().append(&line(event()));
+        }
+    }
+
+    pub fn note_refusal(&self, client: &Client, request: &str, why: &str) {
+        self.note(|| json!({ "event": "refusal", "identity": client.identity(), "request": request, "why": why }));
+    }
+
+    pub fn note_read(&self, client: &Client, group: GroupId, op: &ReadOp) {
+        if !self.0.as_ref().is_some_and(|(config, _)| config.has_reads) {
+            return;
+        }
+        let (op, ino) = match op.past().as_ref().map_or(op, |(_, op)| op) {
+            ReadOp::Content { ino, .. } | ReadOp::Layout { ino, .. } => ("read", ino.0),
+            ReadOp::ReadDir { dir, .. } | ReadOp::Sorted { dir, .. } => ("list", dir.0),
+            _ => return,
+        };
+        self.note(
+            || json!({ "event": "read", "identity": client.identity(), "group": group.0, "op": op, "inodes": [ino] }),
+        );
+    }
+
+    pub fn note_transfer(&self, group: GroupId, index: LogIndex) {
+        let why = "the replica got a state transfer; other replicas have the updates up to this index";
+        self.note(|| json!({ "event": "gap", "group": group.0, "index": index.0, "why": why }));
+    }
+
+    /// `before` is the state without the batch.
+    pub fn note_batch(&self, group: GroupId, batch: &AppliedBatch, before: &impl Store) {
+        let Some((_, trail)) = &self.0 else { return };
+        let lines = updates::lines(&now(), group, batch, before);
+        if !lines.is_empty() {
+            trail.lock().append(&lines);
+        }
+    }
+
+    /// Makes the lines so far durable, and follows a rotation of the file.
+    pub fn sync(&self) {
+        let Some((config, trail)) = &self.0 else { return };
+        let (file, id) = (trail.lock().file.clone(), |found: fs::Metadata| (found.dev(), found.ino()));
+        let mut result = Ok(());
+        if fs::metadata(&config.path).map(id).ok() != file.metadata().map(id).ok() {
+            result = open(&config.path).map(|new| trail.lock().file = new);
+        }
+        // Without the lock, so that the groups do not wait for the disk.
+        if !std::mem::replace(&mut trail.lock().is_synced, true) {
+            result = result.and(file.sync_data());
+        }
+        if let Err(error) = result {
+            trail.lock().gap.get_or_insert((0, error.to_string()));
+        }
+    }
+
+    /// Why the last lines are missing, if they are.
+    pub fn problem(&self) -> Option<String> {
+        let (config, trail) = self.0.as_ref()?;
+        trail
+            .lock()
+            .gap
+            .as_ref()
+            .map(|(lost, why)| format!("{}: {why}; {lost} lines are missing", config.path.display()))
+    }
+}

@@ -1,0 +1,105 @@
+//! Changes the access document, and waits until nodes and cache nodes enforce the change.
+
+pub mod keys;
+
+use std::time::Duration;
+
+use cluster::config::topology::CacheEntry;
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::cache_protocol::{Reply, Request};
+use fs_client::connect::cache_ring::Member;
+use fs_client::connect::{self, ClientOptions, client_failure};
+use fs_client::{Client, GroupId};
+use futures::future::join_all;
+use metadata::access::{ACCESS_LEVEL, Access, AccessChange, Secret};
+use metadata::op::FsOp;
+use metadata::outcome::{Errno, OpError};
+use partition_replica::NodeStatus;
+use tokio::time::{sleep, timeout};
+
+/// A process that has not confirmed a change after this time is reported.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The present document.
+pub(crate) async fn read(client: &Client) -> Result<Access> {
+    // This also brings the client up to date.
+    if client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
+        let problem = format!("tenants and encryption need level {ACCESS_LEVEL}: run `globalfs upgrade finish` first");
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    Ok(client.access(0).await.map_err(client_failure)?.unwrap_or_default())
+}
+
+/// Edits the document by compare-and-swap. Returns the nodes and cache nodes that have not confirmed the result.
+pub(crate) async fn change(
+    client: &Client,
+    cluster: &Cluster,
+    summary: &str,
+    edit: &mut dyn FnMut(&mut Access) -> Result,
+) -> Result<Vec<String>> {
+    loop {
+        let mut next = read(client).await?;
+        if next.version == 0 {
+            next.secret = Secret(rand::random());
+        }
+        edit(&mut next)?;
+        let op = FsOp::Access(Box::new(AccessChange::Replace { next, summary: summary.into() }));
+        let (kind, problem) = match client.update(op).await.map_err(client_failure)? {
+            Ok(_) => break,
+            Err(OpError::Errno(Errno::Exists)) => continue,
+            Err(OpError::Errno(Errno::TooBig)) => (
+                ErrorKind::Conflict,
+                "the cluster has too many tenants, machines and tokens: revoke those that are not needed",
+            ),
+            Err(_) => (ErrorKind::NotPermitted, "only the certificate `admin` may change tenants and keys"),
+        };
+        return Err(Failure::new(kind, problem));
+    }
+    let version = read(client).await?.version;
+    let is_enforced = |status: &NodeStatus| status.access.version >= version;
+    let (nodes, caches) = tokio::join!(late_nodes(client, cluster, &is_enforced), late_caches(cluster, version));
+    Ok([nodes, caches?].concat())
+}
+
+/// `name`, unless `check` soon holds.
+async fn unless_soon(name: &str, check: impl AsyncFn() -> bool) -> Option<String> {
+    let wait = async {
+        while !check().await {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(NOTICE_TIMEOUT, wait).await.is_err().then(|| name.to_owned())
+}
+
+/// The nodes of regions in use that do not soon report such a status.
+pub(crate) async fn late_nodes(
+    client: &Client,
+    cluster: &Cluster,
+    is_ready: &dyn Fn(&NodeStatus) -> bool,
+) -> Vec<String> {
+    let ask = async |node: &Node| {
+        let check = async || {
+            serde_json::from_slice(&client.node_status(node.id).await.unwrap_or_default())
+                .is_ok_and(|status| is_ready(&status))
+        };
+        unless_soon(&node.name, check).await
+    };
+    let nodes = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+    join_all(nodes.map(ask)).await.into_iter().flatten().collect()
+}
+
+async fn late_caches(cluster: &Cluster, version: u64) -> Result<Vec<String>> {
+    let options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, NOTICE_TIMEOUT)? };
+    let (endpoint, _) = connect::endpoint(cluster, &options)?;
+    let ask = async |entry: &CacheEntry| {
+        let member = Member::new(entry, &endpoint, None);
+        let check = async || {
+            let reply = member.ask(Request::AccessVersion).await;
+            matches!(reply, Ok(Reply::AccessVersion(known)) if known >= version)
+        };
+        unless_soon(&entry.name, check).await
+    };
+    Ok(join_all(cluster.caches.iter().map(ask)).await.into_iter().flatten().collect())
+}

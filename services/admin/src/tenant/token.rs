@@ -1,0 +1,108 @@
+//! Tokens: one line with all that a machine needs to join. Its certificate only opens a connection, so a
+//! used token is worthless, and no node needs the authority's key.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use cluster::config::{Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use datastore::BucketConfig;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use fs_client::Client;
+use metadata::access::{Secret, Token};
+use metadata::types::TimeNs;
+use net::Role;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{find, now};
+use crate::{access, identity};
+
+const PREFIX: &str = "gft1-";
+/// The longest token, before and after unpacking.
+const BYTES_MAX: u64 = 1 << 20;
+const VALID_MAX: Duration = Duration::from_secs(30 * 86_400);
+
+/// The contents of a token.
+#[derive(Serialize, Deserialize)]
+pub struct Invitation {
+    pub(super) tenant: String,
+    pub(super) config: String,
+    pub(super) authority: String,
+    pub(super) certificate: String,
+    pub(super) key: String,
+    pub(super) secret: Secret,
+}
+
+impl Invitation {
+    /// gzip's checksum shows damage.
+    fn encode(&self) -> Result<String> {
+        let mut packer = GzEncoder::new(Vec::new(), Compression::best());
+        packer.write_all(&serde_json::to_vec(self)?)?;
+        Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(packer.finish()?)))
+    }
+
+    /// Reads a token, however a mail program has wrapped it or an editor has encoded it. No error repeats its text.
+    pub fn read(input: impl Read) -> Result<Invitation> {
+        let mut text = Vec::new();
+        input.take(BYTES_MAX).read_to_end(&mut text)?;
+        text.retain(u8::is_ascii_graphic);
+        let invalid = |problem| Failure::new(ErrorKind::InvalidInput, problem);
+        let body = text
+            .strip_prefix(PREFIX.as_bytes())
+            .ok_or_else(|| invalid("the input is not a token: pass the line from `globalfs tenant token` on stdin"))?;
+        let unpack = |packed: Vec<u8>| serde_json::from_reader(GzDecoder::new(&packed[..]).take(BYTES_MAX)).ok();
+        BASE64_URL_SAFE_NO_PAD
+            .decode(body)
+            .ok()
+            .and_then(unpack)
+            .ok_or_else(|| invalid("the token is damaged or incomplete: copy the whole line again"))
+    }
+}
+
+/// A `cluster.toml` that finds the cluster. The topology supplies the rest.
+fn config_for(cluster: &Cluster, tenant: &str) -> Result<String> {
+    let regions = cluster
+        .regions
+        .iter()
+        .map(|region| json!({ "name": region.name, "bucket": { "url": BucketConfig::UNCHOSEN } }));
+    let nodes = cluster.nodes.iter().map(|Node { id, name, region, address, .. }| {
+json!({ "number": id.0, "name": name, "region": region, "address": address, "data": format!("nodes/{name}") })
+    });
+    let config = json!({
+        "cluster": cluster.name,
+        "tenant": tenant,
+        "region": Vec::from_iter(regions),
+        "node": Vec::from_iter(nodes),
+        "group": [{ "name": cluster.groups[0].name, "voters": [cluster.nodes[0].name] }],
+        "limits": { "inline": format!("{}B", cluster.limits.inline.0) },
+        "timeouts": { "session": format!("{}ms", cluster.timeouts.session.as_millis()) },
+    });
+    Ok(toml::to_string(&config)?)
+}
+
+/// Makes a token with which `uses` machines can join.
+pub async fn issue(client: &Client, cluster: &Cluster, tenant: &str, valid: Duration, uses: u32) -> Result<String> {
+    if valid.is_zero() || valid > VALID_MAX {
+        return Err(Failure::new(ErrorKind::InvalidInput, "--valid must be more than zero, and at most 30d"));
+    }
+    find(&mut access::read(client).await?, tenant)?;
+    let identity = identity::authority(cluster)?.issue(Role::Tenant, tenant)?;
+    let ((certificate, key), secret) = (identity.pem(), Secret(rand::random()));
+    let (config, authority) = (config_for(cluster, tenant)?, fs::read_to_string(cluster.authority_file())?);
+    access::change(client, cluster, &format!("issue a token of tenant {tenant} for {uses} machines"), &mut |access| {
+        let tokens = &mut find(access, tenant)?.tokens;
+        // A day later, so that its holder hears that it has expired.
+        tokens.retain(|_, token| now().0.saturating_sub(token.expires.0) < 86_400_000_000_000);
+        tokens.insert(secret.hash(), Token { expires: TimeNs(now().0.saturating_add(valid.as_nanos() as i64)), uses });
+        Ok(())
+    })
+    .await?;
+    Invitation { tenant: tenant.into(), config, authority, certificate: certificate.into(), key: key.into(), secret }
+        .encode()
+}

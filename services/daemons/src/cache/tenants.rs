@@ -1,0 +1,38 @@
+//! Decides on tenants' requests to a cache node, and keeps one tenant from taking all of its memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use datastore::{Region, RelayError};
+use fs_client::connect::cache_protocol::TenantRequest;
+use metadata::access::Access;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Blobs in memory for one tenant.
+const REQUESTS_MAX: usize = 32;
+
+#[derive(Default)]
+pub struct Tenants {
+    pub access: RwLock<Access>,
+    /// The node's region, while that may be written to.
+    pub writable: Mutex<Option<Region>>,
+    turns: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+}
+
+impl Tenants {
+    /// Waits for one of the tenant's turns, if the request is allowed.
+    pub async fn admit(
+        &self,
+        tenant: &str,
+        request: &TenantRequest,
+    ) -> Result<Option<OwnedSemaphorePermit>, RelayError> {
+        let check = || request.check(&self.access.read(), tenant, *self.writable.lock());
+        check()?;
+        let turns =
+            self.turns.lock().entry(tenant.into()).or_insert_with(|| Arc::new(Semaphore::new(REQUESTS_MAX))).clone();
+        let turn = turns.acquire_owned().await.ok();
+        // The machine may have been revoked meanwhile.
+        check().map(|()| turn)
+    }
+}

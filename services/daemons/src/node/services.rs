@@ -1,0 +1,34 @@
+//! What a node does for clients with its process's key file and client.
+
+use std::path::PathBuf;
+
+use cluster::config::subvolume_key;
+use datastore::KeyId;
+use fs_client::{Client, GroupId};
+use futures::future::BoxFuture;
+use metadata::access::{KeyVersion, Secret};
+use metadata::subvolume::{Amount, Label, Room};
+use partition_replica::NodeServices;
+
+pub struct Services {
+    pub key_file: PathBuf,
+    pub founding_key: Option<KeyId>,
+    pub client: Client,
+}
+
+impl NodeServices for Services {
+    fn founding_key(&self) -> Option<u64> {
+        self.founding_key.map(|id| id.0)
+    }
+
+    /// The file is read each time, so that a restored one counts at once.
+    fn key(&self, label: Label, KeyVersion { master, generation }: KeyVersion) -> Result<Secret, String> {
+        let key = subvolume_key(&self.key_file, label, KeyId(master), generation);
+        key.map(Secret).map_err(|failure| format!("{}; restore it from its saved copy", failure.message()))
+    }
+
+    fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> BoxFuture<'static, Result<Room, String>> {
+        let client = self.client.clone();
+        Box::pin(async move { client.make_room(label, wanting).await.map_err(|error| error.to_string()) })
+    }
+}

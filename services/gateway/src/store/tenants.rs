@@ -1,0 +1,64 @@
+//! A client for each tenant that a key acts as, so that the nodes enforce its rights.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fs_client::{Client, ConnectOptions, Error, ErrorClass};
+use parking_lot::Mutex;
+
+use super::buckets::Store;
+use crate::error::{Result, refuse};
+use crate::keys::Key;
+
+/// After a failed attempt to connect, requests fail at once for so long.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+type Attempt = std::result::Result<(Client, Arc<Store>), (Error, Instant)>;
+
+pub struct Stores {
+    pub own: Arc<Store>,
+    options: ConnectOptions,
+    tenants: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Option<Attempt>>>>>,
+}
+
+impl Stores {
+    pub fn new(own: Arc<Store>, options: ConnectOptions) -> Stores {
+        Stores { own, options, tenants: Mutex::default() }
+    }
+
+    /// Connects at a tenant's first request, and again after it has lost a right.
+    pub async fn of(&self, key: &Key) -> Result<Arc<Store>> {
+        let Some(tenant) = &key.tenant else { return Ok(self.own.clone()) };
+        let latest = self.tenants.lock().entry(tenant.clone()).or_default().clone();
+        let mut latest = latest.lock().await;
+        let attempt = match latest.take() {
+            Some(Ok((client, store))) if !client.fs().is_locked_out() => Ok((client, store)),
+            Some(Err((error, at))) if at.elapsed() < RETRY_PAUSE => Err((error, at)),
+            _ => Box::pin(self.connect(tenant)).await,
+        };
+        match latest.insert(attempt) {
+            Ok((_, store)) => Ok(store.clone()),
+            Err((error, _)) if error.class() == ErrorClass::Retry => refuse!(ServiceUnavailable, "{error}"),
+            Err(_) => refuse!(AccessDenied, "the gateway cannot act as tenant {tenant}; its log says why"),
+        }
+    }
+
+    async fn connect(&self, tenant: &str) -> Attempt {
+        let client = async { Client::from_config(Client::tenant_config(tenant)?, self.options.clone()).await }.await;
+        let client = client.inspect_err(|error| tracing::warn!(tenant, %error, "cannot act as a key's tenant"));
+        client
+            .map(|client| (client.clone(), Arc::new(self.own.with_client(client))))
+            .map_err(|error| (error, Instant::now()))
+    }
+
+    /// Ends the tenants' sessions.
+    pub async fn close(&self) {
+        let all = std::mem::take(&mut *self.tenants.lock());
+        for latest in all.into_values() {
+            if let Some(Ok((client, _))) = latest.try_lock().ok().and_then(|mut latest| latest.take()) {
+                let _expires_otherwise = client.close().await;
+            }
+        }
+    }
+}
