@@ -31,6 +31,7 @@ mod replica;
 mod row_store;
 pub mod run;
 mod task_queue;
+pub mod tenants;
 mod trace;
 mod view;
 mod workload;

@@ -15,6 +15,7 @@ use sim::campaign::{FailedRun, Plan, Summary, play};
 use sim::journals::{self, JournalBug};
 use sim::planted::Bug;
 use sim::run::run;
+use sim::tenants::{self, TenantBug};
 
 /// Simulates GlobalFS clusters in virtual time, each from one seed and with faults, and checks their behaviour.
 ///
@@ -58,6 +59,12 @@ struct Arguments {
     /// Plant a bug in the bucket simulation.
     #[arg(long, requires = "buckets")]
     bucket_bug: Option<BucketBug>,
+    /// Simulate a tenant that sends arbitrary requests to groups without logs, instead of whole clusters.
+    #[arg(long, conflicts_with_all = ["minutes", "threads", "keep_going", "bug", "traces", "journals", "buckets"])]
+    tenants: bool,
+    /// Plant a bug in the tenant simulation.
+    #[arg(long, requires = "tenants")]
+    tenant_bug: Option<TenantBug>,
     /// Directory for trace files.
     #[arg(long, default_value = ".")]
     traces: PathBuf,
@@ -73,6 +80,9 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     if arguments.buckets {
         return smaller(&arguments, "buckets", |seed| buckets::run(seed, arguments.bucket_bug));
+    }
+    if arguments.tenants {
+        return smaller(&arguments, "tenants", |seed| tenants::run(seed, arguments.tenant_bug));
     }
     // Panics are results here: they are caught and reported with their seed.
     std::panic::set_hook(Box::new(|_| {}));
