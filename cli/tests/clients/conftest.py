@@ -1,13 +1,13 @@
-"""The gateway, `globalfs copy` and the Python package, with real clients. `./x clients` runs these tests."""
+"""The gateway, `globalfs copy`, the Python package, tenants and encryption. `./x clients` runs these tests."""
 
 import os
 
 import pytest
-from machines import Cluster, Gateway
+from machines import Gateway, running
 
 # No client may find other endpoints or keys than a test gives it.
 for name in [name for name in os.environ if name.startswith(("AWS_", "GLOBALFS_")) or name.lower().endswith("_proxy")]:
-    if name != "GLOBALFS_BINARY":
+    if name not in ["GLOBALFS_BINARY", "GLOBALFS_FSX"]:
         del os.environ[name]
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
 os.umask(0o022)
@@ -15,13 +15,8 @@ os.umask(0o022)
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    cluster = Cluster(tmp_path_factory.mktemp("cluster"))
-    try:
-        cluster.found()
+    with running(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
-        cluster.command("fsck", "--online")
-    finally:
-        cluster.stop()
 
 
 @pytest.fixture(scope="session")

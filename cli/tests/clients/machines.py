@@ -19,6 +19,7 @@ from botocore.exceptions import ClientError
 BINARY = Path(os.environ["GLOBALFS_BINARY"])
 REGIONS = ["us", "eu", "ap"]
 MIB = 1 << 20
+NODE = ["node", "--audit", "audit.jsonl", "--audit-reads", "--name"]
 
 
 def run(*command, code=0, **options):
@@ -47,6 +48,22 @@ def refused(status, code):
         yield
     response = caught.value.response
     assert (response["ResponseMetadata"]["HTTPStatusCode"], response["Error"]["Code"]) == (status, code), response
+
+
+@contextmanager
+def fails(number):
+    with pytest.raises(OSError) as caught:
+        yield
+    assert caught.value.errno == number, caught.value
+
+
+def files_with(text, directory):
+    return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]
+
+
+def fsx(file):
+    """Starts it."""
+    return subprocess.Popen([os.environ["GLOBALFS_FSX"], "-N", "800", "-S", "1", "-P", file.parent.parent, file])
 
 
 def s3_client(endpoint, key, verify=None):
@@ -100,8 +117,9 @@ class Cluster:
         self.root, self.operator, self.mount = root, root / "operator", root / "mount"
         self.processes, self.nodes, self.numbers = [], {}, itertools.count()
 
-    def found(self):
-        run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", self.root / "buckets/{region}")
+    def found(self, *options):
+        buckets = self.root / "buckets/{region}"
+        run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", buckets, *options)
         (self.root / "buckets/ap").mkdir(parents=True, exist_ok=True)
         run("mount", "-t", "tmpfs", "-o", "size=8m,mode=700", "small", self.root / "buckets/ap")
         config, wan = self.operator / "cluster.toml", self.root / "net.wan"
@@ -110,7 +128,8 @@ class Cluster:
         config.write_text(f'{text}[wan]\nfile = "{wan}"\n')
         machines = {f"{region}-1": self.machine(f"node.{region}-1") for region in REGIONS}
         for name, machine in machines.items():
-            self.nodes[name] = machine, self.spawn(machine, "node", "--name", name, "--found")
+            shutil.copy(self.operator / "tls/content.keys", machine / "tls")
+            self.nodes[name] = machine, self.spawn(machine, *NODE, name, "--found")
         self.command("place", "apply")
         self.command("history", "on", "/")
         self.key = self.json(
@@ -154,6 +173,36 @@ class Cluster:
         run(BINARY, "sync", self.mount)
         return self.mount / path.lstrip("/")
 
+    @contextmanager
+    def mounting(self, options, machine=None, region="eu"):
+        """A further mount. Its log and disk cache are beside its mount point."""
+        machine = machine or self.machine(f"client.{region}")
+        point = machine / f"mount-{next(self.numbers)}"
+        point.mkdir()
+        options = f"cache_dir={point}.cache,{options}"
+        process, _ = self.start(machine, "mount", "--foreground", "--region", region, "-o", options, point)
+        try:
+            yield point
+        finally:
+            process.terminate()
+            process.wait()
+
+    def subvolume(self, *options, region="eu"):
+        path = f"/{region}/team-{next(self.numbers)}"
+        self.command("subvolume", "create", path, *options)
+        self.mounted(path).chmod(0o777)
+        return path
+
+    def add_cache(self, name, region="eu"):
+        address = f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}"
+        self.command("cache", "add", name, "--region", region, "--address", address)
+        machine = self.machine(f"node.{name}")
+        return machine, self.start(machine, "cache", "--name", name, "--dir", "cache", "--size", "1GiB")[0]
+
+    def audit(self, node="eu-1", **wanted):
+        lines = (self.nodes[node][0] / "audit.jsonl").read_text().split("\n")[:-1]
+        return [line for line in map(json.loads, lines) if wanted.items() <= line.items()]
+
     def blobs(self):
         return {path.name for path in (self.root / "buckets").rglob("????-*-*")}
 
@@ -162,17 +211,29 @@ class Cluster:
         return json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
 
     @contextmanager
-    def without_node(self, name):
+    def without_node(self, name, *options):
+        """It comes back with the options."""
         machine, process = self.nodes[name]
         process.kill()
         process.wait()
         try:
             yield
         finally:
-            self.nodes[name] = machine, self.start(machine, "node", "--name", name)[0]
+            self.nodes[name] = machine, self.start(machine, *NODE, name, *options)[0]
 
     def stop(self):
         for process in reversed(self.processes):
             process.terminate()
             process.wait()
         subprocess.run(["umount", "--lazy", self.root / "buckets/ap"], check=False)
+
+
+@contextmanager
+def running(root, *options):
+    cluster = Cluster(root)
+    try:
+        cluster.found(*options)
+        yield cluster
+        cluster.command("fsck", "--online")
+    finally:
+        cluster.stop()
