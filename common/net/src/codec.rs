@@ -13,7 +13,8 @@ pub fn encode<T: Serialize>(version: u8, value: &T) -> Result<Bytes> {
 /// As [`encode`], appended to a buffer that may already hold a header.
 pub fn encode_into<T: Serialize>(mut buffer: BytesMut, version: u8, value: &T) -> Result<Bytes> {
     buffer.put_u8(version);
-    postcard::to_extend(value, buffer).map(BytesMut::freeze).map_err(|error| Error::Encode(error.to_string()))
+    // `to_extend` would copy a blob byte by byte.
+    postcard::to_io(value, Vec::from(buffer)).map(Bytes::from).map_err(|error| Error::Encode(error.to_string()))
 }
 
 /// Decodes what [`encode`] wrote with the same version, refusing more than `len_bytes_max` bytes, another
