@@ -1,9 +1,10 @@
 //! The namespace as one sequential program would have it: names, kinds, links, sizes. Every executed command is played
 //! here in the one order that was found; what it answered must be what this model answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use metadata::access::AccessChange;
 use metadata::compaction::Rewrite;
 use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
@@ -39,6 +40,8 @@ pub struct Model {
     pub entries: BTreeMap<(InodeId, Bytes), InodeId>,
     /// The version of the topology document.
     topology: u64,
+    /// The versions of the access document that have been replaced.
+    replaced_access: BTreeSet<u64>,
 }
 
 impl Default for Model {
@@ -52,7 +55,12 @@ impl Default for Model {
             parent: Some(InodeId::ROOT),
             is_nameless: false,
         };
-        Model { nodes: BTreeMap::from([(InodeId::ROOT, root)]), entries: BTreeMap::new(), topology: 0 }
+        Model {
+            nodes: BTreeMap::from([(InodeId::ROOT, root)]),
+            entries: BTreeMap::new(),
+            topology: 0,
+            replaced_access: BTreeSet::new(),
+        }
     }
 }
 
@@ -184,6 +192,10 @@ impl Model {
                 expect(attr.home == *to, "an inode moved to the wrong group")?;
                 self.settle(attr);
                 Ok(())
+            }
+            (FsOp::Access(_), _) => {
+                let is_first = replaced_version(op).is_none_or(|version| self.replaced_access.insert(version));
+                expect(is_first, "two changes replaced the same access document")
             }
             (FsOp::SetTopology { after, .. }, Done::Nothing) => {
                 self.topology += 1;
@@ -340,7 +352,10 @@ impl Model {
             OpError::Errno(Errno::StaleHandle) => refs().any(|node| is_wrong(&node) || !self.is_alive(node.ino)),
             // Reserved numbers end with their session.
             OpError::Errno(Errno::Invalid) => self.would_loop(op) || matches!(op, FsOp::CreateWritten { .. }),
-            OpError::Errno(Errno::Exists) => matches!(op, FsOp::SetTopology { after, .. } if *after != self.topology),
+            OpError::Errno(Errno::Exists) => {
+                matches!(op, FsOp::SetTopology { after, .. } if *after != self.topology)
+                    || replaced_version(op).is_some_and(|version| self.replaced_access.contains(&version))
+            }
             OpError::Errno(Errno::Malformed) => false,
             OpError::Errno(_) => true,
         };
@@ -367,6 +382,11 @@ impl Model {
             Fact::BlobGone(_) => true,
         }
     }
+}
+
+fn replaced_version(op: &FsOp) -> Option<u64> {
+    let FsOp::Access(change) = op else { return None };
+    if let AccessChange::Replace { next, .. } = &**change { Some(next.version) } else { None }
 }
 
 fn is_too_much_for_new_file(op: &FsOp, facts: &[Fact]) -> bool {
