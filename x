@@ -26,13 +26,14 @@ usage() {
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
-./x clients [ARGS]   only the tests of the gateway, of copy and of the Python package (arguments: those of pytest)
+./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants and encryption (arguments: pytest's)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
 ./x peers gateways   measure the S3 gateway, copy and the Python package (options: ./x peers gateways --help)
+./x peers access     measure encryption, a tenant and the audit trail (options: ./x peers access --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
@@ -199,12 +200,34 @@ lint() {
   cargo_tool cargo-deny $deny_version conda
   "$tools/bin/cargo-deny" --locked check --config .config/deny.toml licenses sources
   local manifest
-  for manifest in $(git ls-files '*/fuzz/Cargo.toml'); do
+  # Those two would check most of the workspace again, and only call functions that tests call too.
+  for manifest in $(git ls-files '*/fuzz/Cargo.toml' ':!sim' ':!fs-client'); do
     # The workspace's versions, so that nothing newer is fetched or compiled.
     cp Cargo.lock "${manifest%.toml}.lock"
     CARGO_TARGET_DIR=$CARGO_TARGET_DIR-fuzz cargo check --quiet --manifest-path "$manifest"
   done
   lint_scripts
+}
+
+test_all() {
+  cargo fmt --all --check
+  say "building"
+  # All at once, so that no processor waits for the last crate of a step.
+  cargo build --release --locked --workspace --lib --bins --tests --examples
+  say "alerting rules, and the examples in documentation comments, which nextest leaves out"
+  promtool test rules packaging/prometheus/alerts_test.yml
+  cargo test --release --locked --workspace --doc
+  # With this list nextest does not wait for the build directory, which the lints lock.
+  local programs=$CARGO_TARGET_DIR/tests.json report=$CARGO_TARGET_DIR/lint.log failed=0
+  cargo nextest list --release --locked --workspace --list-type binaries-only --message-format json >"$programs"
+  say "tests that need the processors"
+  cargo nextest run --binaries-metadata "$programs" --profile waiting --ignore-default-filter -E 'not default()' || failed=1
+  say "tests that mostly wait for clusters, with the lints in their idle time"
+  chrt --idle 0 ./x lint >"$report" 2>&1 &
+  cargo nextest run --binaries-metadata "$programs" --profile waiting || failed=1
+  wait $! || { cat "$report" >&2; say "the lints have failed"; failed=1; }
+  test_clients
+  return $failed
 }
 
 soak() {
@@ -218,6 +241,7 @@ soak() {
   cargo build --release --locked -p sim
   "$CARGO_TARGET_DIR/release/sim" --journals --fresh --seeds 500
   "$CARGO_TARGET_DIR/release/sim" --buckets --fresh --seeds 500
+  "$CARGO_TARGET_DIR/release/sim" --tenants --fresh --seeds 500
   # Each failure is told with the command that plays it again; its trace is written beside the others.
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }
@@ -236,7 +260,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | history | gateways) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | history | gateways | access) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)
@@ -264,22 +288,7 @@ case $command in
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
   soak) soak "$@" ;;
   conformance) setup_tests; build; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
-  test)
-    setup_tests
-    if [ $# -eq 0 ]; then
-      say "formatting and lints"
-      lint
-      say "building"
-      # All at once, so that no processor waits for the last crate of a step.
-      cargo build --release --locked --workspace --lib --bins --tests --examples
-      say "alerting rules, and the examples in documentation comments, which nextest leaves out"
-      promtool test rules packaging/prometheus/alerts_test.yml
-      cargo test --release --locked --workspace --doc
-    fi
-    say "tests"
-    cargo nextest run --release --locked --workspace "$@"
-    [ $# -gt 0 ] || test_clients
-    ;;
+  test) setup_tests; if [ $# -eq 0 ]; then test_all; else cargo nextest run --release --locked --workspace "$@"; fi ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;
 esac

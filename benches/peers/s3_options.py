@@ -15,7 +15,9 @@ def executable(text: str) -> Path:
     return Path(text).resolve()
 
 
-def parser(name: str, about: str, examples: str, workloads: Collection[str], scaled: str) -> argparse.ArgumentParser:
+def parser(
+    name: str, about: str, examples: str, workloads: Collection[str], scaled: str, has_peer: bool = True
+) -> argparse.ArgumentParser:
     def some_workloads(text: str) -> str:
         for one in text.split(","):
             if one not in workloads:
@@ -31,7 +33,8 @@ def parser(name: str, about: str, examples: str, workloads: Collection[str], sca
     add = options.add_argument
     add("--globalfs", type=lambda text: Path(text).resolve(), required=True, help=argparse.SUPPRESS)
     add("--server", type=Path, required=True, help=argparse.SUPPRESS)
-    add("--juicefs", type=executable, default=shutil.which("juicefs"), metavar="BINARY", help="left out by default")
+    if has_peer:
+        add("--juicefs", type=executable, default=shutil.which("juicefs"), metavar="BINARY", help="left out by default")
     add("--only", type=some_workloads, default=",".join(workloads), metavar="NAMES", help="some of %(default)s")
     add("--scale", type=float, default=1, metavar="X", help=f"multiplies {scaled} (default 1)")
     add("--folder", type=Path, default="/var/tmp", metavar="DIR", help="on the disk to use (default /var/tmp)")

@@ -2,10 +2,12 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import re
 import shutil
+import signal
 import tempfile
 import time
 from abc import ABC, abstractmethod
@@ -98,6 +100,7 @@ class GlobalFS(System):
     """One node, whose collector deletes unused blobs after 10 s. The sweep is off: its listings belong to no row."""
 
     name, port = "GlobalFS", 9001
+    cache_ports = itertools.count(9003)
 
     def create(self) -> None:
         self.config = self.directory / "cluster/cluster.toml"
@@ -125,11 +128,14 @@ class GlobalFS(System):
     @contextlib.contextmanager
     def cache_node(self) -> Iterator[int]:
         """Runs a cache node, and yields its process id."""
-        self.command("cache", "add", "cache-1", "--region", "near", "--address", "127.0.0.1:9003")
-        pid = self.serve("cache", "--name", "cache-1", "--dir", self.directory / "cache-1", "--size", "20GiB")
-        wait_for("the cache node", lambda: "cache-1" in (self.directory / "cache.log").read_text())
+        name = f"cache-{(port := next(self.cache_ports))}"
+        self.command("cache", "add", name, "--region", "near", "--address", f"127.0.0.1:{port}")
+        pid = self.serve("cache", "--name", name, "--dir", self.directory / name, "--size", "20GiB")
+        wait_for("the cache node", lambda: name in (self.directory / "cache.log").read_text())
         yield pid
-        self.command("cache", "remove", "cache-1")
+        self.command("cache", "remove", name)
+        os.kill(pid, signal.SIGTERM)
+        shutil.rmtree(self.directory / name, ignore_errors=True)
 
 
 class JuiceFS(System):
