@@ -1,5 +1,5 @@
-//! Work on a mount with `durability=fsync`, and the check of what that mode promises: every change before a successful
-//! `fsync` is kept, and of the later ones only the latest are lost.
+//! Work on a mount with `durability=fsync`, and the check of what that mode promises: a successful `fsync` keeps
+//! the changes of its inode and all before them, and of the later ones only the latest are lost.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -71,6 +71,7 @@ impl JournalWorker {
         for number in 1..=CHANGES_PER_SERIES {
             let (new, kind) = (format!("file-{number}"), self.random.below(6));
             let mut existing = || files.keys().nth(self.random.below(files.len().max(1) as u64) as usize).cloned();
+            let mut written = None;
             match (kind, existing(), existing()) {
                 (0, Some(name), _) => {
                     files.remove(&name);
@@ -91,10 +92,13 @@ impl JournalWorker {
                         possible.push(Some(files.clone()));
                     }
                     write_and_close(&at(&new), &content)?;
+                    written = Some(at(&new));
                 }
             }
             if number == CHANGES_PER_SERIES || self.random.below(8) == 0 {
                 directory.sync_all()?;
+                // A file's content comes after the last change of its directory.
+                written.map(|path| File::open(path)?.sync_all()).transpose()?;
                 possible.drain(..possible.len() - 1);
                 self.synced += 1;
             }

@@ -90,6 +90,8 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     let all = [&refused, &forced, &stopped, &plain, &lost];
     let programs = all.map(Foreground::work);
     eventually(LIMIT, "the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
+    // A new mount may be refused leases for 2 s, or switch replicas, and would have nothing uncommitted at the cut.
+    thread::sleep(Duration::from_secs(4));
     cluster.cut("us", "ap");
     eventually(LIMIT, "the programs to wait", || {
         let before = all.map(Foreground::made);
