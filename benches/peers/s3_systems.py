@@ -123,7 +123,8 @@ class GlobalFS(System):
     def mount(self, cache: Path, options: str) -> tuple[Path, int]:
         options = f"cache_dir={cache},{options}".rstrip(",")
         pid = self.start_mount("--config", self.config, "mount", "--foreground", "--region", "near", "-o", options)
-        return self.mount_point / "near", pid
+        # The worker has the memory, and an unmount ends both processes.
+        return self.mount_point / "near", int(run("pgrep", "--parent", pid))
 
     @contextlib.contextmanager
     def cache_node(self) -> Iterator[int]:

@@ -44,6 +44,8 @@ pub enum Command {
     Mount(commands::mount::MountArgs),
     /// Unmount the volume
     Umount(commands::umount::UmountArgs),
+    /// Switch running mounts to the installed program, without unmounting
+    Reload(commands::reload::ReloadArgs),
     /// Commit a mount's writes and catch up with all other mounts
     Sync(commands::sync::SyncArgs),
     /// Pass what one mount has written and seen on to another
@@ -145,6 +147,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Node(args) => commands::node::run(globals, &args),
         Command::Mount(args) => commands::mount::run(globals, &args),
         Command::Umount(args) => commands::umount::run(&args),
+        Command::Reload(args) => commands::reload::run(&args),
         Command::Sync(args) => commands::sync::run(&args),
         Command::Clock(args) => commands::clock::run(&args),
         Command::Backup(args) => commands::backup::run(globals, &args),

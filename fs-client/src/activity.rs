@@ -43,6 +43,9 @@ pub struct MountReport {
     pub uploading_bytes: u64,
     /// Files that are open.
     pub open_files: u64,
+    /// How often the mount's process was replaced, by a reload or after a crash.
+    #[serde(default)]
+    pub restarts: u64,
 }
 
 /// A mount's connection to a node.

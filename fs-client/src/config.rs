@@ -8,6 +8,7 @@ use multicast::ids::{GroupId, ReplicaId, SessionId};
 
 use crate::bookmark::PastDirectory;
 use crate::error::{Error, Result};
+use crate::handover::Handover;
 use crate::tenancy::Tenancy;
 
 /// One node.
@@ -195,6 +196,8 @@ pub struct ClientConfig {
     pub tenancy: Option<Arc<Tenancy>>,
     /// The local user and group that stand for a tenant's fixed owner.
     pub as_user: Option<(u32, u32)>,
+    /// The state that a mount passes from one process to the next.
+    pub handover: Handover,
 }
 
 impl ClientConfig {
@@ -220,6 +223,7 @@ impl ClientConfig {
             past: None,
             tenancy: None,
             as_user: None,
+            handover: Handover::default(),
         }
     }
 

@@ -36,6 +36,8 @@ pub mod error;
 pub mod counts;
 #[doc(hidden)]
 pub mod fs;
+#[doc(hidden)]
+pub mod handover;
 mod origin;
 pub(crate) mod session;
 pub(crate) mod waiting;

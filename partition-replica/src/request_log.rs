@@ -102,6 +102,7 @@ pub fn request_name(request: &Request) -> &'static str {
         Request::Introduce(_) => "introduce",
         Request::Key { .. } => "key",
         Request::MakeRoom { .. } => "make room",
+        Request::Traffic { .. } => "traffic",
     }
 }
 

@@ -74,6 +74,26 @@ pub struct NodeStatus {
     /// Tenants, keys and the audit trail.
     #[serde(default)]
     pub access: AccessStatus,
+    /// What clients have reported since the node's start.
+    #[serde(default)]
+    pub traffic: TrafficStatus,
+}
+
+/// The bytes of files that programs have moved. Each client reports to one node, in its own region if it can.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrafficStatus {
+    /// Bytes read, unless the kernel had them.
+    pub read_bytes: u64,
+    /// Bytes written.
+    pub written_bytes: u64,
+}
+
+impl TrafficStatus {
+    /// Wraps around, because clients may report any number.
+    pub(crate) fn add(&mut self, read_bytes: u64, written_bytes: u64) {
+        self.read_bytes = self.read_bytes.wrapping_add(read_bytes);
+        self.written_bytes = self.written_bytes.wrapping_add(written_bytes);
+    }
 }
 
 /// By how many ms a node's clock is ahead of others; negative if it is behind.

@@ -438,6 +438,7 @@ impl World {
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }
+            | Request::Traffic { .. }
             | Request::MakeRoom { .. } => return,
         };
         match node.replicas.get_mut(&group) {

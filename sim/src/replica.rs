@@ -318,6 +318,7 @@ impl Replica {
             | Request::Members
             | Request::Open(_)
             | Request::Holding(_)
+            | Request::Traffic { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }

@@ -314,6 +314,7 @@ impl Member {
             | Request::Members
             | Request::Open(_)
             | Request::Holding(_)
+            | Request::Traffic { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }

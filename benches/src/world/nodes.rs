@@ -109,6 +109,7 @@ impl World<'_> {
             | Request::Members
             | Request::Open(_)
             | Request::Holding(_)
+            | Request::Traffic { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }

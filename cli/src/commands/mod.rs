@@ -32,6 +32,7 @@ pub mod place;
 pub mod profile;
 pub mod quota;
 pub mod region;
+pub mod reload;
 pub mod remount;
 pub mod replicate;
 pub mod service;

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use daemons::mount::{self, Location, Part, Plan, background, host};
+use daemons::mount::{self, Location, Part, Plan, Worker, background, host, keeper, reload};
 use daemons::program;
 use fs_client::connect::ClientOptions;
+use fs_client::handover::Handover;
 use fs_fuse::{MountOptions, mounts};
 
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings, Snapshots};
@@ -89,12 +90,21 @@ pub struct MountArgs {
     /// Run as the background process of a mount
     #[arg(long, hide = true)]
     detached: bool,
+    /// Only check that this program could continue the mount, whose records have this format
+    #[arg(long, hide = true, value_name = "FORMAT")]
+    check_handover: Option<u32>,
     #[command(flatten)]
     parent: Parent,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
+    if let Some(format) = args.check_handover {
+        return reload::check(&plan(globals, args)?, format).map(|()| Exit::Done);
+    }
+    if let Some(worker) = Worker::of_this_process()? {
+        return mount::serve(plan(globals, args)?, &worker, args.detached, &service::program()).map(|()| Exit::Done);
+    }
     args.parent.bind()?;
     if args.detached {
         program::leave_terminal()?;
@@ -103,13 +113,13 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
         let entry = mounts::ours_at(&args.mountpoint)?;
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
+    if args.foreground || args.detached {
+        // The worker has reported its own failure.
+        return Ok(Exit::from_code(keeper::run(args.detached, &service::program())?).unwrap_or(ErrorKind::Other.into()));
+    }
     let plan = plan(globals, args)?;
     fs_fuse::check_mountpoint(&plan.point)?;
-    if args.foreground || args.detached {
-        mount::serve(plan, args.detached, &service::program())?;
-    } else {
-        background::start(background_command(globals, args, &plan), plan.client_options.deadline, &service::program())?;
-    }
+    background::start(background_command(globals, args, &plan), plan.client_options.deadline, &service::program())?;
     Ok(Exit::Done)
 }
 
@@ -175,6 +185,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         snapshots: settings.snapshots != Some(Snapshots::Off),
         root: settings.snapshot,
         as_user: settings.as_user,
+        handover: Handover::default(),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
@@ -345,6 +356,7 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
         options: known,
         foreground: false,
         detached: false,
+        check_handover: None,
         parent: Parent::default(),
     };
     run(&globals, &args).or_else(|failure| Err(failure.error).or_kind(failure.kind))

@@ -1,4 +1,4 @@
-"""The gateway, `globalfs copy`, the Python package, tenants and encryption. `./x clients` runs these tests."""
+"""The gateway, `globalfs copy`, the Python package, tenants, encryption and reloads. `./x clients` runs these tests."""
 
 import os
 

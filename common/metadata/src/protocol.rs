@@ -24,6 +24,8 @@ pub const CLIENT_CHANNEL_KIND: u8 = 1;
 pub const DIALECT_OF_MIRRORS: u16 = 4;
 /// From this dialect on a node knows [`Request::Holding`].
 pub const DIALECT_OF_HOLDINGS: u16 = 5;
+/// From this dialect on a node knows [`Request::Traffic`].
+pub const DIALECT_OF_TRAFFIC: u16 = 5;
 
 /// A session with more open inodes sends no [`Holding`], and releases each removed inode by an update.
 pub const HOLDING_INODES_MAX: usize = 1 << 16;
@@ -128,6 +130,17 @@ pub enum Request {
         group: GroupId,
         /// What that update adds.
         growth: Amount,
+    },
+    /// The bytes of files that a client's programs have moved since its last report. Nodes do not see those.
+    Traffic {
+        /// The client's session, which need not be registered.
+        session: SessionId,
+        /// As in [`Request::OpenSession`].
+        label: String,
+        /// Bytes read, also from caches.
+        read_bytes: u64,
+        /// Bytes written.
+        written_bytes: u64,
     },
 }
 

@@ -134,6 +134,9 @@ impl Failure {
     pub(crate) fn advice(&self, url: &str) -> String {
         let folder = !url.contains("://") || url.starts_with("file:");
         let advice = match self.kind {
+            _ if self.reason.contains("RequestTimeTooSkewed") => {
+                "set this machine's clock, which differs from the store's"
+            }
             FailureKind::Denied | FailureKind::Revoked if folder => {
                 "give this user read and write permission on the directory"
             }

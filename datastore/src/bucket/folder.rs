@@ -29,7 +29,8 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use rustix::fs::{
-    AtFlags, CWD, FlockOperation, RenameFlags, XattrFlags, fgetxattr, flock, fsetxattr, linkat, renameat_with,
+    AtFlags, CWD, FlockOperation, Mode, OFlags, RenameFlags, XattrFlags, fgetxattr, flock, fsetxattr, linkat,
+    renameat_with,
 };
 
 use super::stamp::{STAMP, STAMP_LEN_MAX};
@@ -215,8 +216,9 @@ impl Temporary {
         // Not every file system has locks; without them leftovers stay, because their locks cannot be taken either.
         let _ = flock(&gate, FlockOperation::LockShared);
         let path = folder.join(format!("{:032x}", rand::random::<u128>()));
-        let mode = gate.metadata()?.mode() & 0o666;
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path)?;
+        let parent = gate.metadata()?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(parent.mode() & 0o666).open(&path)?;
+        inherit_owner(&file, &parent);
         let _ = flock(&file, FlockOperation::LockExclusive);
         Ok(Temporary { file, path })
     }
@@ -242,8 +244,18 @@ impl Drop for Temporary {
 
 /// Creates a folder with its parent's mode: blobs hold file contents, regardless of those files' permissions.
 fn create_like_parent(folder: &FilePath) -> io::Result<()> {
-    let mode = std::fs::metadata(folder.parent().unwrap_or(folder))?.mode() & 0o777;
-    std::fs::DirBuilder::new().mode(mode).create(folder)
+    let parent = std::fs::metadata(folder.parent().unwrap_or(folder))?;
+    std::fs::DirBuilder::new().mode(parent.mode() & 0o777).create(folder)?;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    inherit_owner(&rustix::fs::open(folder, flags, Mode::empty())?.into(), &parent);
+    Ok(())
+}
+
+/// Mounts run as root, and nodes as the bucket's owner. A file server may refuse the change, and then decides itself.
+fn inherit_owner(new: &File, parent: &std::fs::Metadata) {
+    if parent.uid() != 0 && rustix::process::geteuid().is_root() {
+        let _ = std::os::unix::fs::fchown(new, Some(parent.uid()), Some(parent.gid()));
+    }
 }
 
 fn is_leftover(modified: SystemTime) -> bool {

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::{BlobRef, Part};
 
 /// Held locked while the cache is open.
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 /// Sub-folder for files being written. The name is distinctive because the cache folder may hold unrelated files.
 pub(super) const TEMPORARY: &str = ".globalfs-unfinished";
 /// Blobs are file contents, regardless of those files' permissions.

@@ -370,6 +370,11 @@ impl Cache {
             }
         });
     }
+
+    /// Lets a cache open in `folder` although a process that no longer uses it holds its lock.
+    pub fn break_lock(folder: &std::path::Path) {
+        let _ = std::fs::remove_file(folder.join(directory::LOCK));
+    }
 }
 
 impl Index {

@@ -106,6 +106,17 @@ impl Journals {
         Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, paused_until, outdated }
     }
 
+    /// Continues the session of a process that has left these losses unreported, and used no id above `last_id`.
+    pub fn resume(&mut self, last_id: u64, inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>) {
+        self.last_id = last_id;
+        self.losses = Losses::inherited(inodes, origins);
+    }
+
+    /// The origins that must be stopped if the process dies now.
+    pub fn origins_at_risk(&self) -> impl Iterator<Item = Origin> {
+        self.running.values().filter_map(Journal::origins_at_risk).chain([self.losses.origins()]).flatten().copied()
+    }
+
     /// The position after all entries so far.
     #[must_use]
     pub fn position(&self) -> Position {

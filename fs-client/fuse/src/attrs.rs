@@ -129,7 +129,7 @@ impl FuseFilesystem {
             return self.exchange_clock(req, suffix, size, reply);
         }
         if let Some(control) = Control::parse(name) {
-            return self.control(req, control, size, reply);
+            return self.control(req, ino, control, size, reply);
         }
         let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {

@@ -25,12 +25,17 @@ use crate::convert::{
 use crate::counts::RequestKind;
 use crate::names::KernelName;
 use crate::opening::Caller;
+use crate::session::configure;
+use crate::takeover::Kernel;
 use crate::writing::FileOffset;
-use crate::{FuseFilesystem, configure, errno, timing};
+use crate::{FuseFilesystem, errno, timing};
 
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        *self.missing.lock() = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
+        let missing = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
+        let kernel =
+            Kernel { minor: config.kernel_abi().1, capabilities: config.capabilities().bits(), can_resend: false };
+        *self.handshake.lock() = (kernel, missing);
         Ok(())
     }
 
@@ -53,6 +58,9 @@ impl Filesystem for FuseFilesystem {
     fn getattr(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let number = self.number(number);
         let _span = self.begin(RequestKind::GetAttr, req, number);
+        if let Err(error) = self.handles.check(fh) {
+            return reply.error(errno(error));
+        }
         self.get_attr(req, number, fh, move |attr| reply_attr(attr, reply));
     }
 
@@ -81,7 +89,7 @@ impl Filesystem for FuseFilesystem {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -91,6 +99,9 @@ impl Filesystem for FuseFilesystem {
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::SetAttr, req, ino);
+        if let Err(error) = self.handles.check(fh) {
+            return reply.error(errno(error));
+        }
         let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
         let set = SetAttr { mode, uid, gid, size, atime, mtime, kill_privileges: drops_privileges };
         self.set_attr(req, ino, set, reply);
@@ -241,7 +252,7 @@ impl Filesystem for FuseFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         offset: u64,
         size: u32,
         _flags: OpenFlags,
@@ -249,6 +260,9 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyData,
     ) {
         let _span = self.begin(RequestKind::Read, req, ino);
+        if let Err(error) = self.handles.check(fh) {
+            return reply.error(errno(error));
+        }
         self.read_file(req, ino, offset, size, reply);
     }
 
@@ -294,6 +308,9 @@ impl Filesystem for FuseFilesystem {
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _span = self.begin(RequestKind::Fsync, req, ino);
+        if let Err(error) = self.handles.check(fh) {
+            return reply.error(errno(error));
+        }
         self.sync_file(req, ino, fh, reply);
     }
 
@@ -323,6 +340,7 @@ impl Filesystem for FuseFilesystem {
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let ino = self.number(ino);
+        let _span = self.begin(RequestKind::Fsync, req, ino);
         self.sync_directory(req, ino, reply);
     }
 
@@ -427,13 +445,16 @@ impl Filesystem for FuseFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         offset: u64,
         length: u64,
         mode: i32,
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino);
+        if let Err(error) = self.handles.check(fh) {
+            return reply.error(errno(error));
+        }
         self.allocate(req, ino, offset, length, mode, reply);
     }
 
@@ -449,13 +470,16 @@ impl Filesystem for FuseFilesystem {
         _fh_in: FileHandle,
         offset_in: u64,
         ino_out: INodeNo,
-        _fh_out: FileHandle,
+        fh_out: FileHandle,
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino_out);
+        if let Err(error) = self.handles.check(fh_out) {
+            return reply.error(errno(error));
+        }
         self.copy_range(
             req,
             FileOffset { ino: ino_in, offset: offset_in },

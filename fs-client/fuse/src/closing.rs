@@ -24,10 +24,10 @@ impl FuseFilesystem {
         let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
         let file = self.fs.table().file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.locks().holds_locks(self.fs.node(ino).ino, lock_owner.0);
-        let fs = self.fs.clone();
+        let (fs, intact) = (self.fs.clone(), self.handles.check(fh));
         let done = move |flushed| {
             fs.locks().note_descriptor_closed(ino, fh.0);
-            reply_empty(flushed, reply);
+            reply_empty(intact.and(flushed), reply);
         };
         if file.is_none() && !locks {
             return done(Ok(()));
@@ -56,6 +56,9 @@ impl FuseFilesystem {
     /// RELEASE: commits remaining data, releases the handle's locks and closes it. Never waits: the kernel limits its
     /// background requests, and pending releases would block read-ahead.
     pub(super) fn release_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: Option<LockOwner>) {
+        if !self.handles.remove(fh) {
+            return;
+        }
         let ino = InodeId(ino.0);
         note_closed(&self.fs, ino, fh);
         let file = self.fs.table().file(ino).filter(|file| file.is_unsaved());

@@ -1,4 +1,4 @@
-//! What the commands that unmount and remount ask of a mount's process, by reading extended attributes.
+//! What commands and the CSI driver ask of a mount's process, by reading extended attributes.
 
 use std::time::Duration;
 
@@ -6,7 +6,10 @@ use bytes::Bytes;
 use fs_client::Errno;
 use fs_client::fs::Uncommitted;
 use fuser::{ReplyXattr, Request};
+use metadata::types::InodeId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::FuseFilesystem;
 use crate::answers::reply_xattr;
@@ -16,6 +19,10 @@ const COMMIT: &str = "system.globalfs.commit.";
 const READ_ONLY: &str = "system.globalfs.remounted.ro";
 const WRITABLE: &str = "system.globalfs.remounted.rw";
 const TOP: &str = "system.globalfs.top";
+const PROCESS: &str = "system.globalfs.process";
+const RELOAD: &str = "system.globalfs.reload";
+const CATCH_UP: &str = "system.globalfs.catch_up";
+const FLUSH: &str = "system.globalfs.flush";
 
 /// A request to a mount's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +39,14 @@ pub enum Control {
     },
     /// The path in the volume of the directory that is mounted. Fails with `ESTALE` if that was moved.
     Top,
+    /// The attribute's value is a [`ProcessReport`] in JSON.
+    Process,
+    /// As [`Control::Process`], and the process then hands the mount over to the installed program. Only for the mount's top.
+    Reload,
+    /// Catches up with the groups of the directory that is asked, and needs no others.
+    CatchUp,
+    /// Commits the changes of programs that have ended, and takes no report of a loss from others.
+    Flush,
 }
 
 /// The answer to [`Control::Commit`].
@@ -45,12 +60,52 @@ pub struct CommitReport {
     pub uncommitted: Option<Uncommitted>,
 }
 
+/// The process that serves a mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessReport {
+    /// Its id.
+    pub pid: u32,
+    /// Its release.
+    pub version: String,
+    /// The number of processes that were started for the mount before it.
+    pub generation: u64,
+    /// False while the process starts, or works on a reload.
+    pub is_settled: bool,
+    /// Why the latest reload has failed.
+    pub problem: Option<String>,
+}
+
+/// Passes [`Control::Reload`] on to the owner of a mount, and its failure back.
+#[derive(Debug, Default)]
+pub struct Reloads {
+    requested: Notify,
+    /// `None` until the process is settled.
+    outcome: Mutex<Option<Result<(), String>>>,
+}
+
+impl Reloads {
+    /// Waits for a request.
+    pub async fn requested(&self) {
+        self.requested.notified().await;
+    }
+
+    /// Reports that this process serves the mount from now on, and why a reload has failed, if one has.
+    pub fn conclude(&self, problem: Option<String>) {
+        let problem = problem.inspect(|problem| tracing::warn!(problem, "the mount was not reloaded"));
+        *self.outcome.lock() = Some(problem.map_or(Ok(()), Err));
+    }
+}
+
 impl Control {
     /// The name of the attribute to read.
     #[must_use]
     pub fn attribute(self) -> String {
         match self {
             Control::Top => TOP.into(),
+            Control::Process => PROCESS.into(),
+            Control::Reload => RELOAD.into(),
+            Control::CatchUp => CATCH_UP.into(),
+            Control::Flush => FLUSH.into(),
             Control::Commit { wait } => format!("{COMMIT}{}", wait.as_millis()),
             Control::Remounted { is_read_only } => if is_read_only { READ_ONLY } else { WRITABLE }.into(),
         }
@@ -59,6 +114,10 @@ impl Control {
     pub(super) fn parse(attribute: &std::ffi::OsStr) -> Option<Control> {
         match attribute.to_str()? {
             TOP => Some(Control::Top),
+            PROCESS => Some(Control::Process),
+            RELOAD => Some(Control::Reload),
+            CATCH_UP => Some(Control::CatchUp),
+            FLUSH => Some(Control::Flush),
             READ_ONLY => Some(Control::Remounted { is_read_only: true }),
             WRITABLE => Some(Control::Remounted { is_read_only: false }),
             name => Some(Control::Commit { wait: Duration::from_millis(name.strip_prefix(COMMIT)?.parse().ok()?) }),
@@ -67,13 +126,35 @@ impl Control {
 }
 
 impl FuseFilesystem {
-    pub(super) fn control(&self, req: &Request, control: Control, size: u32, reply: ReplyXattr) {
+    pub(super) fn control(&self, req: &Request, ino: InodeId, control: Control, size: u32, reply: ReplyXattr) {
         let (fs, is_trusted) = (self.fs.clone(), is_owner_or_root(req.pid()));
         // Unlike a caller that is only invisible from here, such a one cannot unmount.
         let is_stranger = !is_trusted && user_of(req.pid()).is_some();
+        let reloads = self.reloads.clone();
         let work = async move {
             match control {
                 Control::Top => fs.top_path().await.map(Bytes::from),
+                Control::CatchUp => fs.names().catch_up_in(ino).await.map(|()| Bytes::new()),
+                Control::Flush => fs.writes().commit_closed().await.map(|()| Bytes::new()),
+                // Root in a container reaches only the directory that is bound there.
+                Control::Reload if !is_trusted || ino != fs.table().top() => Err(Errno::EPERM),
+                Control::Reload | Control::Process => {
+                    let mut outcome = reloads.outcome.lock();
+                    // Requests that overlap share one reload.
+                    if control == Control::Reload && outcome.take().is_some() {
+                        reloads.requested.notify_one();
+                    }
+                    let (pid, version, problem) =
+                        (std::process::id(), env!("CARGO_PKG_VERSION").into(), outcome.clone().and_then(Result::err));
+                    let report = ProcessReport {
+                        pid,
+                        version,
+                        generation: fs.handover().generation(),
+                        is_settled: outcome.is_some(),
+                        problem,
+                    };
+                    serde_json::to_vec(&report).map(Bytes::from).map_err(|_| Errno::EIO)
+                }
                 // The commit pauses the journals, and reports a loss only once.
                 Control::Commit { .. } if is_stranger => Err(Errno::EPERM),
                 Control::Commit { wait } => {

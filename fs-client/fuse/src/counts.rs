@@ -40,6 +40,12 @@ impl RequestKind {
     pub fn is_awaited(self) -> bool {
         !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
     }
+
+    /// True if executing such a request a second time does no harm.
+    pub fn is_repeatable(self) -> bool {
+        use RequestKind::{Flush, Fsync, GetAttr, Lock, Lookup, Open, OpenDir, Read, ReadDir, Release};
+        matches!(self, Lookup | GetAttr | Open | Read | Flush | Release | Fsync | OpenDir | ReadDir | Lock)
+    }
 }
 
 /// One counter for each [`RequestKind`].

@@ -1,4 +1,4 @@
-//! Invalidations written directly to `/dev/fuse`: fuser does not report whether the kernel knew the inode.
+//! Messages written directly to `/dev/fuse`: fuser lacks some, and does not report whether the kernel knew an inode.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -9,6 +9,8 @@ use rustix::io::{Errno, Result};
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
 const INC_EPOCH: i32 = 8;
+/// `FUSE_NOTIFY_RESEND` (protocol 7.40, Linux 6.9).
+const RESEND: i32 = 7;
 /// `FUSE_NOTIFY_PRUNE` (protocol 7.45, Linux 6.18).
 const PRUNE: i32 = 9;
 /// `FUSE_EXPIRE_ONLY`.
@@ -71,8 +73,20 @@ impl Device {
         self.send(PRUNE, &mut message)
     }
 
+    /// Makes the kernel send all unanswered requests again.
+    pub fn resend(&self) -> Result<()> {
+        self.send(RESEND, &mut [0; HEADER_BYTES])
+    }
+
+    /// Answers a request with `EIO`, if it was read and has no reply yet.
+    pub fn fail(&self, request: u64) {
+        let mut message = [0; HEADER_BYTES];
+        message[8..].copy_from_slice(&request.to_ne_bytes());
+        let _ = self.send(-libc::EIO, &mut message);
+    }
+
     fn send(&self, code: i32, message: &mut [u8]) -> Result<()> {
-        // Length, code instead of an error, and zero instead of the number of a request.
+        // A notification has its code instead of an error, and zero instead of the number of a request.
         let len = u32::try_from(message.len()).map_err(|_| Errno::TOOBIG)?;
         message[..4].copy_from_slice(&len.to_ne_bytes());
         message[4..8].copy_from_slice(&code.to_ne_bytes());

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use fs_client::handover::{Counter, Handover, Record, Recorded, Series};
 use metadata::types::InodeId;
 use parking_lot::Mutex;
 
@@ -19,8 +20,11 @@ const NOWHERE: u64 = 0;
 const PAST_MAX: usize = 1 << 16;
 
 /// Maps between directories and the kernel's numbers. Grows with the directories that the kernel caches.
-#[derive(Debug, Default)]
-pub struct DirectoryAliases(Mutex<AliasTable>);
+#[derive(Debug)]
+pub struct DirectoryAliases {
+    table: Mutex<AliasTable>,
+    issued: Counter,
+}
 
 #[derive(Debug, Default)]
 struct AliasTable {
@@ -30,7 +34,7 @@ struct AliasTable {
     at: HashMap<(u64, Bytes), u64>,
     /// The numbers that the kernel holds.
     numbers: HashMap<u64, Number>,
-    aliases_issued: u64,
+    handover: Handover,
     /// The inodes of the aliases that the kernel has forgotten.
     past: BTreeMap<u64, u64>,
 }
@@ -47,34 +51,45 @@ struct Location {
 struct Number {
     ino: u64,
     lookups: u64,
+    _recorded: Recorded,
 }
 
 impl DirectoryAliases {
+    /// The numbers that the previous process has issued. Each directory keeps its latest, wherever it is found next.
+    pub fn restore(handover: Handover) -> DirectoryAliases {
+        let mut known = AliasTable { handover, ..AliasTable::default() };
+        for record in handover.inherited() {
+            let Record::Alias { number, ino: InodeId(ino), lookups } = record else { continue };
+            known.set_lookups(number, ino, lookups);
+            if known.aliases.get(&ino).is_none_or(|place| place.number < number) {
+                known.settle(ino, Location { number, parent: NOWHERE, name: Bytes::new() });
+            }
+        }
+        DirectoryAliases { table: Mutex::new(known), issued: Counter::new(handover, Series::Alias) }
+    }
+
     /// The inode behind a number of the kernel's.
     pub fn inode(&self, number: u64) -> InodeId {
         if number < ALIAS_FIRST {
             return InodeId(number);
         }
-        InodeId(self.0.lock().numbers.get(&number).map_or(number, |known| known.ino))
+        InodeId(self.table.lock().numbers.get(&number).map_or(number, |known| known.ino))
     }
 
     /// The kernel's number for a directory found under `name` in `parent` (a kernel number). Counts one lookup.
     pub fn show(&self, ino: InodeId, parent: u64, name: &Bytes) -> u64 {
-        let mut known = self.0.lock();
+        let mut known = self.table.lock();
         let number = match known.aliases.get(&ino.0) {
             Some(place) if place.parent == parent && place.name == *name => place.number,
             // The kernel has no location for it yet, and adopts this one.
             Some(place) if place.parent == NOWHERE => place.number,
             None if !known.numbers.contains_key(&ino.0) => ino.0,
-            Some(_) | None => {
-                known.aliases_issued += 1;
-                ALIAS_FIRST + known.aliases_issued
-            }
+            Some(_) | None => ALIAS_FIRST + self.issued.issue(),
         };
         known.leave(ino.0);
         // Copied, so that the name does not keep a whole network frame alive.
         known.settle(ino.0, Location { number, parent, name: Bytes::copy_from_slice(name) });
-        known.numbers.entry(number).or_insert(Number { ino: ino.0, lookups: 0 }).lookups += 1;
+        known.count_lookup(number, ino.0);
         number
     }
 
@@ -83,7 +98,7 @@ impl DirectoryAliases {
         if number < ALIAS_FIRST {
             return Some(InodeId(number));
         }
-        let known = self.0.lock();
+        let known = self.table.lock();
         let now = known.numbers.get(&number).map(|number| number.ino);
         now.or_else(|| known.past.get(&number).copied()).map(InodeId)
     }
@@ -91,32 +106,33 @@ impl DirectoryAliases {
     /// The kernel's number for a directory that was not reached by name. `kept` is the number in the file handle.
     /// Counts one lookup.
     pub fn find(&self, ino: InodeId, kept: Option<u64>) -> u64 {
-        let mut known = self.0.lock();
+        let mut known = self.table.lock();
         let place = known.aliases.get(&ino.0).map(|place| place.number);
         let number = kept.or(place).unwrap_or(ino.0);
         if place.is_none() {
             known.settle(ino.0, Location { number, parent: NOWHERE, name: Bytes::new() });
         }
-        known.numbers.entry(number).or_insert(Number { ino: ino.0, lookups: 0 }).lookups += 1;
+        known.count_lookup(number, ino.0);
         number
     }
 
     /// The directory that the kernel has under `name` in `parent`, and its number. Counts one lookup.
     pub fn again(&self, parent: u64, name: &Bytes) -> Option<(InodeId, u64)> {
-        let mut known = self.0.lock();
+        let mut known = self.table.lock();
         let ino = known.at.get(&(parent, name.clone())).copied()?;
         let number = known.aliases.get(&ino)?.number;
-        known.numbers.get_mut(&number)?.lookups += 1;
+        known.count_lookup(number, ino);
         Some((InodeId(ino), number))
     }
 
     /// The kernel drops `count` lookups of a number. Returns the number's inode.
     pub fn forget(&self, number: u64, count: u64) -> InodeId {
-        let mut known = self.0.lock();
-        let Some(handed) = known.numbers.get_mut(&number) else { return InodeId(number) };
-        let ino = handed.ino;
-        handed.lookups = handed.lookups.saturating_sub(count);
-        if handed.lookups == 0 {
+        let mut known = self.table.lock();
+        let Some(handed) = known.numbers.get(&number) else { return InodeId(number) };
+        let (ino, lookups) = (handed.ino, handed.lookups.saturating_sub(count));
+        if lookups > 0 {
+            known.set_lookups(number, ino, lookups);
+        } else {
             known.numbers.remove(&number);
             if number >= ALIAS_FIRST {
                 known.past.insert(number, ino);
@@ -133,7 +149,7 @@ impl DirectoryAliases {
 
     /// Records a rename through this mount, after which the kernel knows the new location.
     pub fn renamed(&self, from: (u64, &Bytes), to: (u64, &Bytes), exchanged: bool) {
-        let mut known = self.0.lock();
+        let mut known = self.table.lock();
         let [moved, replaced] = [from, to].map(|(parent, name)| {
             let ino = known.at.get(&(parent, name.clone())).copied()?;
             known.leave(ino).map(|place| (ino, place.number))
@@ -146,6 +162,15 @@ impl DirectoryAliases {
 }
 
 impl AliasTable {
+    fn count_lookup(&mut self, number: u64, ino: u64) {
+        self.set_lookups(number, ino, self.numbers.get(&number).map_or(0, |known| known.lookups) + 1);
+    }
+
+    fn set_lookups(&mut self, number: u64, ino: u64, lookups: u64) {
+        let _recorded = self.handover.record(Record::Alias { number, ino: InodeId(ino), lookups });
+        self.numbers.insert(number, Number { ino, lookups, _recorded });
+    }
+
     fn leave(&mut self, ino: u64) -> Option<Location> {
         let place = self.aliases.remove(&ino)?;
         let at = (place.parent, place.name.clone());
@@ -176,7 +201,7 @@ mod tests {
 
     #[test]
     fn directory_keeps_its_own_number_while_the_kernel_finds_it_where_it_was() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         for _ in 0..3 {
             assert_eq!(aliases.show(DIR, 1, &name("a")), DIR.0);
         }
@@ -187,7 +212,7 @@ mod tests {
 
     #[test]
     fn directory_moved_by_others_gets_a_further_number_and_the_old_one_goes_on() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         assert_eq!(aliases.show(DIR, 1, &name("a")), DIR.0);
         let aliases_issued = aliases.show(DIR, 2, &name("b"));
         assert_ne!(aliases_issued, DIR.0);
@@ -201,7 +226,7 @@ mod tests {
 
     #[test]
     fn directory_whose_newer_number_is_forgotten_first_does_not_get_the_old_one_elsewhere() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         aliases.show(DIR, 1, &name("a"));
         let aliases_issued = aliases.show(DIR, 2, &name("b"));
         aliases.forget(aliases_issued, 1);
@@ -211,7 +236,7 @@ mod tests {
 
     #[test]
     fn directory_that_is_found_by_its_number_keeps_it_where_it_turns_up() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         assert_eq!(aliases.find(DIR, Some(DIR.0)), DIR.0);
         assert_eq!(aliases.find(OTHER, None), OTHER.0, "the one above it");
         assert_eq!(aliases.show(DIR, OTHER.0, &name("a")), DIR.0);
@@ -226,7 +251,7 @@ mod tests {
 
     #[test]
     fn directory_is_shown_again_by_the_number_that_the_kernel_has_for_its_place() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         assert_eq!(aliases.again(1, &name("a")), None);
         aliases.show(DIR, 1, &name("a"));
         let aliases_issued = aliases.show(DIR, 2, &name("b"));
@@ -240,7 +265,7 @@ mod tests {
 
     #[test]
     fn own_renames_and_exchanges_keep_numbers() {
-        let aliases = DirectoryAliases::default();
+        let aliases = DirectoryAliases::restore(Handover::default());
         aliases.show(DIR, 1, &name("a"));
         aliases.show(OTHER, 2, &name("b"));
         aliases.renamed((1, &name("a")), (3, &name("c")), false);

@@ -21,11 +21,11 @@ impl FuseFilesystem {
             return self.open_newest_dir(req, node, reply);
         }
         self.fs.table().open(node.ino, FileKind::Directory, node.home);
-        reply.opened(FileHandle(self.open_dir(node.ino)), FopenFlags::empty());
+        reply.opened(self.handles.add_directory(node.ino, FileHandle(self.next_handle(0).number)), FopenFlags::empty());
     }
 
     pub(super) fn list(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
         let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0));
         let work = async move {
             let _request = request;
@@ -54,7 +54,7 @@ impl FuseFilesystem {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
         let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
         let request = caches.begin_request(ino.0);
@@ -95,8 +95,9 @@ impl FuseFilesystem {
     }
 
     pub(super) fn release_directory(&self, ino: INodeNo, fh: FileHandle) {
-        self.dirs.lock().remove(&fh.0);
-        self.fs.close_handle(self.ino(ino));
+        if self.handles.remove(fh) {
+            self.fs.close_handle(self.ino(ino));
+        }
     }
 
     pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {

@@ -227,6 +227,11 @@ impl KernelCaches {
         std::thread::Builder::new().name("fuse-lent".into()).spawn(move || caches.run()).map(|_| ())
     }
 
+    /// True if names get short leases.
+    pub fn has_name_leases(&self) -> bool {
+        self.names.get().is_some()
+    }
+
     /// Ends the worker after the unmount.
     pub fn stop(&self) {
         self.queue.lock().closed = true;

@@ -1,7 +1,7 @@
 //! A client behind a mount point.
 
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -12,12 +12,14 @@ use fs_client::Client;
 use fs_client::activity::{AccessLog, MountReport};
 use fs_client::connect::client_failure;
 use fs_client::fs::{Fs, Uncommitted};
+use metadata::types::InodeId;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;
 
 use crate::options::MountOptions;
-use crate::{FuseSession, REQUEST_BYTES_MAX, Target};
+use crate::session::{FuseSession, Target, serve};
+use crate::{Inherited, Paused, Reloads, mounts};
 
 const DEVICE: &str = "/dev/fuse";
 /// The setuid program that mounts and unmounts for users other than root.
@@ -65,10 +67,50 @@ pub(crate) struct KernelMount {
 impl Mount {
     /// Mounts the tree. Must be called inside a multi-threaded tokio runtime. Waits for no node; to know that the tree
     /// answers, await [`Client::ready`].
-    pub async fn start(client: Client, options: &MountOptions, mountpoint: &Path) -> Result<Mount> {
-        check_mountpoint(mountpoint)?;
-        let filesystem = KernelMount::start(client.fs().clone(), options, mountpoint).await?;
+    ///
+    /// With `inherited` it continues an existing mount instead. `store` gets the device for a successor, before the
+    /// first request is read.
+    pub async fn start(
+        client: Client,
+        options: &MountOptions,
+        mountpoint: &Path,
+        inherited: Option<Inherited>,
+        store: impl FnOnce(BorrowedFd<'_>) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<Mount> {
+        if inherited.is_none() {
+            check_mountpoint(mountpoint)?;
+        }
+        let filesystem = KernelMount::start(client.fs().clone(), options, mountpoint, inherited, store).await?;
         Ok(Mount { client, filesystem })
+    }
+
+    /// The requests to replace this process.
+    #[must_use]
+    pub fn reloads(&self) -> &Reloads {
+        &self.filesystem.served.reloads
+    }
+
+    /// Brings the mount to a state from which another process can continue without any loss. Safe to cancel.
+    pub async fn pause(&self) -> anyhow::Result<Paused> {
+        let (FuseSession { gate, kernel, .. }, writes) = (&self.filesystem.served, self.client.fs().writes());
+        let commit = async || {
+            let committed = tokio::time::timeout(writes.commit_patience(), writes.commit_for_handover()).await;
+            committed
+                .unwrap_or(Err(fs_client::Errno::ETIMEDOUT))
+                .map_err(|errno| anyhow::anyhow!("its changes cannot be committed ({errno}); see `globalfs status`"))
+        };
+        // A request may wait for one that the pause holds up, so a first attempt is given up soon.
+        for patience in [250, 250, 500, 1000, 2000, 4000].map(Duration::from_millis) {
+            // Most is committed while programs still run.
+            commit().await?;
+            let closing = gate.close(self.filesystem.mountpoint.clone(), kernel.can_resend);
+            if let Ok(paused) = tokio::time::timeout(patience, closing).await {
+                return commit().await.map(|()| paused);
+            }
+            tokio::time::sleep(patience / 4).await;
+        }
+        let locks = if kernel.can_resend { "" } else { "for a lock, or " };
+        anyhow::bail!("a program is waiting {locks}for a slow node or bucket; try again later")
     }
 
     /// The client behind it.
@@ -127,16 +169,27 @@ impl Mount {
 
 impl KernelMount {
     /// Mounts and serves a file system.
-    pub async fn start(fs: Arc<Fs>, options: &MountOptions, mountpoint: &Path) -> Result<KernelMount> {
-        let mountpoint = mountpoint.canonicalize().map_err(kernel_error("resolving the mount point"))?;
+    pub async fn start(
+        fs: Arc<Fs>,
+        options: &MountOptions,
+        mountpoint: &Path,
+        inherited: Option<Inherited>,
+        store: impl FnOnce(BorrowedFd<'_>) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<KernelMount> {
+        let mountpoint = locate(mountpoint).map_err(kernel_error("resolving the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
-        let watched = fs.clone();
-        fs.attrs().suspend_access_times(options.read_only);
+        // A remount may have changed the flag.
+        let entry = mounts::mounted_at(&path)?.filter(|_| inherited.is_some());
+        fs.attrs().suspend_access_times(entry.map_or(options.read_only, |entry| entry.is_read_only));
         // The kernel's handshake blocks.
         let served = tokio::task::spawn_blocking(move || {
-            let target = mount(&path, &options)?;
+            if let Some(inherited) = inherited {
+                let served = serve(&fs, runtime, Target::Inherited(inherited), &options, store);
+                return served.map_err(kernel_error("taking over the FUSE session"));
+            }
+            let target = mount(&path, &options, fs.table().top() != InodeId::ROOT)?;
             let by_helper = matches!(target, Target::Helper(_));
-            let served = crate::serve(fs, runtime, target, &options).inspect(|_| crate::raise_read_ahead(&path));
+            let served = serve(&fs, runtime, target, &options, store).inspect(|_| crate::raise_read_ahead(&path));
             served.map_err(|error| {
                 if by_helper {
                     return helper_error(&error);
@@ -146,8 +199,6 @@ impl KernelMount {
             })
         });
         let served = served.await.map_err(|_| client_failure(fs_client::Error::Closing))??;
-        crate::notify_of_changes(&watched, served.notifier.clone(), served.pages.clone())
-            .map_err(kernel_error("starting the thread that notifies the kernel"))?;
         Ok(KernelMount { mountpoint, served })
     }
 
@@ -202,7 +253,7 @@ fn mountpoint_error(kind: ErrorKind, path: &Path, problem: impl std::fmt::Displa
 }
 
 /// Mounts as root; others need the helper.
-fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
+fn mount(path: &Path, options: &MountOptions, is_partial: bool) -> Result<Target> {
     // The helper does not support nosymfollow, and a restriction must not be dropped silently.
     let helper = || match options.symlinks {
         true => Ok(Target::Helper(path.to_owned())),
@@ -218,10 +269,11 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
         Err(error) => return Err(kernel_error("opening /dev/fuse")(error.into())),
     };
     let mut data = format!(
-        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,max_read={REQUEST_BYTES_MAX}",
+        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,{}",
         device.as_raw_fd(),
         rustix::process::getuid().as_raw(),
         rustix::process::getgid().as_raw(),
+        mounts::read_option(is_partial),
     );
     if options.allow_other {
         data.push_str(",allow_other");
@@ -324,18 +376,10 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The absolute path without symlinks; of a dead mount, whose own directory cannot be looked at, by way of its parent.
+/// The absolute path without symlinks. Sends no request to a mount at that path, which may have no process.
 fn locate(path: &Path) -> std::io::Result<PathBuf> {
-    match path.canonicalize() {
-        Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {
-            let absolute = std::path::absolute(path)?;
-            match (absolute.parent(), absolute.file_name()) {
-                (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
-                _ => Err(error),
-            }
-        }
-        other => other,
-    }
+    let found = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    std::fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -347,7 +391,9 @@ struct MountInfo {
 impl MountInfo {
     fn is_ours_and_dead(&self, point: &Path) -> bool {
         // Not stat(2), which the kernel may answer from its cache.
-        self.is_ours() && rustix::fs::statfs(point).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
+        self.is_ours()
+            && rustix::fs::statfs(point)
+                .is_err_and(|error| matches!(error, rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))
     }
 
     fn is_ours(&self) -> bool {

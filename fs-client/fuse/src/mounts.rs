@@ -40,6 +40,10 @@ pub struct MountEntry {
     pub flags: String,
     /// The user and group that have made a FUSE mount.
     pub owner: Option<(u32, u32)>,
+    /// The mount has `subvolume=` or `subdir=`.
+    pub is_partial: bool,
+    /// This mount point or the whole file system is read-only.
+    pub is_read_only: bool,
 }
 
 impl MountEntry {
@@ -85,6 +89,12 @@ impl MountEntry {
 /// A mount's source in the mount table and in fstab.
 pub fn source(region: &str, config: &Path) -> String {
     format!("{region}@{}", config.display())
+}
+
+/// The kernel's option `max_read`. A value above the size of a request has no effect, so it marks a partial mount even
+/// when that is dead. The table shows no other free text but the source, which must match fstab.
+pub(crate) fn read_option(is_partial: bool) -> String {
+    format!("max_read={}", crate::REQUEST_BYTES_MAX << u32::from(is_partial))
 }
 
 /// Reads `REGION@CONFIG`.
@@ -184,8 +194,20 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let options = String::from_utf8_lossy(rest.next()?);
     let id = |key: &str| options.split(',').find_map(|option| option.strip_prefix(key)?.parse().ok());
     let owner = id("user_id=").zip(id("group_id="));
+    let is_partial = options.split(',').any(|option| option == read_option(true));
+    let is_read_only = flags.starts_with("ro") || options.starts_with("ro");
     let minor = device.split_once(':')?.1.parse().ok()?;
-    Some(MountEntry { point: point.into(), root: root.into(), source, fs_type, minor, flags, owner })
+    Some(MountEntry {
+        point: point.into(),
+        root: root.into(),
+        source,
+        fs_type,
+        minor,
+        flags,
+        owner,
+        is_partial,
+        is_read_only,
+    })
 }
 
 /// The kernel writes blanks, tabs, newlines and backslashes as three octal digits.
@@ -217,11 +239,10 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
 /// The path of something inside a mount, as the volume names it (`/eu/photos`).
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
     let path = absolute(path);
-    let top = match entry.ask(Control::Top, TOP_TIMEOUT) {
-        Ok(top) => PathBuf::from(OsString::from_vec(top)),
-        // Older releases mount only the whole volume.
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => "/".into(),
-        Err(errno) => anyhow::bail!(
+    let top = match entry.is_partial.then(|| entry.ask(Control::Top, TOP_TIMEOUT)) {
+        None => "/".into(),
+        Some(Ok(top)) => PathBuf::from(OsString::from_vec(top)),
+        Some(Err(errno)) => anyhow::bail!(
             "cannot tell which directory is mounted at {} ({errno}): mount it again, or give --config and \
              a path in the volume",
             entry.point.display()

@@ -41,6 +41,8 @@ const LIFETIME_MAX: Duration = Duration::from_secs(1);
 const LIFETIME_MIN: Duration = Duration::from_millis(100);
 /// The kernel's lease starts when it applies the reply, and is rounded up to its clock's tick.
 const MARGIN: Duration = Duration::from_millis(100);
+/// No lease lasts longer than this after its reply.
+pub const OUTLASTED_AFTER: Duration = LIFETIME_MAX.saturating_add(MARGIN);
 /// Keys of leased names and their directories. At the bound no further leases are granted.
 const KEYS_MAX: usize = 1 << 17;
 /// Threads that send expiries at once.

@@ -25,7 +25,7 @@ impl FuseFilesystem {
         let handle = self.next_handle(flags).with_caching(caching);
         // If the caller is interrupted, the create must still finish, so that the file can be closed again.
         let work = async move { fs.names().create_nameless(dir, &entry).await };
-        let fs = self.fs.clone();
+        let (fs, handles) = (self.fs.clone(), self.handles.clone());
         self.answer_anyway(req, work, move |made| match made {
             Ok(made) => {
                 let attr = made.take();
@@ -33,7 +33,7 @@ impl FuseFilesystem {
                 if let Some(file) = fs.table().file(attr.ino) {
                     file.is_new.store(true, Ordering::Relaxed);
                 }
-                note_opened(&fs, attr.ino, handle);
+                note_opened(&fs, attr.ino, handles.add_file(attr.ino, handle));
                 reply.created(&NO_TTL, &file_attr(&fs, &attr), GENERATION, handle, caching);
             }
             Err(error) => reply.error(errno(error)),

@@ -43,7 +43,7 @@ impl FuseFilesystem {
         let is_kept = self.fs.keeps_open_files(node.home);
         if is_kept && removal.is_none() && !asks && opening.is_settled() {
             opening.end();
-            return reply.opened(handle, with_keep_cache(caching, &self.fs, node.ino));
+            return reply.opened(self.handles.add_file(node.ino, handle), with_keep_cache(caching, &self.fs, node.ino));
         }
         let fs = self.fs.clone();
         let work = async move {
@@ -60,8 +60,9 @@ impl FuseFilesystem {
             opening.end();
             Ok(caching)
         };
+        let handles = self.handles.clone();
         self.answer_to(req, work, move |opened| match opened {
-            Ok(caching) => reply.opened(handle, caching),
+            Ok(caching) => reply.opened(handles.add_file(node.ino, handle), caching),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -87,7 +88,7 @@ impl FuseFilesystem {
         {
             self.fs.table().remember(&attr);
             self.fs.table().note_name(attr.ino, dir, &name);
-            note_opened(&self.fs, attr.ino, handle);
+            note_opened(&self.fs, attr.ino, self.handles.add_file(attr.ino, handle));
             return reply.created(&NO_TTL, &file_attr(&self.fs, &attr), GENERATION, handle, caching);
         }
         drop(context);
@@ -113,8 +114,11 @@ impl FuseFilesystem {
             fs.table().note_name(attr.ino, dir, &name);
             Ok::<_, Errno>(file_attr(&fs, &fs.attrs().show(&attr)))
         };
+        let handles = self.handles.clone();
         self.answer_to(req, work, move |shown| match shown {
-            Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, caching),
+            Ok(shown) => {
+                reply.created(&NO_TTL, &shown, GENERATION, handles.add_file(InodeId(shown.ino.0), handle), caching)
+            }
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -213,7 +217,7 @@ fn mapped(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile
     if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table().file(ino) }
 }
 
-/// Registers the first handle of a new file, before the kernel gets it.
+/// Registers an inherited handle, or the first of a new file before the kernel gets it.
 pub(super) fn note_opened(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) {
     if let Some(file) = mapped(fs, ino, handle) {
         file.kernel_view.add_mapper();
@@ -236,7 +240,7 @@ pub(super) struct OpenGuard {
 
 impl OpenGuard {
     pub(super) fn begin(fs: &Arc<Fs>, node: NodeRef, handle: FileHandle) -> OpenGuard {
-        fs.table().open(node.ino, FileKind::File, node.home);
+        fs.table().open(node.ino, node.kind, node.home);
         let mapped = mapped(fs, node.ino, handle);
         if let Some(file) = &mapped {
             file.kernel_view.add_mapper();

@@ -78,7 +78,7 @@ impl Fixture {
             fs::create_dir(&path).unwrap();
             let (fs, mounted) = fixture.runtime.block_on(async {
                 let fs = fixture.cluster.fs(fixture.folder.path()).await;
-                let mounted = KernelMount::start(fs.clone(), &options, &path).await.unwrap();
+                let mounted = KernelMount::start(fs.clone(), &options, &path, None, |_| Ok(())).await.unwrap();
                 (fs, mounted)
             });
             fixture.mounts.push(TestMount { path, fs, mounted: Some(mounted) });

@@ -19,6 +19,7 @@ use net::latency::Meter;
 use crate::FuseFilesystem;
 use crate::answers::reply_xattr;
 use crate::counts::{NAMES, RequestKind};
+use crate::gate::Pending;
 use crate::signals::is_owner_or_root;
 
 thread_local! {
@@ -37,7 +38,12 @@ impl Requests {
     /// All totals of the mount.
     pub fn report(&self, fs: &Arc<Fs>) -> MountReport {
         let readings = NAMES.iter().zip(&self.meters).map(|(name, meter)| ((*name).to_owned(), meter.read()));
-        MountReport { pid: std::process::id(), operations: readings.collect(), ..fs.report() }
+        MountReport {
+            pid: std::process::id(),
+            operations: readings.collect(),
+            restarts: fs.handover().generation(),
+            ..fs.report()
+        }
     }
 }
 
@@ -49,6 +55,7 @@ pub struct Timing {
     bytes: u64,
     /// Only while somebody watches.
     access: Option<Box<Access>>,
+    _pending: Option<Pending>,
 }
 
 impl Drop for Timing {
@@ -107,7 +114,13 @@ pub fn note_name(name: &std::ffi::OsStr) {
 }
 
 impl FuseFilesystem {
-    pub(super) fn time(&self, kind: RequestKind, request: &Request, ino: impl FnOnce() -> InodeId) -> Current {
+    pub(super) fn time(
+        &self,
+        kind: RequestKind,
+        request: &Request,
+        _pending: Option<Pending>,
+        ino: impl FnOnce() -> InodeId,
+    ) -> Current {
         let access = self.requests.log.is_watched().then(|| {
             let (pid, time) = (request.pid(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64());
             let process = std::fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
@@ -121,7 +134,14 @@ impl FuseFilesystem {
                 ..Access::default()
             })
         });
-        resume(Some(Timing { requests: Some(self.requests.clone()), kind, began: Instant::now(), bytes: 0, access }))
+        resume(Some(Timing {
+            requests: Some(self.requests.clone()),
+            kind,
+            began: Instant::now(),
+            bytes: 0,
+            access,
+            _pending,
+        }))
     }
 
     /// Answers the attributes of [`fs_client::activity`], and gives the reply back for all others.

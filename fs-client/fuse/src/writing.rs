@@ -57,6 +57,7 @@ impl FuseFilesystem {
         write_flags: WriteFlags,
         flags: OpenFlags,
     ) -> FsResult<WriteRequest> {
+        self.handles.check(fh)?;
         let file = self.file(ino)?;
         self.fs.writes().note_write(file.ino, req.pid());
         file.kernel_view.note_write();

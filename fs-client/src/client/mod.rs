@@ -65,7 +65,11 @@ impl Client {
         }
         let engine = Engine::start(config.clone(), &endpoint)?;
         let volume: Arc<dyn Volume> = engine.clone();
-        let fs = Fs::start(volume, &config, store);
+        let (has_contents, fs) = (store.is_some(), Fs::start(volume, &config, store));
+        if has_contents {
+            engine.spawn_traffic_reporter(fs.traffic.clone());
+        }
+        engine.resume();
         if config.is_mirror && config.tenancy.is_none() {
             mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
         }

@@ -12,7 +12,7 @@ use net::Endpoint;
 
 use super::cache_ring::{Asker, NO_CACHE_NODE, Ring};
 use super::{ClientOptions, tenant, topology};
-use crate::Client;
+use crate::{Client, ClientConfig};
 
 /// How often the client polls for added or removed regions and groups.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,7 +30,9 @@ impl Attachment {
     /// Checks the region's bucket; only a tenant waits for a node. Also returns warnings for the user.
     pub async fn connect(cluster: &Cluster, options: &ClientOptions) -> Result<(Attachment, Vec<String>)> {
         let (endpoint, wan) = super::endpoint(cluster, options)?;
-        let config = tenant::admitted(cluster, super::client_config(cluster, options), &endpoint, None).await?;
+        // Helper clients with the same options must not share the session.
+        let config = ClientConfig { handover: options.handover, ..super::client_config(cluster, options) };
+        let config = tenant::admitted(cluster, config, &endpoint, None).await?;
         let ring = Ring::new(endpoint.clone(), config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant));
         let (store, warnings) = match cluster.tenant {
             Some(_) => relayed_store(cluster, options, ring.clone())?,

@@ -24,6 +24,7 @@ use net::{Endpoint, EndpointConfig, Role};
 
 use self::own_bucket::OwnBucket;
 use crate::bookmark::PastDirectory;
+use crate::handover::Handover;
 use crate::{Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts};
 
 /// Size of one entry of the metadata cache.
@@ -76,6 +77,8 @@ pub struct ClientOptions {
     pub root: Option<PastDirectory>,
     /// See [`ClientConfig::as_user`].
     pub as_user: Option<(u32, u32)>,
+    /// See [`ClientConfig::handover`].
+    pub handover: Handover,
 }
 
 impl ClientOptions {
@@ -100,6 +103,7 @@ impl ClientOptions {
             snapshots: true,
             root: None,
             as_user: None,
+            handover: Handover::default(),
             memory: ByteSize(32 << 20),
             cache: None,
             default_cache: None,
@@ -138,6 +142,7 @@ impl ClientOptions {
             snapshots: true,
             root: None,
             as_user: None,
+            handover: Handover::default(),
             memory: NODE_MEMORY,
             cache: None,
             default_cache: None,
@@ -281,8 +286,12 @@ pub async fn store(
     client_options: &ClientOptions,
     wan: Option<Arc<Wan>>,
 ) -> Result<(BlobStore, Vec<String>)> {
-    let own = own_bucket::open_for_mount(cluster, client_options).await?;
-    let (store, warnings) = store_with(cluster, client_options, wan, Some(own))?;
+    let own = match client_options.handover.is_successor() {
+        // Programs are waiting, and need the mount even if its bucket is down.
+        true => configure(cluster, cluster.region(&client_options.region)?)?.err().map(OwnBucket::Down),
+        false => Some(own_bucket::open_for_mount(cluster, client_options).await?),
+    };
+    let (store, warnings) = store_with(cluster, client_options, wan, own)?;
     if !store.knows(store.local()) {
         own_bucket::add_when_usable(cluster, cluster.region(&client_options.region)?, &store)?;
     }
@@ -321,6 +330,7 @@ fn store_with(
             }
             None => match configure(cluster, region)? {
                 Ok(bucket) => buckets.push((number, bucket)),
+                Err(error) if *name == client_options.region => return Err(error).or_kind(ErrorKind::Config),
                 Err(error) => {
                     warnings.push(format!(
                         "the bucket of region {name:?} is not usable from here; check its configuration and \
@@ -348,6 +358,10 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
     let cache = match &client_options.cache {
         Some((folder, size)) if size.0 > 0 => {
             let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
+            if client_options.handover.is_successor() {
+                // A killed process keeps its lock while one of its threads waits in the kernel for this one.
+                Cache::break_lock(folder);
+            }
             let cache = Cache::open(config);
             Some(cache.or_kind_with(ErrorKind::Config, || format!("cache directory {}", folder.display()))?)
         }

@@ -29,7 +29,7 @@ pub async fn admitted(
 ) -> Result<ClientConfig> {
     let Some(name) = &cluster.tenant else { return Ok(config) };
     let secret = token.map_or_else(|| load_secret(&cluster.tls.join(SECRET_FILE)), Ok)?;
-    let introduction = Introduction { secret, nonce: rand::random() };
+    let introduction = Introduction { secret, nonce: config.handover.session() };
     let ask = |node: NodeInfo, pause| async move {
         sleep(pause).await;
         (ask_once(endpoint, &node, introduction).await, node)

@@ -1,6 +1,5 @@
 //! The mount's access to blobs.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use multicast::ids::SessionId;
 use super::encryption::Encoding;
 use crate::blob_ids;
 use crate::config::ClientConfig;
+use crate::handover::{Counter, Series};
 
 /// How often closed data are offered to a full bucket.
 pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,8 +20,7 @@ pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Blobs {
     pub(super) store: BlobStore,
     pub(super) uploader: Uploader,
-    /// The sequence number of this session's next blob.
-    pub(super) next: AtomicU64,
+    pub(super) sequence: Counter,
 }
 
 impl Blobs {
@@ -33,7 +32,7 @@ impl Blobs {
             ..UploaderConfig::default()
         };
         let uploader = Uploader::new(store.clone(), uploader);
-        Blobs { store, uploader, next: AtomicU64::new(1) }
+        Blobs { store, uploader, sequence: Counter::new(config.handover, Series::Blob) }
     }
 
     /// The name and the stored bytes of a new blob.
@@ -43,7 +42,7 @@ impl Blobs {
         Encoding { label, key }: &Encoding,
         content: Bytes,
     ) -> (datastore::BlobId, Bytes) {
-        let sequence = BlobId::sequence_of(*label, self.next.fetch_add(1, Ordering::Relaxed));
+        let sequence = BlobId::sequence_of(*label, self.sequence.issue());
         let id = datastore::BlobId::new(self.store.local(), writer.0, sequence);
         (id, key.as_ref().map(|key| key.encrypt(id, &content)).unwrap_or(content))
     }

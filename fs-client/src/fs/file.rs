@@ -13,6 +13,7 @@ use super::writes::copies::Unsynced;
 use super::writes::drafts::Draft;
 use super::writes::state::{ReadOverlay, Version, WriteState};
 use super::writes::tails::Tails;
+use crate::handover::{Handover, Record, RecordList};
 
 /// The write state of an [`OpenFile`].
 pub type FileState = WriteState<Arc<Draft>>;
@@ -34,6 +35,8 @@ pub struct OpenFile {
     pub unsynced: Mutex<Unsynced>,
     pub(super) tails: Tails,
     state: Mutex<FileState>,
+    /// Locked after `state`.
+    records: Mutex<RecordList>,
 }
 
 /// The handle to which a flush reports a loss of data.
@@ -54,7 +57,7 @@ impl ErrorRecipient {
 
 impl OpenFile {
     /// A clean file.
-    pub fn new(ino: InodeId) -> OpenFile {
+    pub fn new(ino: InodeId, handover: Handover) -> OpenFile {
         OpenFile {
             ino,
             work: tokio::sync::Mutex::new(()),
@@ -64,6 +67,7 @@ impl OpenFile {
             unsynced: Mutex::default(),
             tails: Tails::default(),
             state: Mutex::default(),
+            records: Mutex::new(RecordList::new(handover)),
         }
     }
 
@@ -72,6 +76,8 @@ impl OpenFile {
         let mut state = self.state.lock();
         let before = state.memory_bytes();
         let result = change(&mut state);
+        let loss = state.loss().map(|(errno, reported)| Record::Loss { ino: self.ino, errno: errno.0, reported });
+        self.records.lock().set(loss.into_iter().chain(state.is_unsaved().then_some(Record::Unsaved(self.ino))));
         let now = state.memory_bytes();
         if now > before {
             account.fetch_add(now - before, Ordering::Relaxed);

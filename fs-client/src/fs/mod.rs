@@ -14,6 +14,7 @@ mod locks;
 mod names;
 mod reads;
 mod report;
+mod resuming;
 mod rights;
 mod top;
 mod writes;
@@ -37,6 +38,7 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::table::Table;
 use crate::session::journaling::Journaling;
+use crate::session::traffic::Traffic;
 use crate::session::volume::Volume;
 use crate::tenancy::Tenancy;
 use crate::token::ClockToken;
@@ -71,6 +73,7 @@ pub struct Fs {
     pub(crate) volume: Arc<dyn Volume>,
     pub(crate) table: Table,
     pub(crate) limits: Limits,
+    pub(crate) traffic: Arc<Traffic>,
     /// As configured, except that `deadline` is that of applications' operations, which may be unlimited.
     timeouts: Timeouts,
     /// The configured deadline, for work that must end even if applications wait without limit.
@@ -127,8 +130,9 @@ impl Fs {
         });
         let fs = Arc::new(Fs {
             volume: journaling.clone().map_or(volume, |journaling| journaling),
-            table: Table::default(),
+            table: Table::restore(config.handover),
             limits: config.limits.clone(),
+            traffic: Arc::default(),
             timeouts: Timeouts { deadline: config.patience(), ..config.timeouts.clone() },
             deadline: config.timeouts.deadline,
             consistency: config.consistency,
@@ -146,6 +150,7 @@ impl Fs {
             locks: locks::State::default(),
             _alive: alive,
         });
+        fs.reopen_inherited();
         names::spawn(&fs, ended.clone());
         writes::spawn(&fs, ended.clone());
         attrs::spawn(&fs, ended);

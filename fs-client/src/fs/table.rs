@@ -14,12 +14,13 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
 use super::file::OpenFile;
+use crate::handover::{Handover, Record, Recorded, SLOT_BYTES};
 
 const SHARDS: usize = 32;
 const PATH_BYTES_MAX: usize = 4096;
-/// The memory of an entry without its name: the entry, its share of a hash table that is a quarter to half full, and the
-/// rounding of allocations.
-const ENTRY_BYTES: usize = size_of::<Entry>() + 72;
+/// The memory of an entry without its name: the entry, its record, its share of a hash table that is a quarter to half
+/// full, and the rounding of allocations.
+const ENTRY_BYTES: usize = size_of::<Entry>() + SLOT_BYTES + 72;
 /// What the mount keeps in addition for a directory, without two more copies of its name.
 const DIRECTORY_BYTES: usize = 400;
 /// The table is examined each time it may have grown by this fraction of its bound, and then left as far below it.
@@ -84,6 +85,7 @@ struct Entry {
     pages_of: Option<u64>,
     /// The directory and name by which the kernel last found it. It may be outdated.
     name: Option<(InodeId, Box<[u8]>)>,
+    recorded: Recorded,
 }
 
 /// The inode table. Grows with the inodes that the kernel caches; see [`Table::take_surplus`].
@@ -98,6 +100,7 @@ pub struct Table {
     /// The open inodes other than files, so that listing all that is open needs no scan of the table.
     open_others: Mutex<BTreeSet<InodeId>>,
     top: OnceLock<InodeId>,
+    pub(super) handover: Handover,
 }
 
 /// The work that remains after the last close.
@@ -118,11 +121,59 @@ impl Default for Table {
             added: AtomicU32::new(0),
             growth: OnceLock::new(),
             top: OnceLock::new(),
+            handover: Handover::default(),
         }
     }
 }
 
 impl Table {
+    /// The inodes that the mount's previous process knew. None is open yet.
+    pub(super) fn restore(handover: Handover) -> Table {
+        let table = Table { handover, ..Table::default() };
+        for record in handover.inherited() {
+            match record {
+                Record::Top(ino) => table.note_top(ino),
+                Record::Inode { node, placement, waits_for_copies, label, lookups, orphan, .. } => {
+                    let mut entry = Entry {
+                        placement,
+                        waits_for_copies,
+                        label,
+                        lookups,
+                        orphan,
+                        ..*Entry::new(node.kind, node.home)
+                    };
+                    table.record(node.ino, &mut entry);
+                    table.shard(node.ino).entries.insert(node.ino.0, Box::new(entry));
+                }
+                _ => {}
+            }
+        }
+        table
+    }
+
+    fn record(&self, ino: InodeId, entry: &mut Entry) {
+        let Entry { home, kind, placement, waits_for_copies, label, lookups, orphan, stands_for, .. } = *entry;
+        let node = NodeRef { ino, kind, home };
+        entry.recorded = self.handover.record(Record::Inode {
+            node,
+            placement,
+            waits_for_copies,
+            label,
+            lookups,
+            orphan,
+            stands_for,
+        });
+    }
+
+    /// Changes recorded fields of an entry. False if there is none that `is_meant`.
+    fn change(&self, ino: InodeId, is_meant: impl FnOnce(&Entry) -> bool, change: impl FnOnce(&mut Entry)) -> bool {
+        let mut shard = self.shard(ino);
+        let Some(entry) = shard.entries.get_mut(&ino.0).filter(|entry| is_meant(entry)) else { return false };
+        change(entry);
+        self.record(ino, entry);
+        true
+    }
+
     fn shard(&self, ino: InodeId) -> parking_lot::MutexGuard<'_, Shard> {
         self.shards[(ino.0 % SHARDS as u64) as usize].lock()
     }
@@ -140,8 +191,12 @@ impl Table {
     }
 
     pub(super) fn set_top(&self, dir: &Attr) {
-        self.top.get_or_init(|| dir.ino);
+        self.note_top(dir.ino);
         self.remember(dir);
+    }
+
+    fn note_top(&self, ino: InodeId) {
+        self.handover.record_permanently(Record::Top(*self.top.get_or_init(|| ino)));
     }
 
     pub(super) fn label(&self, ino: InodeId) -> Option<Label> {
@@ -183,9 +238,7 @@ impl Table {
     /// close `node` again.
     pub fn stand_for(&self, ino: InodeId, node: NodeRef) -> bool {
         self.open(node.ino, node.kind, node.home);
-        let mut shard = self.shard(ino);
-        let entry = shard.entries.get_mut(&ino.0).filter(|entry| entry.opens > 0);
-        entry.map(|entry| entry.stands_for = Some(node.ino)).is_some()
+        self.change(ino, |entry| entry.opens > 0, |entry| entry.stands_for = Some(node.ino))
     }
 
     /// The inode to which the handles of `ino` are redirected.
@@ -196,9 +249,7 @@ impl Table {
 
     /// The inode has moved.
     pub fn moved(&self, ino: InodeId, home: GroupId) {
-        if let Some(entry) = self.shard(ino).entries.get_mut(&ino.0) {
-            entry.home = home;
-        }
+        self.change(ino, |entry| entry.home != home, |entry| entry.home = home);
     }
 
     /// Counts a lookup. Returns true if the kernel knew the inode already.
@@ -210,6 +261,7 @@ impl Table {
         entry.waits_for_copies = attr.waits_for_copies();
         entry.label = Some(attr.label());
         entry.lookups += 1;
+        self.record(attr.ino, entry);
         entry.lookups > 1
     }
 
@@ -297,9 +349,7 @@ impl Table {
 
     /// Counts a lookup without new attributes. Returns false if the kernel does not know the inode.
     pub fn remember_again(&self, ino: InodeId) -> bool {
-        let mut shard = self.shard(ino);
-        let known = shard.entries.get_mut(&ino.0).filter(|entry| entry.lookups > 0);
-        known.map(|entry| entry.lookups += 1).is_some()
+        self.change(ino, |entry| entry.lookups > 0, |entry| entry.lookups += 1)
     }
 
     /// A directory's last known placement: a guess that the group corrects.
@@ -322,6 +372,8 @@ impl Table {
         let home = (entry.lookups == 0).then_some(entry.home);
         if entry.is_unused() {
             shard.entries.remove(&ino.0);
+        } else {
+            self.record(ino, entry);
         }
         home
     }
@@ -332,8 +384,11 @@ impl Table {
         let Shard { entries, files } = &mut *shard;
         let entry = entries.entry(ino.0).or_insert_with(|| self.new_entry(kind, home));
         (entry.opens, entry.used_at) = (entry.opens + 1, self.added.load(Ordering::Relaxed));
+        if entry.lookups == 0 {
+            self.record(ino, entry);
+        }
         if kind == FileKind::File && !files.contains_key(&ino.0) {
-            let file = Arc::new(OpenFile::new(ino));
+            let file = Arc::new(OpenFile::new(ino, self.handover));
             file.kernel_view.note_size(entry.size);
             files.insert(ino.0, file.clone());
             self.open_keys.lock().insert(key_inode(ino), file);
@@ -378,6 +433,8 @@ impl Table {
         }
         if entry.is_unused() {
             entries.remove(&ino.0);
+        } else if orphan_of.is_some() || stood_for.is_some() {
+            self.record(ino, entry);
         }
         CloseOutcome { orphan_of, stood_for }
     }
@@ -398,13 +455,7 @@ impl Table {
 
     /// The inode has lost its last name; true if it is open here, and will be released at the last close.
     pub fn become_orphan(&self, ino: InodeId) -> bool {
-        match self.shard(ino).entries.get_mut(&ino.0) {
-            Some(entry) if entry.opens > 0 => {
-                entry.orphan = true;
-                true
-            }
-            _ => false,
-        }
+        self.change(ino, |entry| entry.opens > 0, |entry| entry.orphan = true)
     }
 
     /// True if the inode has no name, and is kept because it is open here.
@@ -415,9 +466,7 @@ impl Table {
 
     /// The orphan has got a name: its last close need not release it.
     pub fn adopt(&self, ino: InodeId) {
-        if let Some(entry) = self.shard(ino).entries.get_mut(&ino.0) {
-            entry.orphan = false;
-        }
+        self.change(ino, |entry| entry.orphan, |entry| entry.orphan = false);
     }
 
     /// The state of an open file.
@@ -473,6 +522,7 @@ impl Entry {
             size: 0,
             pages_of: None,
             name: None,
+            recorded: Recorded::default(),
         })
     }
 

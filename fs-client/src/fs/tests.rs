@@ -1170,7 +1170,7 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
             }
             cluster.doom([Fate::Late]);
             assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
-            let last = fs.blobs.as_ref().unwrap().next.load(Ordering::Relaxed) - 1;
+            let last = fs.blobs.as_ref().unwrap().sequence.issue() - 1;
             let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![blob(last)] };
             fs.volume.update(collected).await.unwrap().unwrap();
             write(&fs, &file, 200_000, b"later").await;
@@ -1183,7 +1183,7 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
         cluster.doom([Fate::Late]);
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         let blobs = fs.blobs.as_ref().unwrap();
-        let last = blob(blobs.next.load(Ordering::Relaxed) - 1);
+        let last = blob(blobs.sequence.issue() - 1);
         let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![last] };
         fs.volume.update(collected).await.unwrap().unwrap();
         assert!(blobs.store.delete(&[crate::blob_ids::object_id(last)]).await.is_empty());

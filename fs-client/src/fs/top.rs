@@ -24,10 +24,13 @@ impl Fs {
         Ok(dir)
     }
 
-    /// Makes the directory at `path` the top, wherever it moves. Call it once, before mounting.
-    pub fn set_top(&self, path: &str, dir: &Attr) {
+    /// Makes the directory at `path` the top, wherever it moves. Call it once, before mounting. A successor
+    /// has inherited the directory.
+    pub fn set_top(&self, path: &str, dir: Option<&Attr>) {
         self.top_path.get_or_init(|| path.into());
-        self.table.set_top(dir);
+        if let Some(dir) = dir {
+            self.table.set_top(dir);
+        }
     }
 
     /// The top's path in the volume. Fails with `ESTALE` if it was moved.

@@ -144,6 +144,7 @@ impl Engine {
     pub(super) fn register(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let call = Call::register(self.core(), group, self.config.label.clone(), now_ms());
+            self.dispatcher.records.note_group(group);
             let revision = self.revision();
             self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await?;
             self.permits(group)?.revision.store(revision, Ordering::Relaxed);

@@ -10,7 +10,9 @@ use tokio::sync::Notify;
 
 use super::keep_alive::now_ms;
 use super::link::Link;
+use super::resuming::SessionRecords;
 use super::volume::OrphanBox;
+use crate::config::ClientConfig;
 use crate::counts::Counts;
 use crate::tenancy::Tenancy;
 
@@ -19,6 +21,7 @@ const REPLY_KINDS: [&str; 6] = ["update", "name", "attributes", "listing", "cont
 /// The part of the engine that the connections' tasks share.
 pub struct Dispatcher {
     pub(super) session: Session,
+    pub(super) records: SessionRecords,
     pub(super) orphans: Arc<OrphanBox>,
     /// Wakes the task that asks nodes for the groups' members.
     pub(super) refresh_members: Notify,
@@ -32,10 +35,11 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(super) fn new(session: Session, tenancy: Option<Arc<Tenancy>>) -> Dispatcher {
+    pub(super) fn new(session: Session, config: &ClientConfig) -> Dispatcher {
         Dispatcher {
+            records: SessionRecords::restore(config.handover, &session),
             session,
-            tenancy,
+            tenancy: config.tenancy.clone(),
             orphans: Arc::default(),
             refresh_members: Notify::new(),
             new_members: Notify::new(),
@@ -58,6 +62,7 @@ impl Dispatcher {
     pub(super) fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: &Reply) {
         self.replies.add(reply_kind(&expect));
         self.session.handle_reply(connection, expect, reply);
+        self.records.note_clock(&self.session);
     }
 
     pub(super) fn handle_event(&self, link: &Link, connection: ConnectionId, event: &Event) {
@@ -66,6 +71,7 @@ impl Dispatcher {
         if self.session.handle_event(connection, event) {
             self.subscribe(event.group, link, connection);
         }
+        self.records.note_clock(&self.session);
     }
 
     /// Sends the node something to answer. It reports the groups' levels before it does.

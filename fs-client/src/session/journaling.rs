@@ -1,6 +1,7 @@
 //! The driver of a mount's [`Journals`]: a [`Volume`] that answers updates of leased inodes at once, and passes
 //! everything else on in the right order. The decisions are in `client-core`.
 
+mod at_risk;
 mod full_bucket;
 
 use std::collections::BTreeSet;
@@ -39,6 +40,7 @@ const LOGGED_MAX: usize = 100;
 pub struct Journaling {
     inner: Arc<dyn Volume>,
     journals: Arc<Mutex<Journals>>,
+    at_risk: at_risk::AtRisk,
     /// Held from a decision until the kernel's outdated copies are revoked. The cache locks `journals` under its own
     /// lock, so that one cannot serve.
     deciding: Mutex<()>,
@@ -66,12 +68,14 @@ impl Journaling {
         on_loss: impl Fn(&Loss) + Send + Sync + 'static,
     ) -> Arc<Journaling> {
         let journals = Arc::new(Mutex::new(Journals::new(inner.session(), config.limits.leased_bytes_max)));
+        let at_risk = at_risk::AtRisk::restore(config.handover, &mut journals.lock());
         inner.cache().defer_to(journals.clone());
         let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
         let (deciding, refusals, on_loss) = (Mutex::new(()), Mutex::default(), Box::new(on_loss));
         let journaling = Arc::new(Journaling {
             inner,
             journals,
+            at_risk,
             deciding,
             due: due.clone(),
             answered,
@@ -90,7 +94,17 @@ impl Journaling {
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
         let is_lost =
             self.until_committed(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
-        if is_lost.await? { Err(Errno::EIO.into()) } else { Ok(()) }
+        if is_lost.await? {
+            self.at_risk.refresh(&self.journals.lock());
+            return Err(Errno::EIO.into());
+        }
+        Ok(())
+    }
+
+    /// Returns when all accepted changes are committed or lost.
+    pub async fn commit(&self) -> Result<()> {
+        let position = self.journals.lock().position();
+        self.until_committed(GroupId::GLOBAL, |journals| journals.commit(position, None).then_some(())).await
     }
 
     /// Answers no update early for so long.
@@ -129,9 +143,14 @@ impl Journaling {
         let decide = |journals: &mut Journals| {
             let position = journals.position();
             match journals.update(now(), self.cache().progress(), &update.op, caller) {
-                UpdateStep::Answer(outcome) => Some(Ok(Some((outcome, position)))),
+                UpdateStep::Answer(outcome) => {
+                    Some(Ok(Some((outcome.inspect(|done| self.at_risk.add(&update.op, done, origin)), position))))
+                }
                 UpdateStep::Send => Some(Ok(None)),
-                UpdateStep::Stop => Some(Err(Error::AfterLoss)),
+                UpdateStep::Stop => {
+                    self.at_risk.refresh(journals);
+                    Some(Err(Error::AfterLoss))
+                }
                 UpdateStep::Wait => None,
             }
         };
@@ -204,7 +223,12 @@ impl Journaling {
     async fn send(self: Arc<Self>, batch: Batch) {
         let group = batch.home;
         let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());
-        if let Some(loss) = self.with(|journals| journals.handle_reply(now(), group, reply)) {
+        let loss = self.with(|journals| {
+            let loss = journals.handle_reply(now(), group, reply);
+            self.at_risk.refresh(journals);
+            loss
+        });
+        if let Some(loss) = loss {
             self.report(&loss);
         }
         self.answered.notify_waiters();

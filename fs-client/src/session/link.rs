@@ -258,6 +258,7 @@ fn about(request: &Request) -> (&'static str, Option<u16>) {
         Request::KeepAlive { .. }
         | Request::Open(_)
         | Request::Holding(_)
+        | Request::Traffic { .. }
         | Request::Status
         | Request::Members
         | Request::Introduce(_)

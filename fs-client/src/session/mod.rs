@@ -15,6 +15,8 @@ mod probing;
 pub(crate) mod quota;
 mod reach;
 mod regions;
+mod resuming;
+pub(crate) mod traffic;
 pub mod volume;
 
 use std::collections::BTreeSet;
@@ -94,8 +96,10 @@ impl Permits {
 }
 
 fn new_session(config: &ClientConfig) -> Session {
-    let SessionResume { session, next } =
-        config.past.unwrap_or_else(|| SessionResume { session: SessionId(random()), next: 1 });
+    let SessionResume { session, next } = config.past.unwrap_or_else(|| SessionResume {
+        session: SessionId(config.handover.session()),
+        next: config.handover.first_number() + 1,
+    });
     let member = |node: &NodeInfo| Member { id: node.number, local: node.region == config.region };
     let groups = config.groups.iter().map(|group| {
         let nodes = group.voters.iter().filter_map(|id| config.nodes.iter().find(|node| node.number == *id));
@@ -117,11 +121,11 @@ impl Engine {
     /// An engine with a session of its own. Connects when it is used. Must be called inside a tokio runtime.
     pub fn start(config: ClientConfig, endpoint: &Endpoint) -> Result<Arc<Engine>> {
         config.check()?;
-        let dispatcher = Arc::new(Dispatcher::new(new_session(&config), config.tenancy.clone()));
+        let dispatcher = Arc::new(Dispatcher::new(new_session(&config), &config));
         let links = Links::new(&config.nodes, endpoint.clone(), dispatcher.clone());
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
-        let (past, cluster) = (past::Past::new(&config.limits), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
+        let (past, cluster) = (past::Past::new(&config), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
         let (reach, rounds) = Default::default();
         let engine =
             Arc::new(Engine { dispatcher, links, permits, reach, is_read_only, config, past, rounds, cluster });
@@ -156,6 +160,7 @@ impl Engine {
             let _ = self.read_behind(group, ReadOp::Usage, Some(clock)).await?;
         }
         self.core().depend(clock);
+        self.dispatcher.records.note_clock(self.core());
         Ok(())
     }
 

@@ -127,6 +127,7 @@ fn ordinary(message: &ToNode) -> Option<Vec<ToClient>> {
         | Request::Status
         | Request::Open(_)
         | Request::Holding(_)
+        | Request::Traffic { .. }
         | Request::Operate(_)
         | Request::Introduce(_)
         | Request::Key { .. }

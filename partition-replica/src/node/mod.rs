@@ -100,6 +100,7 @@ pub(crate) struct NodeContext {
     pub leases: Arc<Mutex<Leases>>,
     /// The sessions' owners, for the status.
     pub labels: SessionLabels,
+    pub traffic: Mutex<crate::status::TrafficStatus>,
     pub wal: Arc<Wal>,
     pub state: StateDb,
     pub clock: Clock,
@@ -179,6 +180,7 @@ impl Node {
             hosting: Mutex::new(hosting),
             leases: Arc::new(Mutex::new(Leases::default())),
             labels: SessionLabels::default(),
+            traffic: Mutex::default(),
             wal,
             state,
             clock,

@@ -62,6 +62,7 @@ impl NodeContext {
             backup: self.backup.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
+            traffic: *self.traffic.lock(),
             clock: ClockStatus {
                 ahead_of_cluster_ms: -(self.router.median_clock_ahead_ns() / 1_000_000),
                 ahead_of_machine_ms: self.clock.ahead_of_wall_ns() / 1_000_000,

@@ -149,6 +149,7 @@ fn reply_bytes(request: &Request) -> usize {
         | Request::Members
         | Request::Open(_)
         | Request::Holding(_)
+        | Request::Traffic { .. }
         | Request::Introduce(_)
         | Request::Key { .. }
         | Request::MakeRoom { .. }
@@ -166,6 +167,7 @@ fn kind(request: &Request) -> (RequestClass, GroupId) {
         Request::KeepAlive { .. }
         | Request::Open(_)
         | Request::Holding(_)
+        | Request::Traffic { .. }
         | Request::Status
         | Request::Members
         | Request::Introduce(_)
@@ -263,6 +265,11 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         }
         Request::Holding(holding) => {
             shared.leases.lock().note_holding(shared.clock.now(), holding);
+            ticket.reply(Reply::Alive);
+        }
+        Request::Traffic { session, label, read_bytes, written_bytes } => {
+            shared.labels.on_open(session, ticket.client().name(), &label);
+            shared.traffic.lock().add(read_bytes, written_bytes);
             ticket.reply(Reply::Alive);
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),

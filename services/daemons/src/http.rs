@@ -59,19 +59,20 @@ pub(crate) type Identities = Box<dyn Fn() -> Result<net::Identity> + Send>;
 /// A port that is bound, and not served yet.
 #[derive(Debug)]
 pub(crate) struct Server {
-    listener: std::net::TcpListener,
+    pub(crate) listener: std::net::TcpListener,
     /// The address, with the port that the kernel has chosen for 0.
     pub(crate) address: SocketAddr,
 }
 
 impl Server {
+    pub(crate) fn new(listener: std::net::TcpListener) -> std::io::Result<Server> {
+        listener.set_nonblocking(true)?;
+        Ok(Server { address: listener.local_addr()?, listener })
+    }
+
     /// `option` names the setting in errors.
     pub(crate) fn bind(Address(address): Address, option: &str) -> Result<Server> {
-        let bound = std::net::TcpListener::bind(address).and_then(|listener| {
-            listener.set_nonblocking(true)?;
-            Ok(Server { address: listener.local_addr()?, listener })
-        });
-        bound.or_kind_with(ErrorKind::Conflict, || {
+        std::net::TcpListener::bind(address).and_then(Server::new).or_kind_with(ErrorKind::Conflict, || {
             format!("{option}: cannot listen on {address}; choose another address")
         })
     }

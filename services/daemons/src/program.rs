@@ -1,6 +1,9 @@
 //! A daemon's relation to its process: the ready line, exit codes, systemd, and ending with a parent.
 
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -11,6 +14,8 @@ use sd_notify::NotifyState;
 
 /// The first word of the line that announces a usable service.
 pub(crate) const READY: &str = "ready";
+/// Tells a child that is started as `/proc/self/exe` its [`installed_path`].
+pub(crate) const INSTALLED_VARIABLE: &str = "GLOBALFS_INSTALLED_AT";
 
 /// What a daemon needs from the program that runs it. Child processes are instances of the same program.
 #[derive(Clone)]
@@ -44,6 +49,15 @@ impl Program {
             tracing::warn!(%error, "cannot start the shutdown timer; kill the process if it does not exit");
         }
     }
+}
+
+/// The path by which the user has started this program. Its symbolic links are not resolved: an upgrade may change them.
+pub(crate) fn installed_path() -> PathBuf {
+    let started = Path::new(OsStr::from_bytes(rustix::param::linux_execfn().to_bytes()));
+    if !started.starts_with("/proc") {
+        return std::path::absolute(started).unwrap_or_else(|_| started.into());
+    }
+    std::env::var_os(INSTALLED_VARIABLE).map(PathBuf::from).or_else(|| std::env::current_exe().ok()).unwrap_or_default()
 }
 
 /// The options that make a child call [`bind_to_parent`] with this process.

@@ -82,7 +82,10 @@ impl Options {
 pub enum Part {
     Up,
     Node(String),
+    /// Its keeper. Killing that ends the mount.
     Mount(String),
+    /// The process that serves a mount.
+    Worker(String),
     Other,
 }
 
@@ -110,7 +113,7 @@ impl Process {
         let _gone_already = kill_process(Pid::from_raw(self.pid).unwrap(), signal);
     }
 
-    fn mentions(&self, folder: &Path) -> bool {
+    pub fn mentions(&self, folder: &Path) -> bool {
         let folder = folder.to_string_lossy();
         self.argv.iter().any(|word| word.contains(&*folder))
     }
@@ -141,6 +144,7 @@ fn part_of(words: &[String]) -> Part {
     match words.iter().skip(1).find(|word| ["up", "node", "mount"].contains(&word.as_str())).map(String::as_str) {
         Some("up") => Part::Up,
         Some("node") => Part::Node(option("name").unwrap_or_default()),
+        Some("mount") if words[0] == "globalfs-worker" => Part::Worker(option("region").unwrap_or_default()),
         Some("mount") => Part::Mount(option("region").unwrap_or_default()),
         _ => Part::Other,
     }
@@ -397,7 +401,7 @@ impl Cluster {
     pub fn nodes(&self) -> BTreeMap<String, Process> {
         let named = self.processes().into_iter().filter_map(|process| match process.part.clone() {
             Part::Node(name) => Some((name, process)),
-            Part::Up | Part::Mount(_) | Part::Other => None,
+            Part::Up | Part::Mount(_) | Part::Worker(_) | Part::Other => None,
         });
         named.collect()
     }

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use super::{PATIENCE, curl, free_port};
-use crate::common::cluster::{Cluster, Options, Service, binary, eventually, run_ok};
+use crate::common::cluster::{Cluster, Options, Part, Service, binary, eventually, run_ok};
 use crate::common::files::{as_user, text};
 
 fn value(metrics: &str, series: &str) -> f64 {
@@ -42,6 +42,11 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
     assert_eq!(value(&curl(&[&url]), "replica_is_primary{group=\"us\"}"), 1.0);
     for counter in ["copies_made_total", "copies_made_bytes_total"] {
         assert!(curl(&[&url]).contains(&format!("# TYPE globalfs_{counter} counter")));
+    }
+    let (served, dashboard) =
+        (curl(&[&url]) + &metrics, include_str!("../../../../packaging/prometheus/dashboard.json"));
+    for name in dashboard.split(['(', '{', '"', ' ', ',']).filter(|word| word.starts_with("globalfs_")) {
+        assert!(served.contains(name), "nothing serves the dashboard's {name}");
     }
     assert!(curl(&[&url, "--header", "Host: example.org"]).starts_with("HTTP/1.1 403"));
     assert!(curl(&[&url, "--data", "x"]).starts_with("HTTP/1.1 405"));
@@ -123,7 +128,9 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
     let _timed_out = stream.read_to_end(&mut sent);
     let sent = String::from_utf8_lossy(&sent);
     assert!(sent.starts_with("POST /v1/traces") && sent.contains("call"), "{sent}");
-    let instance = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), mount.id());
+    let mut workers = cluster.processes().into_iter().filter(|process| process.part == Part::Worker("us".into()));
+    let worker = workers.find(|process| process.mentions(&point)).unwrap();
+    let instance = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), worker.pid);
     for part in ["host.name", "service.instance.id", &instance, "globalfs.region"] {
         assert!(sent.contains(part), "no {part} in {sent}");
     }

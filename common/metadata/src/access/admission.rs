@@ -162,6 +162,7 @@ impl Admission {
             | Request::KeepAlive { session }
             | Request::Subscribe { session, .. } => check_session(*session),
             Request::Holding(holding) => check_session(holding.session),
+            Request::Traffic { session, .. } => check_session(*session),
             Request::Read { session, .. } => {
                 check_session(*session).and(require(self.machine.is_some(), "a token allows only joining"))
             }

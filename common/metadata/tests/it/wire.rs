@@ -631,6 +631,8 @@ fn access_formats() -> Vec<Bytes> {
         Reply::Key(version, secret),
     ];
     all.extend(replies.map(|body| encode_to_client(&ToClient::Reply { request: 1, body })));
+    let body = Request::Traffic { session: SessionId(7), label: "host".into(), read_bytes: 2, written_bytes: 300 };
+    all.push(encode_to_node(&ToNode { request: 1, body }));
     all
 }
 

@@ -43,6 +43,10 @@ pub(super) struct Losses {
 }
 
 impl Losses {
+    pub fn inherited(inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>) -> Losses {
+        Losses { is_any: !inodes.is_empty(), inodes, origins, recent: VecDeque::new() }
+    }
+
     pub fn record(
         &mut self,
         group: GroupId,
@@ -67,6 +71,10 @@ impl Losses {
 
     pub fn inodes(&self) -> &BTreeSet<InodeId> {
         &self.inodes
+    }
+
+    pub fn origins(&self) -> &BTreeSet<Origin> {
+        &self.origins
     }
 
     pub fn count(&self) -> u64 {

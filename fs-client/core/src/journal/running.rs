@@ -342,6 +342,10 @@ impl Journal {
         self.uncommitted.iter().flat_map(|entry| &entry.inodes).copied()
     }
 
+    pub fn origins_at_risk(&self) -> Option<&BTreeSet<Origin>> {
+        (!self.uncommitted.is_empty()).then_some(&self.origins)
+    }
+
     pub fn next_poll(&self) -> Option<Duration> {
         if self.sent.is_some() {
             return None;

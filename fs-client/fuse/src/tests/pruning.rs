@@ -15,7 +15,7 @@ fn walk_leaves_the_table_within_its_bound_and_what_is_in_use_in_place() {
     fs::create_dir(&root).unwrap();
     let options = MountOptions { inode_bytes_max: BYTES_MAX, ..MountOptions::default() };
     let fs = fixture.runtime.block_on(fixture.cluster.fs(fixture.folder.path()));
-    let mounted = fixture.runtime.block_on(KernelMount::start(fs.clone(), &options, &root)).unwrap();
+    let mounted = fixture.runtime.block_on(KernelMount::start(fs.clone(), &options, &root, None, |_| Ok(()))).unwrap();
     fixture.mounts.push(TestMount { path: root.clone(), fs: fs.clone(), mounted: Some(mounted) });
     sh("mkdir -p top work/below; echo kept >open; mount -t tmpfs none top; touch top/inside", &root);
     let open = File::open(root.join("open")).unwrap();

@@ -16,6 +16,8 @@ use metadata::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::handover::{Handover, Record, Recorded};
+
 /// The whole of a file.
 pub const WHOLE: LockRange = LockRange { start: 0, end: i64::MAX as u64 };
 
@@ -39,6 +41,7 @@ struct Owner {
     calls: usize,
     /// When a descriptor was last closed of a handle through which the owner holds locks.
     closed_at: Option<Instant>,
+    recorded: Recorded,
 }
 
 /// A range that was locked by one request.
@@ -146,6 +149,13 @@ impl Call<'_> {
             all if all == parts.len() => vec![WHOLE],
             _ => parts.iter().filter(|part| is_selected(part)).map(|part| part.range).collect(),
         })
+    }
+
+    /// Tells a successor of this process that the owner may hold locks. Call it before one is requested.
+    pub fn record(&self, handover: Handover, handle: u64) {
+        let (ino, owner) = self.key;
+        self.owners_of.owners.lock().entry(self.key).or_default().recorded =
+            handover.record(Record::Lock { ino, owner, handle });
     }
 
     /// Records that the range is locked, or may be. The caller holds `turn`.

@@ -175,11 +175,20 @@ impl Locks<'_> {
         }
     }
 
+    /// Takes over the locks that an owner got from the previous process. Only the group knows their ranges.
+    pub(in crate::fs) fn inherit(self, ino: InodeId, owner: u64, handle: u64) {
+        let (call, number) = (self.state.owners.begin((ino, owner)), self.state.owners.next());
+        call.record(self.fs.handover(), handle);
+        call.note_locked(WHOLE, handle, number);
+        call.note_reported(number);
+    }
+
     /// Returns the request's number.
     async fn take_lock(self, node: NodeRef, request: LockRequest) -> Result<u64, LockError> {
         let number = self.state.owners.next();
         let call = self.state.owners.begin((node.ino, request.owner));
         let _turn = call.turn.lock().await;
+        call.record(self.fs.handover(), request.handle);
         self.change_lock(&call, node, request, number).await.map(|()| number)
     }
 

@@ -261,6 +261,20 @@ impl Names<'_> {
         }
         result
     }
+
+    /// Makes later reads include all that a directory's group has acknowledged, and the group of its new entries.
+    pub async fn catch_up_in(self, dir: InodeId) -> FsResult<()> {
+        let mut asked = Vec::new();
+        // An answer may show that the directory was moved, or placed elsewhere.
+        loop {
+            let attr = self.fs.attrs().attr(self.fs.node(dir)).await?;
+            let Some(group) = [attr.home, attr.placement].into_iter().find(|group| !asked.contains(group)) else {
+                return Ok(());
+            };
+            let _ = self.fs.volume.read_newest(group, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
+            asked.push(group);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -68,6 +68,7 @@ impl Reads<'_> {
             return Some(Bytes::new());
         }
         let bytes = self.assemble_cached(&map, &overlay, offset, end)?;
+        self.fs.traffic.note_read(bytes.len());
         if let Some(file) = &file {
             self.read_ahead(file, &map, offset..end);
         }
@@ -105,7 +106,11 @@ impl Reads<'_> {
             let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
             overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
             let access = file.as_ref().map_or(Access::Sequential, |file| self.read_ahead(file, &map, offset..end));
-            match self.assemble(&map, &overlay, offset..end, access).await {
+            match self
+                .assemble(&map, &overlay, offset..end, access)
+                .await
+                .inspect(|bytes| self.fs.traffic.note_read(bytes.len()))
+            {
                 Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
                 Ok(bytes) => return Ok(bytes),
                 // The store gives up before the deadline if another try would not end in time.

@@ -375,6 +375,11 @@ impl<D> WriteState<D> {
         self.loss.take().map(|loss| loss.errno)
     }
 
+    /// The latest loss, and the number of handles that have heard of it. Handle 0 is the mount itself.
+    pub fn loss(&self) -> Option<(Errno, usize)> {
+        self.loss.as_ref().map(|loss| (loss.errno, loss.reported_to.iter().filter(|handle| **handle != 0).count()))
+    }
+
     /// A write has bypassed the page cache. Kernels before Linux 6.6 then keep a page that ends at the old end of the
     /// file, and drop it only if size or mtime differ. So [`WriteState::show`] adds a nanosecond for each call.
     pub fn note_direct_write(&mut self) {

@@ -4,6 +4,7 @@
 //! committed before it is answered, and a mount that is idle enough to be unmounted has nothing left to lose.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::types::InodeId;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Writes;
 use crate::errno::Errno;
 use crate::error::Error;
-use crate::fs::file::ErrorRecipient;
+use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{FsResult, log_errno};
 
 /// For so long after a commit for an unmount, no change is answered early.
@@ -68,17 +69,41 @@ impl Writes<'_> {
         (cause != Cause::Lost || !inodes.is_empty()).then_some(Uncommitted { cause, count: inodes.len(), paths })
     }
 
-    /// Returns the inodes with unreported losses once nothing is left to commit.
-    async fn commit_all(self) -> FsResult<BTreeSet<InodeId>> {
+    /// Commits all files and journals. Losses stay recorded for those who have suffered them.
+    pub async fn commit_for_handover(self) -> FsResult<()> {
+        let files = self.commit_files().await?;
+        if let Some(journaling) = &self.state.journaling {
+            return journaling.commit().await.map_err(|error| log_errno(&error));
+        }
+        // A successor of this process would not know that their `close` must wait.
+        for file in files.iter().filter(|file| file.unsynced.lock().is_any()) {
+            self.sync_copies(file).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits the journals. Files get only a moment: that is for those whose mappings have just been closed, and the
+    /// trouble of one that is still open must not hold up the caller.
+    pub async fn commit_closed(self) -> FsResult<()> {
+        let _ = tokio::time::timeout(MARGIN, self.commit_files()).await;
+        let Some(journaling) = &self.state.journaling else { return Ok(()) };
+        journaling.commit().await.map_err(|error| log_errno(&error))
+    }
+
+    /// Returns the open files.
+    async fn commit_files(self) -> FsResult<Vec<Arc<OpenFile>>> {
         let (files, mut flushing) = (self.fs.table.files(), tokio::task::JoinSet::new());
         for file in files.iter().filter(|file| file.is_unsaved()) {
             let (fs, file) = (self.fs.clone(), file.clone());
-            // Data that a failure has dropped count as lost below.
+            // Data that a failure has dropped are recorded as lost.
             flushing.spawn(async move { fs.writes().write_back(&file).await.err().filter(|_| file.is_unsaved()) });
         }
-        if let Some(errno) = flushing.join_all().await.into_iter().flatten().next() {
-            return Err(errno);
-        }
+        flushing.join_all().await.into_iter().flatten().next().map_or(Ok(files), Err)
+    }
+
+    /// Returns the inodes with unreported losses once nothing is left to commit.
+    async fn commit_all(self) -> FsResult<BTreeSet<InodeId>> {
+        let files = self.commit_files().await?;
         let mut lost = BTreeSet::new();
         if let Some(journaling) = &self.state.journaling {
             let mut synced = journaling.sync(None).await;

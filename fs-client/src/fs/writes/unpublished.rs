@@ -235,6 +235,7 @@ impl Unpublished {
         attributes: &FinalAttributes,
     ) -> FsResult<Publication> {
         let (bytes, len) = (Bytes::copy_from_slice(&self.small), self.small.len() as u64);
+        self.fs.traffic.note_written(bytes.len());
         let (changes, blob) = match len {
             0 => (Vec::new(), None),
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),

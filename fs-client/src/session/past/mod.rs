@@ -24,7 +24,7 @@ use tokio::sync::OnceCell;
 
 use super::Engine;
 use crate::bookmark::{self, PastDirectory};
-use crate::config::Limits;
+use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use answers::Answers;
@@ -48,12 +48,13 @@ pub(super) struct Past {
 }
 
 impl Past {
-    pub(super) fn new(limits: &Limits) -> Past {
+    pub(super) fn new(ClientConfig { limits, handover, .. }: &ClientConfig) -> Past {
+        let (numbers, root) = Numbers::restore(*handover);
         Past {
-            numbers: Mutex::default(),
+            numbers: Mutex::new(numbers),
             recent: Mutex::default(),
             answers: Answers::new(limits.cache_entries_max / 4),
-            root: OnceCell::new(),
+            root: OnceCell::new_with(root),
         }
     }
 }
@@ -100,7 +101,8 @@ impl Engine {
     pub(super) async fn read_past(&self, subject: InodeId, mut op: ReadOp) -> Result<ReadResult> {
         let found = match &self.config.root {
             Some(root) if subject == InodeId::ROOT => {
-                self.past.root.get_or_try_init(|| self.find_root(root)).await?.clone()
+                let record = |root: &PastInode| self.config.handover.record_permanently(root.record(None));
+                self.past.root.get_or_try_init(|| async { self.find_root(root).await.inspect(record) }).await?.clone()
             }
             _ => self.past.numbers.lock().meaning(subject).ok_or(Errno::ESTALE)?,
         };
@@ -197,7 +199,7 @@ impl Engine {
             match self.read_then(home, moment, &op).await {
                 Ok(Ok(ReadAnswer::Attr(mut attr))) if attr.nlink > 0 => {
                     // Copied, so that the name does not keep a whole request alive.
-                    let view = View { top: dir.ino, name: Bytes::copy_from_slice(name), moment };
+                    let view = View { top: dir.ino, name: xxhash_rust::xxh3::xxh3_64(name), moment };
                     self.renumber_attr(&Arc::new(view), &mut attr)?;
                     return Ok(Some(attr));
                 }
@@ -227,11 +229,7 @@ impl Engine {
                 _ => return Err(Errno::ENOENT.into()),
             }
         }
-        Ok(PastInode {
-            view: Some(Arc::new(View { top: dir.ino, name: Bytes::new(), moment })),
-            ino: dir.ino,
-            home: dir.home,
-        })
+        Ok(PastInode { view: Some(Arc::new(View { top: dir.ino, name: 0, moment })), ino: dir.ino, home: dir.home })
     }
 
     fn issue(&self, view: Option<&Arc<View>>, real: NodeRef) -> Result<NodeRef> {

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use metadata::types::{InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::GroupId;
+
+use crate::handover::{Handover, Record, Recorded};
 
 const LOW_BITS: u32 = 24;
 const LOW_MASK: u64 = (1 << LOW_BITS) - 1;
@@ -24,7 +25,8 @@ const SLOTS_MAX: usize = 1 << 16;
 pub(super) struct View {
     /// The real directory at its top.
     pub(super) top: InodeId,
-    pub(super) name: Bytes,
+    /// A hash of the entry's name.
+    pub(super) name: u64,
     pub(super) moment: Moment,
 }
 
@@ -42,7 +44,8 @@ pub(super) struct PastInode {
 #[derive(Debug, Default)]
 pub(super) struct Numbers {
     slots: HashMap<PastInode, u64>,
-    meanings: BTreeMap<u64, PastInode>,
+    meanings: BTreeMap<u64, (PastInode, Recorded)>,
+    handover: Handover,
     issued: u64,
 }
 
@@ -52,7 +55,32 @@ pub fn is_past(ino: InodeId) -> bool {
     ino.birth_group() == GroupId::RESERVED
 }
 
+impl PastInode {
+    pub(super) fn record(&self, slot: Option<u64>) -> Record {
+        let view = self.view.as_ref().map(|view| (view.top, view.name, view.moment));
+        Record::Past { slot, view, ino: self.ino, home: self.home }
+    }
+}
+
 impl Numbers {
+    /// The numbers that earlier processes of the mount have issued, and the root of a mounted snapshot.
+    pub(super) fn restore(handover: Handover) -> (Numbers, Option<PastInode>) {
+        let (mut numbers, mut root) = (Numbers { handover, ..Numbers::default() }, None);
+        for record in handover.inherited() {
+            let Record::Past { slot, view, ino, home } = record else { continue };
+            let inode =
+                PastInode { view: view.map(|(top, name, moment)| Arc::new(View { top, name, moment })), ino, home };
+            if let Some(slot) = slot {
+                numbers.issued = numbers.issued.max(slot + 1);
+                numbers.insert(slot, inode);
+            } else {
+                handover.record_permanently(record);
+                root = Some(inode);
+            }
+        }
+        (numbers, root)
+    }
+
     /// The reference by which the mount knows an inode of a view. `None` when all slots are used up.
     pub(super) fn issue(&mut self, view: Option<&Arc<View>>, real: NodeRef) -> Option<NodeRef> {
         let first = PastInode { view: view.cloned(), ino: InodeId(real.ino.0 & !LOW_MASK), home: real.home };
@@ -69,17 +97,22 @@ impl Numbers {
         let slot = Some(self.issued).filter(|slot| slot + 1 < SLOTS_IN_ALL)?;
         self.issued += 1;
         if self.meanings.len() == SLOTS_MAX
-            && let Some((_, oldest)) = self.meanings.pop_first()
+            && let Some((_, (oldest, _))) = self.meanings.pop_first()
         {
             self.slots.remove(&oldest);
         }
-        self.slots.insert(first.clone(), slot);
-        self.meanings.insert(slot, first);
+        self.insert(slot, first);
         Some(slot)
     }
 
+    fn insert(&mut self, slot: u64, first: PastInode) {
+        let recorded = self.handover.record(first.record(Some(slot)));
+        self.slots.insert(first.clone(), slot);
+        self.meanings.insert(slot, (first, recorded));
+    }
+
     pub(super) fn meaning(&self, number: InodeId) -> Option<PastInode> {
-        let first = self.meanings.get(&(number.0 >> LOW_BITS & (SLOTS_IN_ALL - 1)))?;
+        let (first, _) = self.meanings.get(&(number.0 >> LOW_BITS & (SLOTS_IN_ALL - 1)))?;
         Some(PastInode { ino: InodeId(first.ino.0 | number.0 & LOW_MASK), ..first.clone() })
     }
 }
@@ -94,7 +127,7 @@ mod tests {
     #[test]
     fn each_view_has_its_own_numbers_and_forgotten_ones_are_not_reused() {
         let real = NodeRef { ino: InodeId::new(GroupId(3), 1 << 47 | 9), kind: FileKind::File, home: GroupId(2) };
-        let view = |moment| Arc::new(View { top: InodeId::ROOT, name: "v".into(), moment: Moment(moment) });
+        let view = |moment| Arc::new(View { top: InodeId::ROOT, name: 1, moment: Moment(moment) });
         let mut numbers = Numbers::default();
         let first = numbers.issue(Some(&view(0)), real).unwrap();
         assert!(is_past(first.ino) && numbers.issue(Some(&view(0)), real) == Some(first));

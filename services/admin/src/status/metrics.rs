@@ -44,6 +44,12 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
     for (name, help, value) in [
         ("node_uptime_seconds", "Time since the node started", status.uptime_ms / 1000),
         ("node_clients", "Connected clients", status.clients as u64),
+        ("node_client_read_bytes_total", "Bytes of files that the node's clients have read", status.traffic.read_bytes),
+        (
+            "node_client_written_bytes_total",
+            "Bytes of files that the node's clients have written",
+            status.traffic.written_bytes,
+        ),
         ("node_resident_bytes", "Resident memory of the node's process", storage.resident_bytes),
         ("node_log_bytes", "Size of the node's log on disk", storage.log_bytes),
         ("node_log_flushes_total", "Flushes of the log", storage.log_flushes),

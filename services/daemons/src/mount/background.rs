@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use cluster::error::{ErrorKind, Failure, Result};
 
-use crate::program::{Program, READY};
+use crate::program::{INSTALLED_VARIABLE, Program, READY, installed_path};
 
 /// How long beyond the deadline the parent waits for a background mount.
 const START_GRACE: Duration = Duration::from_secs(15);
@@ -16,6 +16,7 @@ const START_GRACE: Duration = Duration::from_secs(15);
 pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Result {
     let timeout = deadline + START_GRACE;
     let mut child = command
+        .env(INSTALLED_VARIABLE, installed_path())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -31,7 +31,7 @@ pub(super) fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
 
 /// A mount's entry in libmount's own table, `/run/mount/utab`. Without one, a plain `umount DIR` by root takes the type
 /// from statfs(2), which only says `fuse`, and never calls `umount.fuse.globalfs`.
-pub(super) struct UtabEntry(PathBuf);
+pub(super) struct UtabEntry(pub PathBuf);
 
 impl UtabEntry {
     /// Adds the entry of an existing mount. Only root can, and only root's umount(8) takes that shortcut.

@@ -1,19 +1,24 @@
-//! A mount's process, and the procedures that unmount, remount and synchronise a running mount.
+//! A mount's processes, and the procedures that unmount, remount, reload and synchronise a running mount.
 
 pub mod background;
+mod channel;
 mod end;
 pub mod host;
+pub mod keeper;
 mod log;
 pub mod observe;
 mod part;
+pub mod reload;
 pub mod remount;
 pub mod sync;
 pub mod umount;
+mod worker;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
@@ -35,6 +40,7 @@ use host::UtabEntry;
 use log::Log;
 use observe::AccessFile;
 pub use part::Part;
+pub use worker::Worker;
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -101,26 +107,45 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
     Ok(Location { cluster, is_mirror })
 }
 
-/// Mounts and serves until a signal or an unmount. `detached` is set in a background process.
-pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
-    let metrics = plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?;
+/// Mounts, or continues a mount, and serves until a signal, an unmount or a reload. `detached` is set in a background
+/// process.
+pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program) -> Result {
+    let is_successor = worker.handover.is_successor();
+    plan.client_options.handover = worker.handover;
+    plan.client_options.is_mirror = worker.is_mirror(plan.client_options.is_mirror);
+    if !is_successor {
+        fs_fuse::check_mountpoint(&plan.point)?;
+    }
+    let metrics = match worker.take("metrics") {
+        Some(listener) => Some(Server::new(listener.into()).context("taking over the port of the metrics")?),
+        None => plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?,
+    };
     plan.access_log.as_deref().map(AccessFile::check).transpose()?;
     let runtime = process::runtime()?;
     runtime.block_on(async move {
         let mut signals = process::signals()?;
         let log = Log::of(plan.log.as_deref(), &plan.client_options.region, detached)?;
+        let reopen_log = || {
+            log.reopen();
+            worker.share_log();
+        };
         let mut ended = async || {
             loop {
                 match signals.recv().await {
                     // The log was moved away, for example by logrotate(8).
-                    Some("SIGHUP") if log.is_used() => log.reopen(),
+                    Some("SIGHUP") if log.is_used() || (detached && is_successor) => reopen_log(),
                     signal => break signal.unwrap_or("a signal"),
                 }
             }
         };
         // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
         let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
-        let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
+        if has_journals
+            && !is_successor
+            && let Ok(unfinished) = mounts::note_unfinished(&plan.point)
+        {
+            worker.store("unfinished", unfinished);
+        }
         if let Some(rate) = plan.replicate {
             connect::refuse_tenant(&plan.file)?;
             // A client of its own, with none of the mount's options for waiting and reading.
@@ -132,19 +157,19 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             tokio::spawn(replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
         let (mount, attachment, mut warnings) = tokio::select! {
-            started = start(&plan) => started?,
+            started = start(&plan, worker) => started?,
             signal = ended() => {
                 return Err(Failure::new(ErrorKind::Interrupted, format!("received {signal} while mounting")));
             }
         };
-        let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
+        let _listed = has_journals.then(|| match is_successor {
+            true => Some(UtabEntry(plan.point.clone())),
+            false => UtabEntry::add(&plan.options.source, &plan.point),
+        });
         let point = plan.point.display().to_string();
-        if detached {
-            program::unbind_from_parent()?;
-        }
         warnings.extend([mount.warnings(), &host::warnings()].concat());
         warnings.extend(log.warning());
-        if plan.cluster.is_topology_unknown {
+        if plan.cluster.is_topology_unknown && !is_successor {
             warnings.push(format!(
                 "at the mount's start, {}; unmount and mount again if this region is a mirror",
                 topology::unknown(&plan.cluster)
@@ -157,26 +182,22 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             let remedy = "choose a directory on a local disk with cache_dir=, or set cache_size=0";
             warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
         }
-        let (region, pid) = (&plan.client_options.region, std::process::id());
-        let mut details = json!({ "mount": point, "region": region, "pid": pid });
+        let region = &plan.client_options.region;
+        let mut details = json!({ "mount": point, "region": region });
         if !warnings.is_empty() {
             details["warnings"] = warnings.clone().into();
         }
         if let Some(server) = metrics {
             details["metrics"] = format!("http://{}/metrics", server.address).into();
+            worker.store("metrics", &server.listener);
             let observer = mount.observer();
             server.serve_metrics(move || observe::metrics(&observer.report()))?;
         }
-        let _access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
-        program.announce(&details);
-        tokio::spawn(async {
-            while program::feed_watchdog() {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        });
+        let access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
+        worker.announce(details);
         if detached {
             program::detach_stdio()?;
-            log.reopen();
+            reopen_log();
         }
         for warning in &warnings {
             tracing::warn!("{warning}");
@@ -188,6 +209,11 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         let mut unmounted = None;
         tokio::select! {
             signal = ended() => tracing::info!(signal, "unmounting"),
+            _paused = worker.await_reload(&mount) => {
+                tracing::info!("handing the mount over to a new process");
+                drop(access_log);
+                std::process::exit(0);
+            }
             () = is_removed.notified() => {
                 tracing::error!(
                     region,
@@ -199,6 +225,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
                 unmounted = Some(waited);
             }
         }
+        worker.announce_end();
         let give_up = async {
             // Nobody waits for this process, and its journals may have the only copy of closed files.
             if has_journals && unmounted.is_some() {
@@ -220,7 +247,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
 }
 
 /// Also returns warnings about the buckets.
-async fn start(plan: &Plan) -> Result<(Mount, Attachment, Vec<String>)> {
+async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (attachment, warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
@@ -232,7 +259,18 @@ async fn start(plan: &Plan) -> Result<(Mount, Attachment, Vec<String>)> {
         ));
     }
     plan.part.select(&attachment.client).await?;
-    let mount = Mount::start(attachment.client.clone(), &plan.options, &plan.point).await?;
+    let mount = Mount::start(
+        attachment.client.clone(),
+        &plan.options,
+        &plan.point,
+        worker.inherited_mount(),
+        worker.mount_store(),
+    )
+    .await?;
+    // Programs use the mount, so it stays whether or not any node answers.
+    if worker.handover.is_successor() {
+        return Ok((mount, attachment, warnings));
+    }
     if let Err(error) = mount.client().ready().await {
         let failure = match error {
             fs_client::Error::Posix(fs_client::Errno::ENOENT) if plan.client_options.root.is_some() => Failure::new(

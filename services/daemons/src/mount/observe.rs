@@ -35,6 +35,12 @@ pub(super) fn metrics(report: &MountReport) -> String {
     let moved = moved.map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
     put(text, "mount_bytes_total", "Bytes read and written through the mount", moved);
     put(text, "mount_open_files", "Files open on the mount", [plain(report.open_files)]);
+    put(
+        text,
+        "mount_restarts_total",
+        "Replacements of the mount's process, by a reload or after a crash",
+        [plain(report.restarts)],
+    );
     let answers = report.answers.iter().map(|(kind, count)| Sample::new(&[("kind", kind)], *count as f64));
     put(text, "mount_answers_total", "Replies received from nodes; each cost one round trip", answers);
     let rtt = report

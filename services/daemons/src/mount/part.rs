@@ -21,6 +21,10 @@ impl Part {
         for (option, value) in [("subvolume", &self.subvolume), ("subdir", &self.subdir)] {
             let Some(value) = value else { continue };
             path = format!("{}/{}", path.trim_end_matches('/'), value.trim_matches('/'));
+            // The directory may have moved since.
+            if client.fs().handover().is_successor() {
+                continue;
+            }
             let refuse = |kind, problem| Err(Failure::new(kind, format!("{option}: {} {problem}", plain(&path))));
             top = match client.fs().find_directory(&path).await {
                 Ok(dir) if option == "subdir" || dir.is_subvolume_root() => Some(dir),
@@ -42,8 +46,8 @@ impl Part {
                 Err(errno) => return Err(path_failure(&path, errno.into())),
             };
         }
-        if let Some(top) = top {
-            client.fs().set_top(&path, &top);
+        if !path.is_empty() {
+            client.fs().set_top(&path, top.as_deref());
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ fn a_blob_stays_while_its_update_is_in_doubt_and_goes_when_that_is_refused() {
             fs.writes().write_settled(&file, write).await.unwrap();
             mount.cluster.doom([Fate::Late]);
             assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
-            let sequence = mount.blobs().next.load(Ordering::Relaxed) - 1;
+            let sequence = mount.blobs().sequence.issue() - 1;
             let blobs = vec![BlobId { origin: 0, writer: fs.volume.session().0, sequence }];
             fs.volume.update(FsOp::Collected { home: node.home, blobs }).await.unwrap().unwrap();
             fs.writes().flush(&file).await.unwrap();

@@ -1,0 +1,120 @@
+//! Counts and records the requests under way, and stops taking new ones for a handover.
+//!
+//! fuser cannot pause its threads, which block in read(2). So each stops after its next request, and the mount makes
+//! requests itself until all have stopped. Later ones wait in the kernel.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use fs_client::handover::{Handover, Record, Recorded};
+use fuser::RequestId;
+use parking_lot::{Condvar, Mutex};
+
+use crate::counts::RequestKind;
+
+/// `FUSE_UNIQUE_RESEND`.
+const RESENT: u64 = 1 << 63;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    handover: Handover,
+    threads: usize,
+    is_closed: AtomicBool,
+    stopped_threads: Mutex<usize>,
+    opened: Condvar,
+    /// Lock requests may wait for ever, so they are counted apart.
+    pending_locks: AtomicUsize,
+    pending_others: AtomicUsize,
+}
+
+/// A request without a reply.
+pub(crate) struct Pending {
+    gate: Arc<Gate>,
+    kind: RequestKind,
+    recorded: Recorded,
+}
+
+/// Stops its thread when it is dropped at the end of a callback, if the gate is closed.
+pub(crate) struct Passage<'a>(&'a Gate);
+
+/// Keeps the kernel's requests waiting until it is dropped.
+#[derive(Debug)]
+pub struct Paused(Arc<Gate>);
+
+impl Gate {
+    pub fn new(handover: Handover, threads: usize) -> Gate {
+        Gate { handover, threads, ..Gate::default() }
+    }
+
+    /// Call it before the request has any effect. A FORGET has no reply, and may be followed by more in one message.
+    pub fn admit(self: &Arc<Self>, kind: RequestKind, RequestId(id): RequestId) -> Option<(Pending, Passage<'_>)> {
+        if id & RESENT == 0 {
+            self.handover.note_request(id);
+        }
+        if matches!(kind, RequestKind::Forget) {
+            return None;
+        }
+        // A request that was under way in two crashes may be their cause.
+        let is_repeatable = kind.is_repeatable() && (id & RESENT == 0 || matches!(kind, RequestKind::Lock));
+        self.pending(kind).fetch_add(1, Ordering::AcqRel);
+        let recorded = self.handover.record(Record::Request { id, is_repeatable });
+        Some((Pending { gate: self.clone(), kind, recorded }, Passage(self)))
+    }
+
+    fn pending(&self, kind: RequestKind) -> &AtomicUsize {
+        if matches!(kind, RequestKind::Lock) { &self.pending_locks } else { &self.pending_others }
+    }
+
+    /// Returns once all requests that were taken are answered. If the kernel can resend them, lock requests may remain.
+    /// Safe to cancel.
+    pub async fn close(self: &Arc<Self>, mountpoint: PathBuf, can_resend: bool) -> Paused {
+        let (paused, gate) = (Paused(self.clone()), self.clone());
+        self.is_closed.store(true, Ordering::Release);
+        tokio::task::spawn_blocking(move || {
+            while gate.is_closed.load(Ordering::Acquire) && !gate.has_stopped() {
+                // No cache answers this, and it needs no group.
+                let _ = rustix::fs::getxattr(&mountpoint, fs_client::activity::REPORT_ATTRIBUTE, &mut [0_u8; 0][..]);
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        });
+        let is_none = |pending: &AtomicUsize| pending.load(Ordering::Acquire) == 0;
+        while !(self.has_stopped() && is_none(&self.pending_others) && (can_resend || is_none(&self.pending_locks))) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        paused
+    }
+
+    fn has_stopped(&self) -> bool {
+        *self.stopped_threads.lock() == self.threads
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.recorded = Recorded::default();
+        self.gate.pending(self.kind).fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl Drop for Passage<'_> {
+    fn drop(&mut self) {
+        let is_closed = || self.0.is_closed.load(Ordering::Acquire);
+        if is_closed() {
+            let mut stopped = self.0.stopped_threads.lock();
+            *stopped += 1;
+            self.0.opened.wait_while(&mut stopped, |_| is_closed());
+            *stopped -= 1;
+        }
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        let _stopped = self.0.stopped_threads.lock();
+        self.0.is_closed.store(false, Ordering::Release);
+        self.0.opened.notify_all();
+    }
+}

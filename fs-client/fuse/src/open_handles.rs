@@ -1,0 +1,91 @@
+//! The handles that the kernel holds, as a successor of this process needs them.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use fs_client::Errno;
+use fs_client::fs::{Directory, Fs, FsResult};
+use fs_client::handover::{Handover, Record, Recorded};
+use fuser::FileHandle;
+use metadata::types::InodeId;
+use parking_lot::Mutex;
+
+use crate::opening::{OpenHandle, note_opened};
+
+/// So many inodes with lost changes are named in the log.
+const LOGGED_MAX: usize = 100;
+
+#[derive(Debug)]
+pub(crate) struct OpenHandles {
+    handover: Handover,
+    open: Mutex<HashMap<u64, Open>>,
+    /// The handles for writing whose file has lost data in a crash. They fail until they are closed: a program that
+    /// went on writing would leave a gap, and many never look at the result of `close`.
+    broken: HashSet<u64>,
+}
+
+#[derive(Debug)]
+struct Open {
+    directory: Option<Arc<Directory>>,
+    _recorded: Recorded,
+}
+
+impl OpenHandles {
+    pub fn restore(fs: &Arc<Fs>) -> OpenHandles {
+        let handover = fs.handover();
+        let lost = handover.inherited().filter_map(|record| match record {
+            Record::Unsaved(ino) | Record::JournaledInode(ino) => Some(ino.0),
+            _ => None,
+        });
+        let lost: HashSet<u64> = lost.collect();
+        if !lost.is_empty() {
+            let (count, inodes) = (lost.len(), Vec::from_iter(lost.iter().take(LOGGED_MAX)));
+            tracing::error!(count, ?inodes, "the previous process has left changes uncommitted; check these files");
+        }
+        let mut handles = OpenHandles { handover, open: Mutex::default(), broken: HashSet::new() };
+        for record in handover.inherited() {
+            let Record::Handle { number, ino, may_write, is_broken } = record else { continue };
+            if is_broken || (may_write && lost.contains(&ino.0)) {
+                handles.broken.insert(number);
+            }
+            if let Some(file) = fs.table().file(ino) {
+                file.kernel_view.note_open();
+                note_opened(fs, ino, handles.add_file(ino, FileHandle(number)));
+            } else {
+                handles.add_directory(ino, FileHandle(number));
+            }
+        }
+        handles
+    }
+
+    /// Call it just before the reply that gives the handle to the kernel.
+    pub fn add_file(&self, ino: InodeId, handle: FileHandle) -> FileHandle {
+        self.add(ino, handle, None)
+    }
+
+    /// As [`OpenHandles::add_file`].
+    pub fn add_directory(&self, ino: InodeId, handle: FileHandle) -> FileHandle {
+        self.add(ino, handle, Some(Arc::new(Directory::new(ino))))
+    }
+
+    fn add(&self, ino: InodeId, handle: FileHandle, directory: Option<Arc<Directory>>) -> FileHandle {
+        let (may_write, is_broken) = (OpenHandle::may_write(handle), self.check(handle).is_err());
+        let _recorded = self.handover.record(Record::Handle { number: handle.0, ino, may_write, is_broken });
+        self.open.lock().insert(handle.0, Open { directory, _recorded });
+        handle
+    }
+
+    /// False if the previous process has removed it, and died before its reply.
+    pub fn remove(&self, handle: FileHandle) -> bool {
+        self.open.lock().remove(&handle.0).is_some()
+    }
+
+    pub fn directory(&self, handle: FileHandle) -> Option<Arc<Directory>> {
+        self.open.lock().get(&handle.0)?.directory.clone()
+    }
+
+    /// Fails for a handle that has lost data.
+    pub fn check(&self, handle: impl Into<Option<FileHandle>>) -> FsResult<()> {
+        if handle.into().is_some_and(|handle| self.broken.contains(&handle.0)) { Err(Errno::EIO) } else { Ok(()) }
+    }
+}

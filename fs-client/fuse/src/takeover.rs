@@ -1,0 +1,125 @@
+//! Continues a FUSE connection that another process has served.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fs_client::fs::Fs;
+use fs_client::handover::{Handover, Record};
+use fuser::{Config, Filesystem, INodeNo, Notifier, Session};
+use metadata::types::InodeId;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+use crate::REQUEST_BYTES_MAX;
+use crate::device::Device;
+
+const FUSE_INIT: u32 = 26;
+/// A request that was read and not yet recorded has an id this close to the latest one.
+const UNRECORDED_SPAN: u64 = 1 << 16;
+/// An invalidation that takes this long waits for a request, which only this process can answer.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The connection of a mount whose process has ended.
+#[derive(Debug)]
+pub struct Inherited {
+    /// The opened `/dev/fuse`.
+    pub device: OwnedFd,
+    /// The previous process has sent no reply since.
+    pub ended: Instant,
+}
+
+/// The kernel's side of the handshake.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Kernel {
+    pub minor: u32,
+    pub capabilities: u64,
+    pub can_resend: bool,
+}
+
+impl Kernel {
+    pub fn record(self, handover: Handover) {
+        let Kernel { minor, capabilities, can_resend } = self;
+        handover.record_permanently(Record::Kernel { minor, capabilities, can_resend });
+    }
+
+    pub fn inherited(handover: Handover) -> io::Result<Kernel> {
+        let found = handover.inherited().find_map(|record| match record {
+            Record::Kernel { minor, capabilities, can_resend } => Some(Kernel { minor, capabilities, can_resend }),
+            _ => None,
+        });
+        found.ok_or_else(|| io::Error::other("the previous process has not recorded the FUSE handshake"))
+    }
+
+    /// fuser starts a session only with a handshake, which the kernel does not repeat. So it gets a copy through a
+    /// socket, and the device then takes the socket's place.
+    #[allow(unsafe_code)]
+    pub fn resume<F: Filesystem>(self, filesystem: F, device: &OwnedFd, config: Config) -> io::Result<Session<F>> {
+        // `fuse_in_header`, and `fuse_init_in` from the eleventh word on.
+        let (mut init, flags) = ([0_u32; 26], self.capabilities);
+        (init[0], init[1]) = (size_of_val(&init) as u32, FUSE_INIT);
+        let extended = if flags >> 32 == 0 { 0 } else { fuser::InitFlags::FUSE_INIT_EXT.bits() };
+        init[10..15].copy_from_slice(&[
+            7,
+            self.minor,
+            REQUEST_BYTES_MAX,
+            (flags | extended) as u32,
+            (flags >> 32) as u32,
+        ]);
+        let (kernel, socket) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        rustix::io::write(&kernel, init.map(u32::to_ne_bytes).as_flattened())?;
+        let session = Session::from_fd(filesystem, socket, config.acl, config)?;
+        // SAFETY: both descriptors stay open and keep their owners, and no thread uses the session yet.
+        if unsafe { libc::dup3(device.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(session)
+    }
+
+    /// Fails the unanswered requests that may have had an effect, and has the kernel send the others again if it can.
+    pub fn settle_requests(self, handover: Handover, device: &Device) {
+        for record in handover.inherited() {
+            if let Record::Request { id, is_repeatable } = record
+                && !(is_repeatable && self.can_resend)
+            {
+                device.fail(id);
+            }
+        }
+        if self.can_resend {
+            // This fails if the mount has ended meanwhile, and the session then ends too.
+            let _ = device.resend();
+            return;
+        }
+        // Odd ids are those of interrupts.
+        let latest = handover.inherited_request();
+        for id in (latest.saturating_sub(UNRECORDED_SPAN).max(2)..latest + UNRECORDED_SPAN).step_by(2) {
+            device.fail(id);
+        }
+    }
+}
+
+/// Ends the previous process's leases on attributes. The pages of open files follow in the background.
+pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, notifier: Notifier) -> io::Result<()> {
+    let numbers = fs.handover().inherited().filter_map(|record| match record {
+        Record::Inode { node, .. } => Some(node.ino.0),
+        Record::Alias { number, ino, .. } if number != ino.0 => Some(number),
+        _ => None,
+    });
+    let files = Vec::from_iter(fs.table().files().iter().map(|file| INodeNo(file.ino.0)));
+    let (progress, steps) = crossbeam_channel::bounded(1);
+    std::thread::Builder::new().name("fuse-takeover".into()).spawn(move || {
+        // The kernel may have forgotten an inode, which is harmless.
+        for (count, number) in [InodeId::ROOT.0].into_iter().chain(numbers).enumerate() {
+            let _ = device.forget_attributes(number);
+            if count.is_multiple_of(1024) {
+                let _ = progress.try_send(());
+            }
+        }
+        drop(progress);
+        for file in files {
+            let _ = notifier.inval_inode(file, 0, 0);
+        }
+    })?;
+    while steps.recv_timeout(STALL_TIMEOUT).is_ok() {}
+    Ok(())
+}

@@ -1,0 +1,210 @@
+//! The state with which another process continues a mount, after an upgrade or a crash.
+//!
+//! Each part of the client keeps its [`Record`]s up to date in shared memory, and starts from its predecessor's. The
+//! successor continues the same session, so the groups keep its locks and its removed files. File contents are not
+//! recorded: an upgrade commits them first, and after a crash their loss is reported.
+
+mod record;
+mod slots;
+
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use parking_lot::Mutex;
+
+pub use record::{FORMAT, Record, Series};
+pub use slots::SLOT_BYTES;
+use slots::Slots;
+
+const RECORDS_MAX: u32 = 1 << 25;
+/// See [`Handover::first_number`].
+const NUMBER_BITS: u32 = 44;
+/// Processes that one mount can have, one after the other.
+const GENERATIONS_MAX: u64 = 1 << (u64::BITS - NUMBER_BITS);
+
+/// One process's records and those of its predecessor. The default has none, for clients that are no mounts.
+#[derive(Clone, Copy, Default)]
+pub struct Handover(Option<&'static Shared>);
+
+struct Shared {
+    slots: Slots,
+    generation: u64,
+    session: u64,
+    inherited: Mutex<Arc<[Record]>>,
+    inherited_request: u64,
+}
+
+/// Keeps a record until it is dropped.
+#[derive(Default)]
+#[must_use]
+pub struct Recorded(Option<(&'static Slots, u32)>);
+
+impl Handover {
+    /// Call it once in a process. `generation` counts the processes that were started for the mount before this one.
+    pub fn create(generation: u64, predecessor: Option<OwnedFd>) -> io::Result<Handover> {
+        if generation >= GENERATIONS_MAX {
+            return Err(io::Error::other("the mount's process was restarted too often"));
+        }
+        let read = |memory: OwnedFd| slots::read(&memory.into(), |bytes| postcard::from_bytes(bytes).ok());
+        let (inherited, inherited_request) = predecessor.map(read).transpose()?.unwrap_or_default();
+        let session =
+            inherited.iter().find_map(|record| if let Record::Session(id) = record { Some(*id) } else { None });
+        let (slots, session) = (Slots::create(RECORDS_MAX)?, session.unwrap_or_else(rand::random));
+        let shared = Shared { slots, generation, session, inherited: Mutex::new(inherited.into()), inherited_request };
+        let handover = Handover(Some(Box::leak(Box::new(shared))));
+        handover.record_permanently(Record::Session(session));
+        handover.note_request(inherited_request);
+        Ok(handover)
+    }
+
+    /// The memory for a successor. `None` if it lacks records.
+    pub fn descriptor(self) -> Option<BorrowedFd<'static>> {
+        self.0.filter(|shared| !shared.slots.has_overflowed()).map(|shared| shared.slots.descriptor())
+    }
+
+    pub fn is_enabled(self) -> bool {
+        self.0.is_some()
+    }
+
+    pub fn generation(self) -> u64 {
+        self.0.map_or(0, |shared| shared.generation)
+    }
+
+    /// True if the process continues a mount.
+    pub fn is_successor(self) -> bool {
+        self.generation() > 0
+    }
+
+    /// Greater than all numbers of commands, journals and handles that earlier processes have issued.
+    pub fn first_number(self) -> u64 {
+        self.generation() << NUMBER_BITS
+    }
+
+    /// See [`Record::Session`]. Other clients get a new one each time.
+    pub(crate) fn session(self) -> u64 {
+        self.0.map_or_else(crate::session::random, |shared| shared.session)
+    }
+
+    /// The predecessor's records, until [`Handover::discard_inherited`].
+    pub fn inherited(self) -> impl Iterator<Item = Record> {
+        let all = self.0.map(|shared| shared.inherited.lock().clone()).unwrap_or_default();
+        (0..all.len()).map(move |at| all[at])
+    }
+
+    pub fn discard_inherited(self) {
+        if let Some(shared) = self.0 {
+            *shared.inherited.lock() = Arc::default();
+        }
+    }
+
+    /// Notes the kernel's latest request.
+    pub fn note_request(self, id: u64) {
+        if let Some(shared) = self.0 {
+            shared.slots.set_mark(id);
+        }
+    }
+
+    /// The predecessor's last [`Handover::note_request`].
+    pub fn inherited_request(self) -> u64 {
+        self.0.map_or(0, |shared| shared.inherited_request)
+    }
+
+    pub fn record(self, record: Record) -> Recorded {
+        let encode = |slot: &mut [u8]| postcard::to_slice(&record, slot).ok().map(|used| used.len());
+        Recorded(self.0.and_then(|shared| Some((&shared.slots, shared.slots.insert(encode)?))))
+    }
+
+    pub fn record_permanently(self, record: Record) {
+        std::mem::forget(self.record(record));
+    }
+}
+
+impl Drop for Recorded {
+    fn drop(&mut self) {
+        if let Some((slots, slot)) = self.0 {
+            slots.remove(slot);
+        }
+    }
+}
+
+/// Records that are replaced together.
+#[derive(Debug, Default)]
+pub(crate) struct RecordList {
+    handover: Handover,
+    records: Vec<(Record, Recorded)>,
+}
+
+impl RecordList {
+    pub fn new(handover: Handover) -> RecordList {
+        RecordList { handover, records: Vec::new() }
+    }
+
+    pub fn contains(&self, record: Record) -> bool {
+        self.records.iter().any(|(known, _)| *known == record)
+    }
+
+    pub fn push(&mut self, record: Record) {
+        self.records.push((record, self.handover.record(record)));
+    }
+
+    /// Writes only the records that differ from those in their places.
+    pub fn set(&mut self, records: impl IntoIterator<Item = Record>) {
+        // Dropped last, because a record may only be moving to a later place.
+        let (mut replaced, mut len) = (Vec::new(), 0);
+        for record in records {
+            match self.records.get_mut(len) {
+                Some((known, _)) if *known == record => {}
+                Some(old) => replaced.push(std::mem::replace(old, (record, self.handover.record(record)))),
+                None => self.push(record),
+            }
+            len += 1;
+        }
+        self.records.truncate(len);
+    }
+}
+
+/// Issues the numbers of a [`Series`], from 1.
+#[derive(Debug)]
+pub struct Counter {
+    handover: Handover,
+    series: Series,
+    latest: Mutex<(u64, Recorded)>,
+}
+
+impl Counter {
+    pub fn new(handover: Handover, series: Series) -> Counter {
+        let issued = handover.inherited().filter_map(|record| match record {
+            Record::Issued(of, number) if of == series => Some(number),
+            _ => None,
+        });
+        let latest = issued.max().unwrap_or(0);
+        Counter { handover, series, latest: Mutex::new((latest, handover.record(Record::Issued(series, latest)))) }
+    }
+
+    pub fn issue(&self) -> u64 {
+        let mut latest = self.latest.lock();
+        *latest = (latest.0 + 1, self.handover.record(Record::Issued(self.series, latest.0 + 1)));
+        latest.0
+    }
+}
+
+impl PartialEq for Handover {
+    fn eq(&self, other: &Handover) -> bool {
+        self.0.map(std::ptr::from_ref) == other.0.map(std::ptr::from_ref)
+    }
+}
+
+impl Eq for Handover {}
+
+impl fmt::Debug for Handover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Handover").field(&self.generation()).finish()
+    }
+}
+
+impl fmt::Debug for Recorded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Recorded").field(&self.0.map(|(_, slot)| slot)).finish()
+    }
+}

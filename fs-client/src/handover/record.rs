@@ -1,0 +1,100 @@
+//! What a mount's process records for its successor.
+
+use metadata::subvolume::Label;
+use metadata::types::{InodeId, NodeRef};
+use multicast::Moment;
+use multicast::ids::{GroupId, LogIndex};
+use serde::{Deserialize, Serialize};
+
+/// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
+pub const FORMAT: u32 = 1;
+
+/// One fact. Add variants only at the end, and change none.
+///
+/// A new version of a record is written before the old one is removed, so a successor may find both. Either is valid,
+/// because no program had been told of the change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// The session's id, or the nonce from which a tenant's is derived.
+    Session(u64),
+    /// The session may be registered in this group.
+    Registered(GroupId),
+    /// A group's part of the vector clock.
+    Clock { group: GroupId, index: LogIndex, effects: LogIndex },
+    /// The vector clock's moment.
+    Moment(Moment),
+    /// The latest number of a series.
+    Issued(Series, u64),
+    /// The directory that the mount shows, if that is not the root.
+    Top(InodeId),
+    /// An entry of the inode table.
+    Inode {
+        node: NodeRef,
+        placement: GroupId,
+        waits_for_copies: bool,
+        label: Option<Label>,
+        lookups: u64,
+        orphan: bool,
+        stands_for: Option<InodeId>,
+    },
+    /// One of the kernel's numbers for a directory.
+    Alias { number: u64, ino: InodeId, lookups: u64 },
+    /// The meaning of a range of numbers below `.snapshots`; without a slot, that of a mounted snapshot's root.
+    Past { slot: Option<u64>, view: Option<(InodeId, u64, Moment)>, ino: InodeId, home: GroupId },
+    /// An open file or directory. A broken one has lost data with an earlier process.
+    Handle { number: u64, ino: InodeId, may_write: bool, is_broken: bool },
+    /// An owner may hold locks, and has last asked through this handle.
+    Lock { ino: InodeId, owner: u64, handle: u64 },
+    /// An open file has data that exist only in the process.
+    Unsaved(InodeId),
+    /// A flush has dropped data of an open file, and so many handles have been told.
+    Loss { ino: InodeId, errno: i32, reported: usize },
+    /// A journal has a change of this inode that is not committed.
+    JournaledInode(InodeId),
+    /// Such a change was lost, and no `fsync` has reported that.
+    LostInode(InodeId),
+    /// This login or service may have built on such a change.
+    JournaledOrigin(u64),
+    /// The kernel's side of the FUSE handshake.
+    Kernel { minor: u32, capabilities: u64, can_resend: bool },
+    /// A request of the kernel that has no reply yet.
+    Request { id: u64, is_repeatable: bool },
+    /// The mount has begun as one of a mirror.
+    Mirror,
+}
+
+/// Numbers that a mount must never issue twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Series {
+    Blob,
+    Alias,
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use metadata::types::FileKind;
+
+    use super::*;
+    use crate::handover::SLOT_BYTES;
+
+    #[test]
+    fn records_fit_their_slots_and_keep_their_encoding() {
+        let (most, ino, home) = (u64::MAX, InodeId(u64::MAX), GroupId(u16::MAX));
+        let inode = Record::Inode {
+            node: NodeRef { ino, kind: FileKind::Directory, home },
+            placement: home,
+            waits_for_copies: true,
+            label: Some(Label(u32::MAX)),
+            lookups: most,
+            orphan: true,
+            stands_for: Some(ino),
+        };
+        let past = Record::Past { slot: Some(most), view: Some((ino, most, Moment(most))), ino, home };
+        let encoded = [inode, past, Record::Mirror].map(|record| {
+            let mut slot = [0; SLOT_BYTES - 1];
+            (postcard::to_slice(&record, &mut slot).unwrap().len(), slot[0])
+        });
+        assert_eq!(encoded, [(47, 6), (56, 8), (1, 18)]);
+    }
+}

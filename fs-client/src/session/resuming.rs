@@ -1,0 +1,91 @@
+//! The session's part of a [handover](crate::handover): its clock, and the groups in which it is registered.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client_core::session::Session;
+use metadata::journal::{Batch, JOURNAL_LEVEL};
+use metadata::op::FsOp;
+use multicast::ids::{GroupId, SessionId, VectorClock};
+use parking_lot::Mutex;
+
+use super::Engine;
+use super::volume::Volume;
+use crate::config::Durability;
+use crate::error::{ErrorClass, Result};
+use crate::handover::{Handover, Record, RecordList};
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct SessionRecords {
+    clock: Option<Mutex<RecordList>>,
+    groups: Mutex<RecordList>,
+}
+
+impl SessionRecords {
+    /// Also makes the session depend on all that the previous process has seen.
+    pub fn restore(handover: Handover, session: &Session) -> SessionRecords {
+        let list = || Mutex::new(RecordList::new(handover));
+        let records = SessionRecords { clock: handover.is_enabled().then(list), groups: list() };
+        let mut clock = VectorClock::new();
+        for record in handover.inherited() {
+            match record {
+                Record::Registered(group) => records.note_group(group),
+                Record::Moment(moment) => clock.advance_moment(moment),
+                Record::Clock { group, index, effects } => {
+                    clock.advance(group, index);
+                    if effects.0 > 0 {
+                        // This process knows no outcome of them, so they count as another session's.
+                        clock.advance_effects(group, effects, SessionId(!session.id().0));
+                    }
+                }
+                _ => {}
+            }
+        }
+        session.depend(&clock);
+        records.note_clock(session);
+        records
+    }
+
+    pub fn note_clock(&self, session: &Session) {
+        let Some(mut records) = self.clock.as_ref().map(Mutex::lock) else { return };
+        let clock = session.progress().clock();
+        let only_effects = clock.iter_effects().filter(|(group, _)| clock.index(*group).0 == 0);
+        let part = |(group, _)| Record::Clock { group, index: clock.index(group), effects: clock.effects(group) };
+        records.set(clock.iter().chain(only_effects).map(part).chain([Record::Moment(clock.moment())]));
+    }
+
+    pub fn note_group(&self, group: GroupId) {
+        let mut groups = self.groups.lock();
+        if !groups.contains(Record::Registered(group)) {
+            groups.push(Record::Registered(group));
+        }
+    }
+}
+
+impl Engine {
+    /// Registers wherever the previous process had: those groups wait for this session's keep-alives and holdings. Call
+    /// it once the open files are known, or the removed ones among them are released.
+    pub(crate) fn resume(self: &Arc<Self>) {
+        for record in self.config.handover.inherited() {
+            let Record::Registered(group) = record else { continue };
+            let engine = self.clone();
+            tokio::spawn(async move {
+                while engine.resume_in(group).await.is_err_and(|error| error.class() == ErrorClass::Retry) {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+            });
+        }
+    }
+
+    async fn resume_in(&self, home: GroupId) -> Result<()> {
+        self.open_session(home).await?;
+        if self.config.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
+            // An empty journal ends the previous process's, whose leases would otherwise have to time out.
+            let (journal, entries, requests) = (self.config.handover.first_number(), Vec::new(), Vec::new());
+            let _ =
+                self.update(FsOp::Batch(Batch { home, journal, begins: true, entries, requests, ends: true })).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! Has running mounts continue with the installed program.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
+use fs_client::handover::FORMAT;
+use fs_fuse::mounts::{self, MountEntry};
+use fs_fuse::{Control, ProcessReport};
+use rustix::io::Errno;
+
+use super::Plan;
+
+/// Longer than a keeper tries to start a worker, and then the previous one.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// One entry for each mount that this user has made.
+pub fn own_mounts() -> Result<Vec<MountEntry>> {
+    let (user, mut found) = (rustix::process::getuid().as_raw(), Vec::<MountEntry>::new());
+    for entry in mounts::table()? {
+        let is_own = entry.fs_type == mounts::FS_TYPE && entry.owner.is_some_and(|(owner, _)| owner == user);
+        if is_own && entry.root.as_os_str() == "/" && !found.iter().any(|known| known.is_same_mount(&entry)) {
+            found.push(entry);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the mount's new process.
+pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
+    let refuse =
+        |kind, why: &str| Failure::new(kind, format!("{} was not reloaded: {}", entry.point.display(), plain(why)));
+    let ask = |control| -> Result<ProcessReport> {
+        let answer = entry.ask(control, ANSWER_TIMEOUT).map_err(|errno| match errno {
+            Errno::NODATA | Errno::OPNOTSUPP => {
+                refuse(ErrorKind::Conflict, "its release cannot do that; unmount and mount it instead")
+            }
+            Errno::PERM | Errno::ACCESS => {
+                refuse(ErrorKind::NotPermitted, "only root and its owner may do that, at its mount point")
+            }
+            Errno::TIMEDOUT => refuse(ErrorKind::TimedOut, "its process does not answer; see its log"),
+            errno => refuse(ErrorKind::Other, &format!("{errno}; see its log, and mount it again if it has ended")),
+        })?;
+        Ok(serde_json::from_slice(&answer).context("reading the mount's answer")?)
+    };
+    let mut report = ask(Control::Reload)?;
+    while !report.is_settled {
+        std::thread::sleep(POLL_INTERVAL);
+        report = ask(Control::Process)?;
+    }
+    match &report.problem {
+        Some(problem) => Err(refuse(ErrorKind::Other, problem)),
+        None => Ok(report),
+    }
+}
+
+/// Fails if this program could not continue a mount whose records have this format.
+pub fn check(plan: &Plan, format: u32) -> Result {
+    if format > FORMAT {
+        return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
+    }
+    plan.cluster.identity(plan.client_options.role, &plan.client_options.identity).map(drop)
+}
