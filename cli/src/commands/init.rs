@@ -70,6 +70,15 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     if args.encrypt {
         tell!("globalfs: {}", admin::access::keys::warning(&cluster));
     }
+    if plan
+        .buckets
+        .iter()
+        .any(|bucket| !bucket.allow_http && bucket.endpoint.iter().any(|url| url.starts_with("http://")))
+    {
+        tell!(
+            "globalfs: nodes and mounts refuse an http:// endpoint: add `allow_http = true` to the bucket in cluster.toml"
+        );
+    }
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
         say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));

@@ -109,7 +109,12 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
         let places = places.unwrap_or_default();
-        piece.stored_in = places.stored.iter().map(|number| region_name(cluster, *number)).collect();
+        piece.stored_in = places
+            .stored
+            .iter()
+            .filter(|number| !cluster.is_removed(**number))
+            .map(|number| region_name(cluster, *number))
+            .collect();
         piece.pending_in = places.pending.iter().map(|(number, _)| region_name(cluster, *number)).collect();
     }
     Ok(all)

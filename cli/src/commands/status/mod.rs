@@ -96,7 +96,9 @@ fn as_tables(
     text.push_str(&remarks::following_regions(cluster, groups));
     text.push_str(&remarks::used_and_stored(nodes, groups));
     text.push_str(&remarks::backup(cluster, nodes, groups));
-    text.push_str(&remarks::lags(cluster, &lag::all(cluster, nodes, groups)));
+    let (outage, mut lags) = (status::outage::Outage::of(cluster, nodes, groups), lag::all(cluster, nodes, groups));
+    lags.retain(|lag| !outage.has_region(lag.region) && !outage.has_stopped(lag.group));
+    text.push_str(&remarks::lags(cluster, &lags));
     text.push_str(&remarks::missing_copies(cluster, nodes, groups, files));
     let unfinished: Vec<_> = groups
         .iter()
@@ -111,6 +113,9 @@ fn as_tables(
     text.push_str(&remarks::transfers(cluster, nodes));
     text.push_str(&remarks::connectivity(nodes));
     text.push_str(&remarks::of_nodes(nodes));
+    for alarm in outage.alarms(cluster) {
+        text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
+    }
     for (what, action) in halts::findings(nodes) {
         text.push_str(&format!("\n{}\n{action}\n", red(&what)));
     }

@@ -58,12 +58,13 @@ impl Browser {
 
     fn await_text(&mut self, text: &str) {
         eventually(PATIENCE, text, || self.ask("document.body.innerText").as_str()?.contains(text).then_some(()));
-        assert_eq!(self.ask("document.documentElement.scrollWidth <= 390"), true, "the page is wider than a phone");
+        assert_eq!(self.ask("[...document.querySelectorAll('html, .scroll')].every(box => box.scrollWidth <= Math.min(box.clientWidth, 390))"), true, "the page is wider than a phone");
     }
 
     fn click(&mut self, selector: &str) {
         let middle = format!(
-            "{{ const box = document.querySelector({selector:?}).getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }}"
+            "{{ const node = document.querySelector({selector:?}); node.scrollIntoView(); \
+             const box = node.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }}"
         );
         let at = self.ask(&middle);
         for kind in ["mousePressed", "mouseReleased"] {
@@ -89,6 +90,17 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
     let cluster = Cluster::up(Options { extra: vec![format!("--console={port}")], ..Options::wan("geo3-fast") });
     fs::create_dir(cluster.path("us", "us").join(MARKUP)).unwrap();
     cluster.globalfs_ok(&["place", "set", &format!("/us/{MARKUP}"), "--group", "eu"]);
+    cluster.globalfs_ok(&["subvolume", "create", "/us/team", "--bytes", "10MiB"]);
+    cluster.globalfs_ok(&["snapshot", "create", "/", "monday"]);
+    cluster.globalfs_ok(&[
+        "cache",
+        "add",
+        "eu-c1",
+        "--region",
+        "eu",
+        "--address",
+        &format!("127.0.0.1:{}", free_port()),
+    ]);
     let mut browser = Browser::start(&cluster.folder().join("browser"));
     browser.call(
         "Emulation.setDeviceMetricsOverride",
@@ -101,11 +113,21 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
             .ask("[...document.querySelectorAll('svg > text')].filter(text => / ms$/.test(text.textContent)).length"),
         3
     );
+    eventually(PATIENCE, "the writes in a chart", || {
+        fs::write(cluster.path("us", "us/load"), [1; 100_000]).unwrap();
+        browser.ask("document.querySelector('.legend span')?.innerText").as_str()?.ends_with("iB/s").then_some(())
+    });
     browser.click("svg a[href$='/eu']");
     browser.await_text("Nodes in eu");
-    for (view, text) in
-        [("groups", "Lag of each region"), ("buckets", "working"), ("mounts", "mnt/us pid"), ("placements", MARKUP)]
-    {
+    for (view, text) in [
+        ("groups", "Lag of each region"),
+        ("buckets", "working"),
+        ("buckets", "of 10.0 MiB"),
+        ("mirrors", "eu-c1"),
+        ("snapshots", "monday"),
+        ("mounts", "mnt/us pid"),
+        ("placements", MARKUP),
+    ] {
         browser.click(&format!("nav a[href='#{view}']"));
         browser.await_text(text);
     }
@@ -119,7 +141,8 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
     assert_ne!(browser.ask(colour), light);
 
     cluster.kill_for_good(&["ap-1"]);
-    browser.await_text("group ap has no primary");
+    browser.await_text("region ap is down: none of its nodes answers, and group ap has no primary");
+    assert_eq!(browser.ask("document.querySelectorAll('#alarms li').length"), 1);
     for (view, text) in [("groups", "0/1"), ("buckets", "not probed"), ("overview", "0/1 up")] {
         browser.click(&format!("nav a[href='#{view}']"));
         browser.await_text(text);

@@ -3,6 +3,7 @@
 use cluster::config::Cluster;
 use serde::Serialize;
 
+use super::outage::Outage;
 use super::{GroupView, NodeReport, backup, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
 use crate::names::region_name;
 
@@ -23,15 +24,28 @@ pub struct Alarm {
 /// All findings, problems first.
 pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
-    let problems = problems(cluster, nodes, groups).into_iter().map(alarm(true));
+    let outage = Outage::of(cluster, nodes, groups);
+    let problems = problems(cluster, nodes, groups, &outage).into_iter().map(alarm(true));
     let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm { is_problem: true, what, action });
-    let warnings = warnings(nodes, groups).into_iter().map(alarm(false));
-    halts.chain(problems).chain(voters::alarms(cluster, groups)).chain(warnings).collect()
+    let warnings = warnings(nodes, groups, &outage).into_iter().map(alarm(false));
+    outage
+        .alarms(cluster)
+        .into_iter()
+        .chain(halts)
+        .chain(problems)
+        .chain(voters::alarms(cluster, groups))
+        .chain(warnings)
+        .collect()
 }
 
-fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
+fn problems(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    outage: &Outage<'_>,
+) -> Vec<(String, &'static str)> {
     let mut found = Vec::new();
-    for node in nodes {
+    for node in nodes.iter().filter(|node| !outage.has_region(node.region)) {
         let name = node.name;
         match node.answer.as_ref().map(|status| &status.failure) {
             Err(down) => found.push((
@@ -49,7 +63,7 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
     }
     for view in groups {
         let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
-        if !view.has_primary {
+        if !view.has_primary && !outage.has_stopped(name) {
             let action = if halts::has_any(nodes, view.group.id.0) {
                 "Start any voter that is down, and see the alarms about the group's halted replicas."
             } else {
@@ -71,16 +85,23 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
     }
     for (group, missing) in copies::missing(cluster, groups).filter(|(_, one)| one.failed > 0 || one.failure.is_some())
     {
-        let what = format!("copies of group {group} to {} fail", region_name(cluster, missing.region));
+        let region = region_name(cluster, missing.region);
+        if outage.has_region(&region) || outage.has_stopped(group) {
+            continue;
+        }
+        let what = format!("copies of group {group} to {region} fail");
         found.push((what, "`globalfs data status` names the files and the reasons."));
     }
     for lag in lag::all(cluster, nodes, groups).iter().filter(|lag| lag.time > cluster.timeouts.lag) {
+        if outage.has_region(lag.region) || outage.has_stopped(lag.group) {
+            continue;
+        }
         let what = format!("{} is {} s behind group {}", lag.region, lag.time.as_secs(), lag.group);
         found.push((what, "Check the link between the regions, and the disks of the nodes there."));
     }
     let action =
         "The backup needs all groups and their buckets, and history grows meanwhile. See `globalfs backup status`.";
-    found.extend(backup::delay(cluster, groups).map(|what| (what, action)));
+    found.extend(backup::delay(cluster, groups).filter(|_| !outage.has_stopped_any()).map(|what| (what, action)));
     for region in cluster.regions.iter().filter(|region| region.lost.is_some()) {
         let what = format!("{} was given up, so no blob is deleted", region.name);
         found.push((what, "Run `globalfs region return`, or remove the region."));
@@ -88,9 +109,13 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
     found
 }
 
-fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
+fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<'_>) -> Vec<(String, &'static str)> {
     let mut found = clocks::warnings(nodes, groups);
-    found.extend(backup::failures(nodes).map(|what| (what, "Check the bucket, and the node's `content.keys`.")));
+    found.extend(
+        backup::failures(nodes)
+            .filter(|_| !outage.has_stopped_any())
+            .map(|what| (what, "Check the bucket, and the node's `content.keys`.")),
+    );
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
         if let Some(key) = status.access.keys_in_use.iter().find(|key| !status.backup.keys.contains(key)) {
@@ -111,7 +136,9 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, 
         if let Some(problem) = &status.storage.log_problem {
             found.push((format!("{name}: {problem}"), "Start or remove the member that the log is kept for."));
         }
-        if let Some(problem) = status.collector.as_ref().and_then(|collector| collector.problem.as_ref()) {
+        if let Some(problem) = status.collector.as_ref().and_then(|collector| collector.problem.as_ref())
+            && !outage.has_stopped_any()
+        {
             found.push((format!("{name} cannot delete blobs: {problem}"), "Collection needs every group and bucket."));
         }
     }
@@ -120,7 +147,7 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, 
         found.push((what, "Run `globalfs data scrub`."));
     }
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
-        if best.unfinished.iter().any(|command| command.elapsed_ms > WAIT_MS_MAX) {
+        if best.unfinished.iter().any(|command| command.elapsed_ms > WAIT_MS_MAX) && !outage.has_stopped_any() {
             let what = format!("commands of group {} wait for another group", view.group.name);
             found.push((
                 what,

@@ -10,7 +10,8 @@ use crate::follow;
 pub(super) fn as_json(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Value> {
     let one = |region: &Region| {
         json!({
-            "name": region.name, "follow": region.follows(), "missing": missing(cluster, region, groups),
+            "name": region.name, "follow": region.follows(), "mirror": region.is_read_only(),
+            "missing": missing(cluster, region, groups),
         })
     };
     cluster.regions.iter().map(one).collect()

@@ -9,6 +9,7 @@ pub mod halts;
 pub mod lag;
 pub mod links;
 pub mod metrics;
+pub mod outage;
 pub mod space;
 pub mod voters;
 

@@ -1,8 +1,13 @@
 //! The console: a page that shows the cluster, served by a node. It can change nothing.
 
-use std::time::Duration;
+mod timeline;
 
-use admin::{explain, status};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use admin::history::{self, snapshots};
+use admin::{explain, status, subvolume};
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
@@ -16,20 +21,24 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::http::{Identities, Page, Server};
+use timeline::{Timeline, Totals};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between queries to the cluster, however many pages are open.
 const STATUS_LASTS: Duration = Duration::from_secs(1);
-const PLACEMENTS_LAST: Duration = Duration::from_secs(10);
-const PLACEMENTS_TIMEOUT: Duration = Duration::from_secs(8);
+const SEARCH_LASTS: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// The search depth for placed directories, and the maximum number of them whose costs are shown.
 const PLACEMENTS_DEPTH: usize = 3;
 const COSTS_MAX: usize = 100;
 
-const FILES: [(&str, &str, &str); 3] = [
+const FILES: [(&str, &str, &str); 6] = [
     ("/", "text/html; charset=utf-8", include_str!("index.html")),
     ("/console.css", "text/css; charset=utf-8", include_str!("console.css")),
     ("/console.js", "text/javascript; charset=utf-8", include_str!("console.js")),
+    ("/elements.js", "text/javascript; charset=utf-8", include_str!("elements.js")),
+    ("/pictures.js", "text/javascript; charset=utf-8", include_str!("pictures.js")),
+    ("/views.js", "text/javascript; charset=utf-8", include_str!("views.js")),
 ];
 
 /// A document with the time at which it was made.
@@ -42,8 +51,17 @@ struct Console {
     node: Node,
     cluster: watch::Receiver<Cluster>,
     client: Mutex<Option<(MadeFor, Client)>>,
+    documents: Documents,
+}
+
+#[derive(Default)]
+struct Documents {
     status: Kept,
     placements: Kept,
+    subvolumes: Kept,
+    snapshots: Kept,
+    caches: Kept,
+    timeline: RefCell<Timeline>,
 }
 
 /// Serves the console until the process ends, and returns its URL. Beyond loopback a browser needs a certificate.
@@ -53,8 +71,8 @@ pub fn serve(server: Server, node: Node, cluster: watch::Receiver<Cluster>) -> R
     // Read for each connection, so that renewals and revocations count at once.
     let identities: Identities = Box::new(move || present.borrow().identity(net::Role::Node, &name));
     server.serve((!is_local).then_some(identities), move || {
-        let console =
-            Console { node, cluster, client: Mutex::default(), status: Kept::default(), placements: Kept::default() };
+        let console = Rc::new(Console { node, cluster, client: Mutex::default(), documents: Documents::default() });
+        tokio::task::spawn_local(console.clone().sample());
         async move |path: &str| console.page(path).await
     })?;
     Ok(url)
@@ -62,11 +80,18 @@ pub fn serve(server: Server, node: Node, cluster: watch::Receiver<Cluster>) -> R
 
 impl Console {
     async fn page(&self, path: &str) -> Option<Page> {
+        let kept = &self.documents;
         let document = match path {
             "/status.json" => {
-                self.kept(&self.status, STATUS_LASTS, async |client, cluster| self.status(client, cluster).await).await
+                self.kept(&kept.status, STATUS_LASTS, async |client, cluster| self.status(client, cluster).await).await
             }
-            "/placements.json" => self.kept(&self.placements, PLACEMENTS_LAST, placements).await,
+            "/placements.json" => self.kept(&kept.placements, SEARCH_LASTS, placements).await,
+            "/subvolumes.json" => self.kept(&kept.subvolumes, SEARCH_LASTS, subvolumes).await,
+            "/snapshots.json" => self.kept(&kept.snapshots, SEARCH_LASTS, snapshots).await,
+            "/caches.json" => {
+                self.kept(&kept.caches, SEARCH_LASTS, async |_, cluster| self.caches(cluster).await).await
+            }
+            "/timeline.json" => serde_json::to_vec(&kept.timeline).ok()?.into(),
             _ => {
                 return FILES
                     .iter()
@@ -77,16 +102,37 @@ impl Console {
         Some(("application/json", document))
     }
 
-    async fn kept(&self, kept: &Kept, lasts: Duration, make: impl AsyncFnOnce(&Client, &Cluster) -> Value) -> Bytes {
+    /// Runs whether or not a page is open, so that one that is opened after an incident shows it.
+    async fn sample(self: Rc<Self>) {
+        loop {
+            let (next, cluster) = (Instant::now() + timeline::INTERVAL, self.cluster.borrow().clone());
+            if let Ok(client) = self.client(&cluster).await {
+                let nodes = status::ask(&client, &cluster, NODE_TIMEOUT * 2).await;
+                let totals =
+                    nodes.iter().flat_map(|node| &node.answer).map(|status| (status.name.clone(), Totals::of(status)));
+                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                self.documents.timeline.borrow_mut().add(now.as_secs(), totals.collect());
+            }
+            tokio::time::sleep_until(next).await;
+        }
+    }
+
+    async fn kept(
+        &self,
+        kept: &Kept,
+        lasts: Duration,
+        make: impl AsyncFnOnce(&Client, &Cluster) -> Result<Value>,
+    ) -> Bytes {
         let mut kept = kept.lock().await;
         if let Some((_, document)) = kept.as_ref().filter(|(made, _)| made.elapsed() < lasts) {
             return document.clone();
         }
         let cluster = self.cluster.borrow().clone();
-        let document = match self.client(&cluster).await {
-            Ok(client) => make(&client, &cluster).await,
-            Err(failure) => json!({ "problem": failure.message() }),
-        };
+        let document =
+            match timeout(SEARCH_TIMEOUT, async { make(&self.client(&cluster).await?, &cluster).await }).await {
+                Ok(made) => made.unwrap_or_else(|failure| json!({ "problem": failure.message() })),
+                Err(_) => json!({ "problem": format!("the cluster has not answered within {SEARCH_TIMEOUT:?}") }),
+            };
         kept.insert((Instant::now(), document.to_string().into())).1.clone()
     }
 
@@ -101,41 +147,52 @@ impl Console {
         if let Some((_, client)) = &*kept {
             return Ok(client.clone());
         }
-        // An emulated cut must not hide nodes from the operator.
-        let options =
-            ClientOptions { emulated: false, ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2) };
-        Ok(kept.insert((made_for, connect::connect(cluster, &options)?)).1.clone())
+        Ok(kept.insert((made_for, connect::connect(cluster, &self.options())?)).1.clone())
     }
 
-    async fn status(&self, client: &Client, cluster: &Cluster) -> Value {
+    fn options(&self) -> ClientOptions {
+        // An emulated cut must not hide nodes from the operator.
+        ClientOptions { emulated: false, ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2) }
+    }
+
+    async fn status(&self, client: &Client, cluster: &Cluster) -> Result<Value> {
         let mut status = status::document(client, cluster, NODE_TIMEOUT).await;
-        let bucket = |region: &Region| {
-            json!({
-                "region": region.name, "number": region.number, "url": without_secrets(&region.bucket.url),
-            })
+        let bucket = |Region { name, number, bucket, .. }: &Region| {
+            let (url, endpoint) = (without_secrets(&bucket.url), bucket.endpoint.as_deref().map(without_secrets));
+            json!({ "region": name, "number": number, "url": url, "endpoint": endpoint })
         };
         status["buckets"] = cluster.regions.iter().map(bucket).collect();
         status["session_ms"] = json!(cluster.timeouts.session.as_millis() as u64);
         status["served_by"] = json!(self.node.name);
-        status
+        Ok(status)
+    }
+
+    async fn caches(&self, cluster: &Cluster) -> Result<Value> {
+        let answers = crate::cache::usage(cluster, &self.options()).await?;
+        let rows = cluster.caches.iter().zip(answers).map(|(cache, usage)| {
+            json!({ "name": cache.name, "region": cache.region, "address": cache.address, "usage": usage.ok() })
+        });
+        Ok(json!({ "caches": Vec::from_iter(rows) }))
     }
 }
 
-async fn placements(client: &Client, cluster: &Cluster) -> Value {
-    let find = async {
-        let (members, mut rows) = (Members::ask(client, cluster).await, Vec::new());
-        for placed in client.placements(PLACEMENTS_DEPTH).await? {
-            // The costs are those of a file inside.
-            let inside = format!("{}/.console", placed.path.trim_end_matches('/'));
-            let facts = if rows.len() < COSTS_MAX { client.explain(&inside).await.ok() } else { None };
-            let costs = facts.map(|facts| explain::document(cluster, &inside, facts, members.clone()));
-            rows.push(json!({ "path": placed.path, "group": cluster.group_name(placed.placement), "costs": costs }));
-        }
-        Ok::<_, fs_client::Error>(rows)
-    };
-    match timeout(PLACEMENTS_TIMEOUT, find).await {
-        Ok(Ok(rows)) => json!({ "placements": rows, "depth": PLACEMENTS_DEPTH }),
-        Ok(Err(error)) => json!({ "problem": error.to_string() }),
-        Err(_) => json!({ "problem": "the search for placements timed out: use `globalfs place list`" }),
+async fn subvolumes(client: &Client, cluster: &Cluster) -> Result<Value> {
+    let (subvolumes, silent) = subvolume::list(client, cluster).await?;
+    Ok(json!({ "subvolumes": subvolumes, "silent_groups": silent }))
+}
+
+async fn snapshots(client: &Client, cluster: &Cluster) -> Result<Value> {
+    Ok(json!({ "snapshots": snapshots::list(client).await?, "history": history::status(client, cluster).await? }))
+}
+
+async fn placements(client: &Client, cluster: &Cluster) -> Result<Value> {
+    let (members, mut rows) = (Members::ask(client, cluster).await, Vec::new());
+    for placed in client.placements(PLACEMENTS_DEPTH).await.map_err(connect::client_failure)? {
+        // The costs are those of a file inside.
+        let inside = format!("{}/.console", placed.path.trim_end_matches('/'));
+        let facts = if rows.len() < COSTS_MAX { client.explain(&inside).await.ok() } else { None };
+        let costs = facts.map(|facts| explain::document(cluster, &inside, facts, members.clone()));
+        rows.push(json!({ "path": placed.path, "group": cluster.group_name(placed.placement), "costs": costs }));
     }
+    Ok(json!({ "placements": rows, "depth": PLACEMENTS_DEPTH }))
 }
