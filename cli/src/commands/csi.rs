@@ -26,10 +26,16 @@ pub struct CsiArgs {
     /// This machine's name in Kubernetes [default: its host name]
     #[arg(long, value_name = "NAME")]
     node_id: Option<String>,
+    /// Serve nothing, and only check that the mount answers
+    #[arg(long)]
+    check: bool,
 }
 
 /// Serves until a signal arrives.
 pub fn run(args: &CsiArgs) -> Result<Exit> {
+    if args.check {
+        return csi::check(&args.mount, &service::program()).map(|()| Exit::Done);
+    }
     let plan = Plan { endpoint: args.endpoint.clone(), mount: args.mount.clone(), node_id: args.node_id.clone() };
     csi::run(&plan, &service::program())?;
     Ok(Exit::Done)

@@ -5,13 +5,14 @@ use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountPropagationFlags;
 
 use super::{PATIENCE, curl};
-use crate::common::cluster::{Cluster, Options, Service, binary, run_ok};
+use crate::common::cluster::{Cluster, Options, Part, Service, binary, run_ok};
 use crate::common::files::{exists, names, refused, text};
 
 /// A field of a message with a length.
@@ -116,6 +117,38 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
     }
     again.call("Controller/DeleteVolume", &[field(1, ID)], 0);
     assert!(!exists(&cluster.path("us", ID)) && exists(&cluster.data()));
+}
+
+#[test]
+fn a_cut_stops_only_its_own_volumes_and_a_new_mount_repairs_those_of_a_dead_one() {
+    const ID: &str = "/eu/volumes/one";
+    let cluster = Cluster::up(Options { extra: vec!["-odeadline=3s".into()], ..Options::default() });
+    let [near, far] = ["eu", "ap"].map(|region| Driver::start(&cluster, region, &cluster.mount(region)));
+    let [first, second] = ["first", "second"].map(|name| cluster.folder().join(name));
+    let create =
+        |name| [field(1, name), capability(3), field(4, [field(1, "parent"), field(2, "/eu/volumes")].concat())];
+    near.call("Controller/CreateVolume", &create("one"), 0);
+    far.publish(ID, &first, false, 0);
+    cluster.cut("ap", "eu");
+    cluster.cut("ap", "us");
+    near.call("Controller/CreateVolume", &create("two"), 0);
+    far.call("Controller/CreateVolume", &create("three"), 14);
+    // A new pod could start on old data, and a running one is only confirmed.
+    far.publish(ID, &second, false, 14);
+    far.publish(ID, &first, false, 0);
+    far.call("Identity/Probe", &[], 0);
+    cluster.heal();
+
+    near.publish(ID, &second, false, 0);
+    fs::write(second.join("file"), "kept").unwrap();
+    cluster.kill_for(&Part::Mount("eu".into()), Duration::ZERO);
+    refused(fs::read(second.join("file")), Errno::NOTCONN);
+    Driver::start(&cluster, "dead", &second).call("Identity/Probe", &[], 9);
+    near.publish(ID, &second, false, 0);
+    assert_eq!(text(&second.join("file")), "kept");
+    near.call("Node/NodeUnpublishVolume", &[field(1, ID), field(2, second.to_str().unwrap())], 0);
+    far.call("Node/NodeUnpublishVolume", &[field(1, ID), field(2, first.to_str().unwrap())], 0);
+    assert!(!exists(&second));
 }
 
 /// With only a region's certificate, as in the manifests' secret.

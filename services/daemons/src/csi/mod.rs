@@ -3,6 +3,7 @@
 
 mod controller;
 mod messages;
+mod publishing;
 mod volumes;
 
 use std::convert::Infallible;
@@ -39,6 +40,14 @@ pub struct Plan {
 struct Driver {
     node_id: String,
     volumes: Volumes,
+}
+
+/// Fails unless the mount answers.
+pub fn check(mount: &Path, program: &Program) -> Result {
+    Volumes::new(mount, program.error_kind)
+        .live_mount()
+        .map(drop)
+        .map_err(|away| Failure::new(ErrorKind::Unavailable, away.message()))
 }
 
 /// Serves until a signal arrives.
@@ -95,7 +104,16 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
         }
         // `GET_VOLUME_STATS`.
         "Node/NodeGetCapabilities" => unary(driver, request, |_, _: Empty| Ok(capabilities(&[2], None))).await,
-        "Identity/Probe" => unary(driver, request, |_, _: Empty| Ok(Empty {})).await,
+        "Identity/Probe" => {
+            unary(driver, request, |driver, _: Empty| {
+                driver
+                    .volumes
+                    .live_mount()
+                    .map(|_| Empty {})
+                    .map_err(|away| Status::failed_precondition(away.message()))
+            })
+            .await
+        }
         "Node/NodeGetInfo" => {
             unary(driver, request, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await
         }

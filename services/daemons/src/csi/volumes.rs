@@ -1,26 +1,28 @@
 //! Volumes are directories. An id is a path in the file system, and is resolved without symbolic links, which pods
 //! could plant.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::time::Duration;
 
 use cluster::error::ErrorKind;
-use fs_fuse::mounts;
+use fs_fuse::Control;
+use fs_fuse::mounts::{self, MountEntry};
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags};
 use tonic::Status;
 
-use super::messages::{
-    Confirmed, Empty, GetStats, Publish, Stats, Unpublish, Usage, Validate, Validated, VolumeCapability,
-};
+use super::messages::{Confirmed, GetStats, Stats, Usage, Validate, Validated, VolumeCapability};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
+
+/// A mount may pause this long for a reload.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub struct Volumes {
     pub(super) mount: PathBuf,
@@ -38,8 +40,27 @@ impl Drop for Turn<'_> {
     }
 }
 
-pub(super) fn failed<E: Display>(what: &str) -> impl Fn(E) -> Status {
-    move |error| Status::internal(format!("{what}: {error}"))
+/// After `Unavailable`, unlike `Internal`, Kubernetes assumes that the call may still take effect.
+pub(super) fn failed<E: Display + Any>(what: &str) -> impl Fn(E) -> Status {
+    move |error| {
+        let any: &dyn Any = &error;
+        match any.downcast_ref().copied().or_else(|| Errno::from_io_error(any.downcast_ref()?)) {
+            Some(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
+                Status::unavailable(format!("{what}: its group does not answer ({error}); see `globalfs status`"))
+            }
+            _ => Status::internal(format!("{what}: {error}")),
+        }
+    }
+}
+
+/// Makes the mount show all that other machines have done in a directory's groups.
+pub(super) fn catch_up(directory: &OwnedFd) -> rustix::io::Result<()> {
+    let ask = |attribute: &str| rustix::fs::fgetxattr(directory, attribute, &mut [0_u8; 1][..]).map(drop);
+    match ask(&Control::CatchUp.attribute()) {
+        // A mount of an older release can only ask all groups.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => ask(fs_fuse::SYNC_ATTRIBUTE),
+        asked => asked,
+    }
 }
 
 pub(super) fn require(is_given: bool, what: &str) -> Result<()> {
@@ -58,6 +79,11 @@ pub(super) fn path_of(directory: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
+/// An older release refuses the request, which is an answer too.
+pub(super) fn is_served(entry: &MountEntry) -> bool {
+    !matches!(entry.ask(Control::Process, ANSWER_TIMEOUT), Err(Errno::NOTCONN | Errno::CONNABORTED | Errno::TIMEDOUT))
+}
+
 impl Volumes {
     pub fn new(mount: &Path, error_kind: fn(i32) -> Option<ErrorKind>) -> Volumes {
         Volumes { mount: cluster::paths::absolute(mount), error_kind, busy: Mutex::default() }
@@ -70,20 +96,25 @@ impl Volumes {
         }
     }
 
-    /// The mount's root. Without this check, volumes would end up on the machine's own disk.
+    /// The mount, if its process answers. Needs no group. Without this check, volumes would end up on the machine's own
+    /// disk.
+    pub(super) fn live_mount(&self) -> Result<MountEntry> {
+        let resolved = fs::canonicalize(&self.mount).unwrap_or_else(|_| self.mount.clone());
+        mounts::holding(&resolved).ok().flatten().filter(is_served).ok_or_else(|| {
+            Status::unavailable(format!(
+                "GlobalFS is not mounted at {}: see the log of the mount's pod",
+                self.mount.display()
+            ))
+        })
+    }
+
     fn root(&self) -> Result<OwnedFd> {
-        let away = |why: &dyn Display| {
-            Status::unavailable(format!("GlobalFS is not mounted at {}: {why}", self.mount.display()))
-        };
-        let root = rustix::fs::open(&self.mount, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| away(&errno))?;
-        let mut report = vec![0; fs_client::activity::ATTRIBUTE_BYTES_MAX];
-        let asked = rustix::fs::fgetxattr(&root, fs_client::activity::REPORT_ATTRIBUTE, &mut report[..]);
-        asked.map(|_| root).map_err(|_| away(&"see the log of the mount's pod"))
+        self.live_mount()?;
+        rustix::fs::open(&self.mount, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).map_err(failed("the mount"))
     }
 
     pub(super) fn check_writable(&self) -> Result<()> {
-        if rustix::fs::fstatvfs(self.root()?).map_err(failed("the mount"))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        if self.live_mount()?.is_read_only {
             return Err(Status::failed_precondition(
                 "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a writable \
                  region, and use them here as static volumes with ReadOnlyMany",
@@ -96,17 +127,17 @@ impl Volumes {
         if id.split('/').any(|name| name == "..") {
             return Err(Status::invalid_argument(format!("the volume ID {id:?} must not contain `..`")));
         }
-        let (root, path) = (self.root()?, format!("./{id}"));
-        let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
-        let open = || rustix::fs::openat2(&root, &path, flags, Mode::empty(), resolve);
-        // Another machine may just have made it.
-        let again = |errno| match errno {
-            Errno::NOENT => {
-                rustix::fs::fgetxattr(&root, fs_fuse::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]).and_then(|_| open())
+        let step = |parent: OwnedFd, name: &str| {
+            let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+            match rustix::fs::openat(&parent, name, flags, Mode::empty()) {
+                // Another machine may just have made it.
+                Err(Errno::NOENT) => {
+                    catch_up(&parent).and_then(|()| rustix::fs::openat(&parent, name, flags, Mode::empty()))
+                }
+                opened => opened,
             }
-            _ => Err(errno),
         };
-        match open().or_else(again) {
+        match id.split('/').filter(|name| !name.is_empty()).try_fold(self.root()?, step) {
             Ok(directory) => Ok(Some(directory)),
             Err(Errno::NOENT) => Ok(None),
             Err(Errno::LOOP | Errno::NOTDIR) => {
@@ -162,81 +193,4 @@ impl Volumes {
             },
         )
     }
-
-    pub fn publish(
-        &self,
-        Publish { volume_id: id, target_path: target, volume_capability, readonly }: &Publish,
-    ) -> Result<Empty> {
-        require(!id.is_empty(), "the volume ID")?;
-        require(!target.is_empty(), "the target path")?;
-        require(volume_capability.is_some(), "the volume capability")?;
-        check_capabilities(volume_capability.iter())?;
-        let mut flags =
-            mount_flags(volume_capability.iter().flat_map(|one| &one.mount).flat_map(|mount| &mount.mount_flags))?;
-        if *readonly || volume_capability.iter().any(VolumeCapability::only_reads) {
-            flags |= MountFlags::RDONLY;
-        }
-        if !flags.contains(MountFlags::RDONLY) {
-            self.check_writable()?;
-        }
-        let (_turn, directory) = (self.turn(target)?, self.find(id)?);
-        let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
-        if mounts::mounted_at(target.as_ref()).map_err(failed(target))?.is_some() {
-            match identity(target.as_ref()) {
-                Ok(there) if identity(&path_of(&directory)).is_ok_and(|own| own == there) => {
-                    let has = rustix::fs::statvfs(target).map_err(failed(target))?.f_flag;
-                    let is_same = has.contains(StatVfsMountFlags::RDONLY) == flags.contains(MountFlags::RDONLY)
-                        && has.contains(StatVfsMountFlags::NOEXEC) == flags.contains(MountFlags::NOEXEC);
-                    let problem = || Status::already_exists(format!("{id} is mounted at {target} with other options"));
-                    return is_same.then_some(Empty {}).ok_or_else(problem);
-                }
-                Ok(_) => return Err(Status::already_exists(format!("another volume is mounted at {target}"))),
-                // The target belongs to a mount whose process has exited.
-                Err(_) => rustix::mount::unmount(target, UnmountFlags::DETACH).map_err(failed(target))?,
-            }
-        }
-        fs::create_dir_all(target).map_err(failed(target))?;
-        bind(&path_of(&directory), target, flags).map(|()| Empty {}).map_err(failed(target))
-    }
-
-    pub fn unpublish(&self, Unpublish { volume_id, target_path: target }: &Unpublish) -> Result<Empty> {
-        require(!volume_id.is_empty(), "the volume ID")?;
-        require(!target.is_empty(), "the target path")?;
-        let _turn = self.turn(target)?;
-        mounts::detach_bound(target.as_ref()).map_err(failed(target))?;
-        match fs::remove_dir(target) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(target)(error)),
-            _ => Ok(Empty {}),
-        }
-    }
-}
-
-/// A new mount reaches the host's namespace with its flags, and a later change of them does not. So they are set on a
-/// mount elsewhere, which is then bound to the target.
-fn bind(source: &Path, target: &str, flags: MountFlags) -> std::io::Result<()> {
-    // Never removed recursively: the volume might still be mounted in it.
-    let private = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?.keep();
-    let stage = private.join("volume");
-    let bound = fs::create_dir(&stage).and_then(|()| {
-        rustix::mount::mount_bind(source, &stage)?;
-        let bound = rustix::mount::mount_remount(&stage, flags | MountFlags::BIND, "")
-            .and_then(|()| rustix::mount::mount_bind(&stage, target));
-        Ok(rustix::mount::unmount(&stage, UnmountFlags::DETACH).and(bound)?)
-    });
-    for directory in [stage, private] {
-        let _ = fs::remove_dir(directory);
-    }
-    bound
-}
-
-/// Any machine with a client key can make devices and set-id files, so volumes honour neither.
-fn mount_flags<'a>(mut options: impl Iterator<Item = &'a String>) -> Result<MountFlags> {
-    options.try_fold(MountFlags::NODEV | MountFlags::NOSUID, |flags, option| match option.as_str() {
-        "ro" => Ok(flags | MountFlags::RDONLY),
-        "noexec" => Ok(flags | MountFlags::NOEXEC),
-        "rw" | "nodev" | "nosuid" => Ok(flags),
-        _ => Err(Status::invalid_argument(format!(
-            "mount option {option:?} is not supported on a volume, unlike ro and noexec: set it on the mount's pod"
-        ))),
-    })
 }
