@@ -7,6 +7,8 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/glob
 tools=${GLOBALFS_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/globalfs/tools}
 binary=$CARGO_TARGET_DIR/release/globalfs
 export PATH=$PWD/.cargo/unity:$PATH
+# Otherwise each change of PATH compiles the Python package again.
+export PYO3_PYTHON=${PYO3_PYTHON:-python3}
 
 # Pinned: a conformance figure means nothing without the version of the suite.
 nextest_version=0.9.132
@@ -26,8 +28,10 @@ usage() {
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
-./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants and encryption (arguments: pytest's)
+./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants, encryption and reloads (arguments: pytest's)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
+./x systemd [ARGS]   as root: boot a container with the package, and test its units (arguments: pytest's)
+./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and run pods on the manifests (the same)
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
@@ -148,7 +152,6 @@ setup_clients() {
 
 test_clients() {
   setup_clients
-  cargo build --release --locked --workspace --lib --bins --example delayed_s3
   # `pip install ./python` would compile the client a second time, with other features.
   local site=$CARGO_TARGET_DIR/python
   rm -rf "$site"
@@ -157,6 +160,28 @@ test_clients() {
   cp "${binary%/*}/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
   GLOBALFS_BINARY=$binary PYTHONPATH=$site PATH=$tools/clients/bin:$PATH python -B -m pytest cli/tests/clients "$@"
+}
+
+test_package() { # systemd or kubernetes, pytest's arguments
+  [ "$(id -u)" -eq 0 ] || { say "./x $1 needs root"; exit 2; }
+  local prepared=$tools/prepared go=
+  setup_build
+  setup_clients
+  packages dpkg-dev mmdebstrap iproute2 procps
+  if [ "$1" = kubernetes ]; then
+    command -v micromamba >/dev/null || { say "install micromamba first: Kubernetes comes from conda-forge"; exit 3; }
+    packages containerd containernetworking-plugins iptables buildah
+    go=$(recent_go)
+  else
+    packages systemd-container
+  fi
+  cargo build --release --locked --workspace --bin globalfs --example delayed_s3
+  say "building the package and the images"
+  rm -rf "$prepared/dist"
+  packaging/debian/build "$binary" "$prepared/dist"
+  GO=$go packaging/tests/prepare "$1" "$prepared"
+  packaging/tests/isolated env -i PATH="$PATH" GLOBALFS_BINARY="$binary" GLOBALFS_PREPARED="$prepared" \
+    "$tools/clients/bin/python" -B -m pytest "packaging/tests/test_$1.py" "${@:2}"
 }
 
 build() { cargo build --release --locked --bin globalfs; }
@@ -218,15 +243,32 @@ test_all() {
   promtool test rules packaging/prometheus/alerts_test.yml
   cargo test --release --locked --workspace --doc
   # With this list nextest does not wait for the build directory, which the lints lock.
-  local programs=$CARGO_TARGET_DIR/tests.json report=$CARGO_TARGET_DIR/lint.log failed=0
+  local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports failed=0 name
+  local -A running
   cargo nextest list --release --locked --workspace --list-type binaries-only --message-format json >"$programs"
-  say "tests that need the processors"
-  cargo nextest run --binaries-metadata "$programs" --profile waiting --ignore-default-filter -E 'not default()' || failed=1
-  say "tests that mostly wait for clusters, with the lints in their idle time"
-  chrt --idle 0 ./x lint >"$report" 2>&1 &
-  cargo nextest run --binaries-metadata "$programs" --profile waiting || failed=1
-  wait $! || { cat "$report" >&2; say "the lints have failed"; failed=1; }
-  test_clients
+  mkdir -p "$reports"
+  setup_clients
+  local nextest=(cargo nextest run --binaries-metadata "$programs" --profile)
+  say "lints, simulations and searches, in the idle time of the other tests"
+  chrt --idle 0 ./x lint >"$reports/lints" 2>&1 &
+  running[lints]=$!
+  chrt --idle 0 "${nextest[@]}" computing --test-threads 2 >"$reports/simulations" 2>&1 &
+  running[simulations]=$!
+  say "tests that need a quiet machine"
+  "${nextest[@]}" quiet || failed=1
+  say "tests that mostly wait for clusters"
+  test_clients >"$reports/clients" 2>&1 &
+  running[clients]=$!
+  "${nextest[@]}" waiting || failed=1
+  for name in "${!running[@]}"; do
+    if wait "${running[$name]}"; then
+      say "$name: $(tail -1 "$reports/$name")"
+    else
+      cat "$reports/$name" >&2
+      say "the $name have failed"
+      failed=1
+    fi
+  done
   return $failed
 }
 
@@ -282,10 +324,11 @@ case $command in
   lint) setup_build; lint ;;
   check) setup_tests; lint_rust; cargo nextest run --release --locked --workspace --profile check "$@" ;;
   unit) setup_tests; cargo nextest run --release --locked --workspace -E 'not binary(e2e)' "$@" ;;
-  clients) setup_tests; test_clients "$@" ;;
+  clients) setup_tests; cargo build --release --locked --workspace --lib --bins --example delayed_s3; test_clients "$@" ;;
   peers) peers "$@" ;;
   copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
+  systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
   conformance) setup_tests; build; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test) setup_tests; if [ $# -eq 0 ]; then test_all; else cargo nextest run --release --locked --workspace "$@"; fi ;;
