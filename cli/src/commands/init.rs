@@ -75,9 +75,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         .iter()
         .any(|bucket| !bucket.allow_http && bucket.endpoint.iter().any(|url| url.starts_with("http://")))
     {
-        tell!(
-            "globalfs: nodes and mounts refuse an http:// endpoint: add `allow_http = true` to the bucket in cluster.toml"
-        );
+        tell!("globalfs: nodes and mounts refuse an http:// endpoint: add `allow_http = true` in cluster.toml");
     }
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();

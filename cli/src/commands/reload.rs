@@ -53,6 +53,8 @@ pub fn run(args: &ReloadArgs) -> Result<Exit> {
     }
     if args.json {
         say!("{}", json!({ "schema": 1, "mounts": rows }));
+    } else if entries.is_empty() {
+        say!("you have no GlobalFS mount on this machine");
     }
     Ok(match outcomes.iter().find_map(|(_, outcome)| outcome.as_ref().err()) {
         None => Exit::Done,

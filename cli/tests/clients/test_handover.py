@@ -28,14 +28,20 @@ def process_of(point):
 
 def reload(point):
     """Starts no child process, which would close this one's files and so flush them."""
+    eventually("the worker", lambda: process_of(point)["is_settled"])
     before = json.loads(os.getxattr(point, "system.globalfs.reload"))
     eventually("the reload", lambda: process_of(point)["is_settled"])
     assert process_of(point)["generation"] == before["generation"] + 1, process_of(point)
 
 
+def kill(worker):
+    """A request that the dying process still takes could fail."""
+    os.kill(worker, signal.SIGKILL)
+    time.sleep(0.2)
+
+
 def crash(point):
-    os.kill(process_of(point)["pid"], signal.SIGKILL)
-    time.sleep(0.1)
+    kill(process_of(point)["pid"])
     eventually("the next worker", lambda: process_of(point)["is_settled"])
 
 
@@ -166,12 +172,14 @@ def test_a_program_is_stopped_before_it_builds_on_a_lost_journal(cluster, path):
         node = cluster.nodes["eu-1"][1]
         (point / "original").write_text("data")
         run(BINARY, "sync", point)
-        for number in range(20):
+        # A new mount's journal may take some seconds to answer changes without its group.
+        for number in range(200):
+            time.sleep(0.02)
             (point / str(number)).mkdir()
         node.send_signal(signal.SIGSTOP)
         try:
             (point / "compressed").write_text("data")
-            os.kill(process_of(point)["pid"], signal.SIGKILL)
+            kill(process_of(point)["pid"])
         finally:
             node.send_signal(signal.SIGCONT)
         with fails(errno.EIO):
@@ -188,16 +196,40 @@ def test_the_kernel_keeps_nothing_that_changed_while_no_worker_ran(cluster, path
         worker = process_of(point)["pid"]
         os.kill(worker, signal.SIGSTOP)
         (far / "file").write_text("newer")
-        os.kill(worker, signal.SIGKILL)
+        kill(worker)
         os.listdir(point)
         assert os.fstat(file.fileno()).st_size == 5 and file.read() == "newer"
+
+
+def test_a_worker_that_dies_while_it_waits_for_a_page_is_replaced(cluster, path):
+    """Some of these crashes leave a thread in the kernel, until the next worker has answered a read."""
+    cluster.mounted(f"{path}/file").write_bytes(CONTENT)
+    with cluster.mounting(f"subdir={path}") as point:
+        loops = ["dd if=file of=/dev/null bs=4M iflag=nocache", "dd if=/dev/zero of=file bs=4k count=20 conv=notrunc"]
+        programs = [subprocess.Popen(["sh", "-c", f"while :; do {one} status=none; done"], cwd=point) for one in loops]
+        try:
+            for _ in range(8):
+                time.sleep(0.3)
+                crash(point)
+        finally:
+            for program in programs:
+                program.kill()
+                program.wait()
+        assert (point / "file").read_bytes()[MIB:] == CONTENT[MIB:]
+
+
+def test_an_unmount_between_two_workers_ends_the_keeper(cluster, path):
+    with cluster.mounting(f"subdir={path}") as point:
+        os.kill(process_of(point)["pid"], signal.SIGKILL)
+        run("umount", "--no-canonicalize", "--lazy", point)
+        assert cluster.processes[-1].wait(30) == 0
 
 
 def test_a_waiter_gets_its_lock_from_the_next_worker(cluster, path):
     with cluster.mounting(f"subdir={path}") as point, cluster.mounted(f"{path}/lock").open("w") as holder:
         fcntl.flock(holder, fcntl.LOCK_EX)
         waiter = subprocess.Popen(["flock", point / "lock", "true"])
-        time.sleep(1)
+        eventually("the waiter", lambda: Path(f"/proc/{waiter.pid}/fd/3").resolve() == point / "lock")
         for replace in [reload, crash, reload]:
             replace(point)
         assert waiter.poll() is None

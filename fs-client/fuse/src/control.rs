@@ -41,7 +41,8 @@ pub enum Control {
     Top,
     /// The attribute's value is a [`ProcessReport`] in JSON.
     Process,
-    /// As [`Control::Process`], and the process then hands the mount over to the installed program. Only for the mount's top.
+    /// As [`Control::Process`], and the process then hands the mount over to the installed program. Only for the
+    /// mount's top.
     Reload,
     /// Catches up with the groups of the directory that is asked, and needs no others.
     CatchUp,

@@ -107,8 +107,8 @@ pub(crate) enum Target {
     Inherited(Inherited),
 }
 
-/// Starts threads that serve the kernel until the unmount. `store` gets the device before the first request is read, when
-/// the records for a successor are complete.
+/// Starts threads that serve the kernel until the unmount. `store` gets the device before the first request is read,
+/// when the records for a successor are complete.
 pub(crate) fn serve(
     fs: &Arc<Fs>,
     runtime: Handle,

@@ -58,7 +58,9 @@ impl Browser {
 
     fn await_text(&mut self, text: &str) {
         eventually(PATIENCE, text, || self.ask("document.body.innerText").as_str()?.contains(text).then_some(()));
-        assert_eq!(self.ask("[...document.querySelectorAll('html, .scroll')].every(box => box.scrollWidth <= Math.min(box.clientWidth, 390))"), true, "the page is wider than a phone");
+        let fits = "[...document.querySelectorAll('html, .scroll')]
+                    .every(box => box.scrollWidth <= Math.min(box.clientWidth, 390))";
+        assert_eq!(self.ask(fits), true, "the page is wider than a phone");
     }
 
     fn click(&mut self, selector: &str) {

@@ -70,7 +70,8 @@ impl<'a> Outage<'a> {
                 is_problem: true,
                 what: format!("region {name} is down: none of its nodes answers, and {effect}"),
                 action: format!(
-                    "Start its nodes, and check that UDP reaches them. {others}If it is lost for good, see `globalfs region {command} --help`."
+                    "Start its nodes, and check that UDP reaches them. {others}If it is lost for good, see \
+                     `globalfs region {command} --help`."
                 ),
             }
         };

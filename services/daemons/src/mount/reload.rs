@@ -45,11 +45,17 @@ pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
         })?;
         Ok(serde_json::from_slice(&answer).context("reading the mount's answer")?)
     };
-    let mut report = ask(Control::Reload)?;
-    while !report.is_settled {
-        std::thread::sleep(POLL_INTERVAL);
-        report = ask(Control::Process)?;
-    }
+    let settled = |control| -> Result<ProcessReport> {
+        let mut report = ask(control)?;
+        while !report.is_settled {
+            std::thread::sleep(POLL_INTERVAL);
+            report = ask(Control::Process)?;
+        }
+        Ok(report)
+    };
+    // A start or reload that is under way may have chosen its program before the upgrade.
+    settled(Control::Process)?;
+    let report = settled(Control::Reload)?;
     match &report.problem {
         Some(problem) => Err(refuse(ErrorKind::Other, problem)),
         None => Ok(report),
