@@ -218,12 +218,12 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     // A missing learner is shown and added again, unless the file says otherwise.
     let of_ap = || cluster.status()["regions"][2].clone();
     cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
-    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": true, "missing": ["us"] }));
+    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": true, "mirror": false, "missing": ["us"] }));
     let file = cluster.data().join("cluster.toml");
     let following = text(&file);
     fs::write(&file, following.replace("\nfollow = true", "\nfollow = false")).unwrap();
     cluster.globalfs_ok(&["place", "apply"]);
-    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": false, "missing": [] }));
+    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": false, "mirror": false, "missing": [] }));
     assert_eq!(followed(&cluster)[2], ["eu"]);
     fs::write(&file, following).unwrap();
     assert!(cluster.globalfs_ok(&["place", "apply"]).contains("ap-2 is a learner of group us"));
