@@ -175,7 +175,7 @@ test_package() { # systemd or kubernetes, pytest's arguments
   else
     packages systemd-container
   fi
-  cargo build --release --locked --workspace --bin globalfs --example delayed_s3
+  build_as_tested
   say "building the package and the images"
   rm -rf "$prepared/dist"
   packaging/debian/build "$binary" "$prepared/dist"
@@ -185,6 +185,9 @@ test_package() { # systemd or kubernetes, pytest's arguments
 }
 
 build() { cargo build --release --locked --bin globalfs; }
+
+# Selects the same features of dependencies as the tests do, so that nothing is compiled twice.
+build_as_tested() { cargo build --release --locked --workspace --bin globalfs --example delayed_s3; }
 
 lint_rust() {
   cargo fmt --all --check
@@ -294,7 +297,7 @@ peers_on_s3() { # script, options
     *)
       setup_build
       packages iproute2 redis-server curl
-      cargo build --release --locked --workspace --bin globalfs --example delayed_s3
+      build_as_tested
       ;;
   esac
   exec python3 -B "benches/peers/$1.py" --globalfs "$binary" --server "${binary%/*}/examples/delayed_s3" "${@:2}"
@@ -308,7 +311,7 @@ peers() {
     *)
       setup_build
       packages iproute2 git ceph-mon ceph-osd ceph-mds ceph-fuse ceph-common glusterfs-server glusterfs-client redis-server
-      build
+      build_as_tested
       ;;
   esac
   exec python3 -B benches/peers/compare.py --globalfs "$binary" "$@"
@@ -326,11 +329,11 @@ case $command in
   unit) setup_tests; cargo nextest run --release --locked --workspace -E 'not binary(e2e)' "$@" ;;
   clients) setup_tests; cargo build --release --locked --workspace --lib --bins --example delayed_s3; test_clients "$@" ;;
   peers) peers "$@" ;;
-  copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
+  copies) setup_build; packages python3 iproute2; build_as_tested; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
-  conformance) setup_tests; build; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
+  conformance) setup_tests; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test) setup_tests; if [ $# -eq 0 ]; then test_all; else cargo nextest run --release --locked --workspace "$@"; fi ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;
