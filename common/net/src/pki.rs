@@ -159,18 +159,23 @@ pub struct ClusterCa {
     key: KeyPair,
 }
 
+/// rcgen's default is P-384, for which ring has no fast code: its handshakes would dominate the time of short commands.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 impl ClusterCa {
     /// Makes a new authority for the cluster of that name.
     pub fn create(cluster: &str) -> Result<Self> {
         check_name(cluster)?;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = ca_params(cluster)?.self_signed(&key)?;
         Ok(ClusterCa { trust: Trust::founding(cluster, certificate.der().clone()), key })
     }
 
     /// Makes an additional authority for a cluster. Members trust it once they have loaded its [`ClusterCa::trust`].
     pub fn succeed(mut trust: Trust) -> Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         trust.authorities.push(ca_params(trust.cluster())?.self_signed(&key)?.der().clone());
         Ok(ClusterCa { trust, key })
     }
@@ -211,7 +216,7 @@ impl ClusterCa {
     pub fn issue(&self, role: Role, name: &str) -> Result<Identity> {
         check_name(name)?;
         let peer = PeerName { role, name: name.into() };
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let params = member_params(self.cluster(), &peer)?;
         let certificate = params.signed_by(&key, &Issuer::new(ca_params(self.cluster())?, &self.key))?;
         Ok(Identity {
@@ -445,4 +450,17 @@ pub(crate) fn file_error(path: &Path, source: io::Error) -> Error {
 
 pub(crate) fn bad(path: &Path, problem: String) -> Error {
     Error::BadFile { path: path.into(), problem }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn new_keys_use_p256_whatever_the_default_of_rcgen() {
+        let authority = ClusterCa::create("test").unwrap();
+        let member = KeyPair::from_pem(&authority.issue(Role::Client, "eu").unwrap().key_pem).unwrap();
+        assert_eq!([authority.key.algorithm(), member.algorithm()], [&rcgen::PKCS_ECDSA_P256_SHA256; 2]);
+    }
 }
