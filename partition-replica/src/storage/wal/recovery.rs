@@ -100,7 +100,7 @@ impl Recovery<'_> {
         }
         self.refuse_what_follows_torn(segment, &bytes, offset)?;
         let rest = bytes.get(offset as usize..).unwrap_or_default();
-        if let Some(last) = rest.iter().rposition(|&byte| byte != 0) {
+        if let Some(last) = last_nonzero(rest) {
             self.debris.push((number, offset, offset + last as u64 + 1));
         }
         Ok(())
@@ -164,7 +164,7 @@ impl Recovery<'_> {
     fn note_invalid(&mut self, number: u64, offset: u64, bytes: &[u8], problem: &str) {
         // Zeros are simply the end: the rest of a segment is often too short for the next batch.
         let rest = bytes.get(offset as usize..).unwrap_or_default();
-        if rest.iter().any(|&byte| byte != 0) {
+        if last_nonzero(rest).is_some() {
             self.torn = Some((number, offset, problem.to_owned()));
         }
     }
@@ -233,4 +233,11 @@ fn unreadable(number: u64, source: io::Error) -> Error {
 
 fn corrupt(segment: u64, offset: u64, problem: impl Into<String>) -> Error {
     Error::Corrupt { file: Segment::name(segment), offset, problem: problem.into() }
+}
+
+/// Compares whole pages, because most of a preallocated segment is zeros.
+fn last_nonzero(bytes: &[u8]) -> Option<usize> {
+    const ZEROS: &[u8] = &[0; 4096];
+    let (number, page) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, page)| !ZEROS.starts_with(page))?;
+    Some(number * ZEROS.len() + page.iter().rposition(|&byte| byte != 0)?)
 }
