@@ -1,5 +1,6 @@
 """A cluster of three regions. Each process has a directory with only cluster.toml and its own certificate."""
 
+import errno
 import itertools
 import json
 import os
@@ -220,6 +221,17 @@ class Cluster:
             yield
         finally:
             self.nodes[name] = machine, self.start(machine, *NODE, name, *options)[0]
+
+    @contextmanager
+    def with_full_bucket(self):
+        """That of `ap`."""
+        ballast = self.root / "buckets/ap/ballast"
+        with fails(errno.ENOSPC):
+            ballast.write_bytes(bytes(9 * MIB))
+        try:
+            yield
+        finally:
+            ballast.unlink()
 
     def stop(self):
         for process in reversed(self.processes):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import machines
 import pytest
-from machines import BINARY, MIB, eventually, fails, run
+from machines import BINARY, MIB, eventually, fails, files_with, run
 
 CONTENT = os.urandom(5 * MIB)
 LOAD = Path(__file__).with_name("load.py")
@@ -165,6 +165,26 @@ def test_only_handles_that_have_lost_data_fail_after_a_crash(cluster, path):
         os.write(synced, CONTENT[::-1])
         os.close(synced)
     assert cluster.mounted(f"{path}/synced").read_bytes() == CONTENT + CONTENT[::-1]
+
+
+@pytest.mark.parametrize("replace", [reload, crash])
+def test_close_still_waits_for_the_copies_of_what_the_previous_worker_committed(cluster, path, replace):
+    content = os.urandom(MIB // 16)
+    cluster.command("data", "set", path, "--regions", "eu,ap", "--sync", "1")
+    with cluster.mounting(f"subdir={path},deadline=5s") as point:
+        unchanged, changed = (os.open(point / name, os.O_CREAT | os.O_WRONLY) for name in ["unchanged", "changed"])
+        os.fsync(unchanged)
+        with cluster.with_full_bucket():
+            os.write(changed, content)
+            # A reader's close commits the data, and waits for no copy.
+            (point / "changed").read_bytes()
+            replace(point)
+            replace(point)
+            os.close(unchanged)
+            with fails(errno.ENOSPC):
+                os.close(os.dup(changed))
+        os.close(changed)
+    assert files_with(content[:100], cluster.root / "buckets/ap")
 
 
 def test_a_program_is_stopped_before_it_builds_on_a_lost_journal(cluster, path):

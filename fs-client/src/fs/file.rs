@@ -64,7 +64,7 @@ impl OpenFile {
             streams: Mutex::default(),
             is_new: AtomicBool::new(false),
             kernel_view: KernelView::default(),
-            unsynced: Mutex::default(),
+            unsynced: Mutex::new(Unsynced::new(ino, handover)),
             tails: Tails::default(),
             state: Mutex::default(),
             records: Mutex::new(RecordList::new(handover)),

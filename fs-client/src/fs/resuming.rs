@@ -38,6 +38,7 @@ impl Fs {
                         self.writes().with_state(&file, |state| state.note_loss(Errno(errno)));
                     }
                 }
+                Record::Unsynced(ino) => _ = self.table.file(ino).inspect(|file| file.unsynced.lock().inherit()),
                 Record::Lock { ino, owner, handle } => {
                     self.locks().inherit(ino, owner, handle);
                     // The release of a closed handle's locks was under way.

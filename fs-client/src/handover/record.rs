@@ -7,7 +7,7 @@ use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// One fact. Add variants only at the end, and change none.
 ///
@@ -61,6 +61,8 @@ pub enum Record {
     Request { id: u64, is_repeatable: bool },
     /// The mount has begun as one of a mirror.
     Mirror,
+    /// An open file has updates that the regions it waits for may lack.
+    Unsynced(InodeId),
 }
 
 /// Numbers that a mount must never issue twice.

@@ -27,6 +27,7 @@ use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{Fs, FsResult, MOVES_MAX, log_errno};
+use crate::handover::{Handover, Record, RecordList};
 
 /// Copies under way per file and region.
 const COPIES_AT_ONCE: usize = 8;
@@ -120,6 +121,9 @@ impl Writes<'_> {
 
     /// Returns when the regions that a file waits for have all that this mount has committed to it.
     pub(super) async fn sync_copies(self, file: &OpenFile) -> FsResult<()> {
+        if file.unsynced.lock().is_inherited {
+            self.list_unsynced(file).await?;
+        }
         let (updates, blobs) = file.unsynced.lock().outstanding();
         self.await_copies(self.fs.node(file.ino), &blobs).await?;
         file.unsynced.lock().settle(updates, &blobs);
@@ -128,18 +132,27 @@ impl Writes<'_> {
 
     /// As [`Writes::sync_copies`], also for what was written before the handle was opened.
     pub(super) async fn sync_all_copies(self, file: &OpenFile, asker: &ErrorRecipient) -> FsResult<()> {
-        if asker.handle >= file.unsynced.lock().listed_below {
-            let (node, next_handle) = (self.fs.node(file.ino), asker.next.load(Ordering::Relaxed));
-            let older = match self.fs.attrs().attr(node).await {
-                Ok(attr) if attr.waits_for_copies() => self.fs.reads().blobs_of(node).await?,
-                Ok(_) | Err(Errno::ESTALE) => return self.sync_copies(file).await,
-                Err(errno) => return Err(errno),
-            };
+        let next_handle = asker.next.load(Ordering::Relaxed);
+        let is_listed = asker.handle < file.unsynced.lock().listed_below;
+        if !is_listed && self.list_unsynced(file).await? {
             let mut unsynced = file.unsynced.lock();
-            unsynced.blobs.extend(older);
             unsynced.listed_below = unsynced.listed_below.max(next_handle);
         }
         self.sync_copies(file).await
+    }
+
+    /// Counts all blobs of a file as unsynced. False if it waits for no region.
+    async fn list_unsynced(self, file: &OpenFile) -> FsResult<bool> {
+        let node = self.fs.node(file.ino);
+        let blobs = match self.fs.attrs().attr(node).await {
+            Ok(attr) if attr.waits_for_copies() => self.fs.reads().blobs_of(node).await?,
+            Ok(_) | Err(Errno::ESTALE) => return Ok(false),
+            Err(errno) => return Err(errno),
+        };
+        let mut unsynced = file.unsynced.lock();
+        unsynced.blobs.extend(blobs);
+        unsynced.is_inherited = false;
+        Ok(true)
     }
 
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
@@ -237,19 +250,40 @@ impl Writes<'_> {
 }
 
 /// The updates of an open file that the regions it waits for may lack.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Unsynced {
+    ino: InodeId,
     committed: u64,
     synced: u64,
     blobs: BTreeSet<StoredBlob>,
     /// The blobs that the file had when a handle below this number was opened are among them, or are synced.
     listed_below: u64,
+    /// Some are updates of an earlier process, whose blobs are unknown.
+    is_inherited: bool,
+    records: RecordList,
 }
 
 impl Unsynced {
+    pub(in crate::fs) fn new(ino: InodeId, handover: Handover) -> Unsynced {
+        let (blobs, records) = (BTreeSet::new(), RecordList::new(handover));
+        Unsynced { ino, committed: 0, synced: 0, blobs, listed_below: 0, is_inherited: false, records }
+    }
+
+    /// Takes over from the mount's previous process.
+    pub(in crate::fs) fn inherit(&mut self) {
+        self.is_inherited = true;
+        self.committed += 1;
+        self.record();
+    }
+
+    fn record(&mut self) {
+        self.records.set(self.is_any().then_some(Record::Unsynced(self.ino)));
+    }
+
     /// Records a change that adds no blob, if its file waits for other regions.
     pub fn note_change(&mut self, attr: &Attr) {
         self.committed += u64::from(attr.waits_for_copies());
+        self.record();
     }
 
     /// Records a successful update, if its file waits for other regions.
@@ -258,6 +292,7 @@ impl Unsynced {
             return;
         }
         self.committed += 1;
+        self.record();
         self.blobs.extend(op.changes().iter().filter_map(|change| match change {
             Change::Blob { source, .. } => Some(StoredBlob::from(*source)),
             _ => None,
@@ -274,6 +309,7 @@ impl Unsynced {
 
     fn settle(&mut self, updates: u64, blobs: &[StoredBlob]) {
         self.synced = self.synced.max(updates);
+        self.record();
         for blob in blobs {
             self.blobs.remove(blob);
         }

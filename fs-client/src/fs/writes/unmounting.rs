@@ -71,21 +71,18 @@ impl Writes<'_> {
 
     /// Commits all files and journals. Losses stay recorded for those who have suffered them.
     pub async fn commit_for_handover(self) -> FsResult<()> {
-        let files = self.commit_files().await?;
-        if let Some(journaling) = &self.state.journaling {
-            return journaling.commit().await.map_err(|error| log_errno(&error));
-        }
-        // A successor of this process would not know that their `close` must wait.
-        for file in files.iter().filter(|file| file.unsynced.lock().is_any()) {
-            self.sync_copies(file).await?;
-        }
-        Ok(())
+        self.commit_files().await?;
+        self.commit_journals().await
     }
 
     /// Commits the journals. Files get only a moment: that is for those whose mappings have just been closed, and the
     /// trouble of one that is still open must not hold up the caller.
     pub async fn commit_closed(self) -> FsResult<()> {
         let _ = tokio::time::timeout(MARGIN, self.commit_files()).await;
+        self.commit_journals().await
+    }
+
+    async fn commit_journals(self) -> FsResult<()> {
         let Some(journaling) = &self.state.journaling else { return Ok(()) };
         journaling.commit().await.map_err(|error| log_errno(&error))
     }

@@ -198,7 +198,6 @@ impl Engine {
         for _ in 0..MOVES_MAX {
             match self.read_then(home, moment, &op).await {
                 Ok(Ok(ReadAnswer::Attr(mut attr))) if attr.nlink > 0 => {
-                    // Copied, so that the name does not keep a whole request alive.
                     let view = View { top: dir.ino, name: xxhash_rust::xxh3::xxh3_64(name), moment };
                     self.renumber_attr(&Arc::new(view), &mut attr)?;
                     return Ok(Some(attr));
