@@ -14,9 +14,9 @@ fn fresh_seeds_keep_the_promises_of_journals() {
         all += run(seed, None)
             .unwrap_or_else(|what| panic!("cargo run --release -p sim -- --journals --seed {seed}  # {what}"));
     }
-    let Coverage { committed, lost, local_reads, recalls, revocations, failed_uploads } = all;
+    let Coverage { committed, lost, local_reads, recalls, revocations, failed_uploads, crashed } = all;
     assert!(
-        [committed, lost, local_reads, recalls, revocations, failed_uploads].iter().all(|count| *count > 0),
+        [committed, lost, local_reads, recalls, revocations, failed_uploads, crashed].iter().all(|count| *count > 0),
         "{all:?}"
     );
 }

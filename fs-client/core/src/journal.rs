@@ -112,6 +112,12 @@ impl Journals {
         self.losses = Losses::inherited(inodes, origins);
     }
 
+    /// An empty journal that ends those of the previous process, whose leases would otherwise have to time out.
+    #[must_use]
+    pub fn closing_batch(home: GroupId, last_id: u64) -> Batch {
+        Batch { home, journal: last_id, begins: true, entries: Vec::new(), requests: Vec::new(), ends: true }
+    }
+
     /// The origins that must be stopped if the process dies now.
     pub fn origins_at_risk(&self) -> impl Iterator<Item = Origin> {
         self.running.values().filter_map(Journal::origins_at_risk).chain([self.losses.origins()]).flatten().copied()

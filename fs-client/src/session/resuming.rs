@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_core::journal::Journals;
 use client_core::session::Session;
-use metadata::journal::{Batch, JOURNAL_LEVEL};
+use metadata::journal::JOURNAL_LEVEL;
 use metadata::op::FsOp;
 use multicast::ids::{GroupId, SessionId, VectorClock};
 use parking_lot::Mutex;
@@ -81,10 +82,8 @@ impl Engine {
     async fn resume_in(&self, home: GroupId) -> Result<()> {
         self.open_session(home).await?;
         if self.config.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
-            // An empty journal ends the previous process's, whose leases would otherwise have to time out.
-            let (journal, entries, requests) = (self.config.handover.first_number(), Vec::new(), Vec::new());
             let _ =
-                self.update(FsOp::Batch(Batch { home, journal, begins: true, entries, requests, ends: true })).await?;
+                self.update(FsOp::Batch(Journals::closing_batch(home, self.config.handover.first_number()))).await?;
         }
         Ok(())
     }

@@ -47,6 +47,8 @@ struct Record {
     /// Threads and inodes that have yet to hear of a loss.
     to_stop: BTreeSet<usize>,
     to_tell: BTreeSet<InodeId>,
+    /// Inodes whose entries a crashed process did not know to be committed.
+    in_doubt: BTreeSet<InodeId>,
 }
 
 #[derive(Default)]
@@ -122,7 +124,8 @@ impl Checks {
     /// `fsync` has returned. The first `after` entries precede it.
     pub fn synced(&mut self, mount: usize, after: usize, ino: InodeId, has_failed: bool) -> Checked {
         let record = &mut self.mounts[mount];
-        if record.to_tell.remove(&ino) != has_failed {
+        let is_excused = record.in_doubt.remove(&ino) && has_failed;
+        if record.to_tell.remove(&ino) != has_failed && !is_excused {
             return Err(format!("fsync of {ino} on mount {mount} misreports a loss"));
         }
         match record.entries[..after].iter().find(|entry| entry.is_open() && entry.inodes.contains(&ino)) {
@@ -147,6 +150,18 @@ impl Checks {
             self.coverage.lost += 1;
         }
         Ok(())
+    }
+
+    /// The next process must report all open entries, and may report `in_doubt`.
+    pub fn crashed(&mut self, mount: usize, in_doubt: &BTreeSet<InodeId>) {
+        let record = &mut self.mounts[mount];
+        record.in_doubt.extend(in_doubt);
+        for entry in record.entries.iter_mut().filter(|entry| entry.is_open()) {
+            entry.is_lost = true;
+            record.to_stop.insert(entry.thread);
+            record.to_tell.extend(&entry.inodes);
+            self.coverage.crashed += 1;
+        }
     }
 
     pub fn revoked(&mut self, group: GroupId, mount: usize) {

@@ -1,5 +1,5 @@
 //! Mounts with journals in virtual time: the shipped [`client_core::journal::Journals`], namespace and ordering state,
-//! under cuts, delays, duplicates, freezes, expired sessions and failed uploads.
+//! under cuts, delays, duplicates, freezes, crashes, expired sessions and failed uploads.
 //!
 //! A group is one log here, without replicas: [`crate::run`] tests those. That leaves the time for what journals add,
 //! which takes seconds of silence and thousands of calls to show.
@@ -28,6 +28,7 @@ use mount::Mount;
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 /// All mounts but the last have journals.
 const MOUNTS: usize = 3;
+const CRASHES: u64 = 6;
 /// Calls and faults begin for so long.
 const BUSY_NS: u64 = 30_000 * MS;
 /// By then every call and every journal must have ended.
@@ -56,6 +57,10 @@ pub enum JournalBug {
     IgnoreOrigin,
     /// An entry does not wait for its upload.
     SkipUpload,
+    /// The process that follows a crash knows of no lost inodes.
+    InheritNoInodes,
+    /// The same for the threads that have lost entries.
+    InheritNoOrigins,
 }
 
 /// What runs have covered.
@@ -73,6 +78,8 @@ pub struct Coverage {
     pub revocations: u64,
     /// Entries whose upload has failed.
     pub failed_uploads: u64,
+    /// Entries that were uncommitted when their process crashed.
+    pub crashed: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -83,6 +90,7 @@ impl std::ops::AddAssign for Coverage {
         self.recalls += other.recalls;
         self.revocations += other.revocations;
         self.failed_uploads += other.failed_uploads;
+        self.crashed += other.crashed;
     }
 }
 
@@ -129,6 +137,8 @@ enum Event {
         message: Message,
     },
     Fault,
+    /// A mount's process dies, and another continues its session.
+    Crash,
 }
 
 /// A message from a group to a mount.
@@ -164,7 +174,7 @@ struct World {
     checks: Checks,
 }
 
-/// Plays one seed. A quarter of the seeds have no faults, and must lose nothing.
+/// Plays one seed. A quarter of the seeds have no faults, and must lose nothing. Only odd ones have crashes.
 pub fn run(seed: u64, bug: Option<JournalBug>) -> Result<Coverage, String> {
     let mut rnd = Rnd::new(seed, 0);
     let (has_faults, sharing) = (rnd.chance(750), *rnd.pick(&[1, 3, 10, 30]));
@@ -177,6 +187,10 @@ pub fn run(seed: u64, bug: Option<JournalBug>) -> Result<Coverage, String> {
     if has_faults {
         world.checks.has_faults = true;
         world.after(2000 * MS, Event::Fault);
+        for _ in 0..seed % 2 * CRASHES {
+            let delay = world.rnd.below(BUSY_NS);
+            world.after(delay, Event::Crash);
+        }
     }
     while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
         world.now = at;
@@ -220,6 +234,7 @@ impl World {
             Event::Read { mount, thread, group, op } => self.serve_read(mount, thread, group, &op),
             Event::Deliver { mount, group, message } => self.deliver(mount, group, message),
             Event::Fault => self.fault(),
+            Event::Crash => self.crash(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The driver of one mount's journals, and its links to the groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client_core::journal::{Journals, Position};
@@ -41,6 +41,12 @@ pub struct Mount {
     unanswered: BTreeMap<CommandId, Unanswered>,
     next_sequence: u64,
     poll_at: Option<u64>,
+    /// Above the journal ids of all earlier processes.
+    first_id: u64,
+    /// The number of their entries.
+    earlier_entries: usize,
+    /// The unanswered commands that end their journals.
+    closing: BTreeSet<CommandId>,
 }
 
 /// The connections to a group's primary, and to the replica that reads and streams.
@@ -62,6 +68,10 @@ struct Unanswered {
     since: u64,
 }
 
+fn new_journals(mount: usize, rnd: &mut Rnd) -> Journals {
+    Journals::new(session_of(mount), *rnd.pick(&[20_000, 1 << 20]))
+}
+
 impl Mount {
     pub fn new(number: usize, rnd: &mut Rnd) -> Mount {
         let progress = Progress::new(session_of(number), GROUPS);
@@ -69,7 +79,7 @@ impl Mount {
             progress.begin_stream(group, LogIndex::ZERO);
         }
         Mount {
-            journals: Journals::new(session_of(number), *rnd.pick(&[20_000, 1 << 20])),
+            journals: new_journals(number, rnd),
             has_journals: number + 1 < MOUNTS,
             progress,
             threads: (0..THREADS).map(|_| Thread::default()).collect(),
@@ -79,6 +89,9 @@ impl Mount {
             unanswered: BTreeMap::new(),
             next_sequence: 1,
             poll_at: None,
+            first_id: 0,
+            earlier_entries: 0,
+            closing: BTreeSet::new(),
         }
     }
 
@@ -129,7 +142,7 @@ impl World {
     pub(super) fn resend(&mut self, id: CommandId) -> Checked {
         let mount = mount_of(id.session);
         let Some(Unanswered { command, thread, since }) = self.mounts[mount].unanswered.get(&id) else { return Ok(()) };
-        let (command, is_batch) = (command.clone(), thread.is_none());
+        let (command, is_batch) = (command.clone(), thread.is_none() && !self.mounts[mount].closing.contains(&id));
         if self.now - since >= DEADLINE_NS {
             return self.answer(id, None);
         }
@@ -172,10 +185,47 @@ impl World {
             return self.handle_outcome(mount, thread, outcome);
         }
         let group = command.destinations[0].group;
+        if self.mounts[mount].closing.remove(&id) {
+            if outcome.is_none() {
+                self.close_earlier_journals(mount, group);
+            }
+            return Ok(());
+        }
         let loss = self.mounts[mount].journals.handle_reply(now, group, outcome.ok_or_else(String::new));
         if let Some(loss) = loss {
             self.checks.lost(mount, &loss)?;
         }
+        self.wake(mount)
+    }
+
+    /// Updates that were sent fail, though they may still execute. The kernel repeats the other calls.
+    pub(super) fn crash(&mut self) -> Checked {
+        let mount = self.rnd.index(MOUNTS - 1);
+        let dead = std::mem::replace(&mut self.mounts[mount].journals, new_journals(mount, &mut self.rnd));
+        let mut inodes = &dead.lost_inodes() | &dead.uncommitted_inodes();
+        inodes.retain(|_| !self.has(JournalBug::InheritNoInodes));
+        let origins = dead.origins_at_risk().filter(|_| !self.has(JournalBug::InheritNoOrigins)).collect();
+        self.checks.crashed(mount, &inodes);
+        let own = &mut self.mounts[mount];
+        (own.first_id, own.earlier_entries) = (own.first_id + (1 << 32), self.checks.accepted(mount));
+        own.journals.resume(own.first_id, inodes, origins);
+        own.closing.clear();
+        own.threads.iter_mut().for_each(Thread::repeat_call);
+        for thread in std::mem::take(&mut own.unanswered).into_values().filter_map(|sent| sent.thread) {
+            self.handle_outcome(mount, thread, None)?;
+        }
+        for group in GROUPS {
+            self.close_earlier_journals(mount, group);
+        }
+        self.wake(mount)
+    }
+
+    fn close_earlier_journals(&mut self, mount: usize, group: GroupId) {
+        let id = self.submit(mount, None, &FsOp::Batch(Journals::closing_batch(group, self.mounts[mount].first_id)));
+        self.mounts[mount].closing.insert(id);
+    }
+
+    fn wake(&mut self, mount: usize) -> Checked {
         for thread in 0..THREADS {
             if self.mounts[mount].threads[thread].take_waiting() {
                 self.after(0, Event::Step { mount, thread });
@@ -192,6 +242,9 @@ impl World {
     }
 
     pub(super) fn end_upload(&mut self, mount: usize, number: usize, position: Position) -> Checked {
+        if number < self.mounts[mount].earlier_entries {
+            return Ok(());
+        }
         let fails = self.checks.has_faults && self.rnd.chance(10);
         self.checks.set_stored(mount, number, !fails);
         self.checks.coverage.failed_uploads += u64::from(fails);

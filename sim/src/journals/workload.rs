@@ -49,6 +49,13 @@ impl Thread {
         std::mem::take(&mut self.is_waiting)
     }
 
+    /// The call begins again in a new process, in which no entry precedes it.
+    pub fn repeat_call(&mut self) {
+        if let Some(call) = &mut self.call {
+            call.after.0 = Position::default();
+        }
+    }
+
     pub fn is_idle(&self) -> bool {
         self.call.is_none()
     }
