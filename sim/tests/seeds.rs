@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use multicast::Level;
@@ -83,9 +85,15 @@ fn every_planted_bug_is_found() {
     let mut missed = Vec::new();
     // One that seeds show too seldom has a test where it is planted.
     for &bug in Bug::all().iter().filter(|bug| **bug != Bug::OwnHidesOthers) {
-        let summary = campaign(1, SEEDS_PER_BUG, Some(bug));
-        match summary.failed.first() {
-            Some(failed) => println!("{}: seed {}, {}", bug.name(), failed.seed, failed.kind),
+        // The search takes minutes, and its last result holds until the simulated code changes.
+        let hint = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("seed-of-{}", bug.name()));
+        let last = fs::read_to_string(&hint).ok().and_then(|seed| seed.parse().ok());
+        let mut ranges = last.map(|seed| (seed, 1)).into_iter().chain([(1, SEEDS_PER_BUG)]);
+        match ranges.find_map(|(first, seeds)| campaign(first, seeds, Some(bug)).failed.into_iter().next()) {
+            Some(failed) => {
+                println!("{}: seed {}, {}", bug.name(), failed.seed, failed.kind);
+                fs::write(hint, failed.seed.to_string()).unwrap();
+            }
             None => missed.push(bug.name()),
         }
     }

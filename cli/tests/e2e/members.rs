@@ -582,7 +582,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         }
         succeeded(&["group", "create"], &again);
         assert_eq!(members(&cluster, "sa"), of_sa);
-        patience += Duration::from_millis(250);
+        patience += (patience / 2).max(Duration::from_millis(250));
     }
     eventually(Duration::from_secs(15), "the group to be gone", || {
         of_sa.keys().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())

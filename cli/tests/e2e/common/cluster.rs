@@ -701,7 +701,8 @@ pub fn eventually<T>(limit: Duration, what: &str, mut check: impl FnMut() -> Opt
             return answer;
         }
         assert!(started.elapsed() < limit, "waited {limit:?} in vain for {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        // Many checks start a process, and would otherwise keep a processor busy.
+        std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }
 }
 
