@@ -137,7 +137,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Node(args) => args.is_service(),
         Command::Cache(args) => args.is_service(),
         Command::Gateway(args) => args.is_service(),
-        command => matches!(command, Command::Mount(_) | Command::Replicate(_) | Command::Csi(_)),
+        Command::Mount(args) => args.is_service(),
+        command => matches!(command, Command::Replicate(_) | Command::Csi(_)),
     };
     telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
     let globals = &cli.globals;

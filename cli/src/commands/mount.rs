@@ -97,6 +97,13 @@ pub struct MountArgs {
     parent: Parent,
 }
 
+impl MountArgs {
+    /// False in a process that only starts the mount in the background.
+    pub fn is_service(&self) -> bool {
+        self.foreground || self.detached
+    }
+}
+
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     if let Some(format) = args.check_handover {
@@ -113,7 +120,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
         let entry = mounts::ours_at(&args.mountpoint)?;
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
-    if args.foreground || args.detached {
+    if args.is_service() {
         // The worker has reported its own failure.
         return Ok(Exit::from_code(keeper::run(args.detached, &service::program())?).unwrap_or(ErrorKind::Other.into()));
     }
@@ -149,7 +156,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; the regions are {regions}")));
     };
     telemetry::set_region(&region);
-    let Location { cluster, is_mirror } = mount::locate(&file, &region, args.foreground || args.detached)?;
+    let Location { cluster, is_mirror } = mount::locate(&file, &region, args.is_service())?;
     let read_only = list.read_only || is_mirror || settings.snapshot.is_some();
     let point = cluster::paths::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);

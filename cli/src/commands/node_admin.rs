@@ -128,7 +128,8 @@ fn with_operator(
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(cluster, &client_options, async |client| {
-        work(&Operator { cluster, client, timeout: timeout.0, progress: &on_terminal(shows_progress) }).await
+        let operator = Operator { cluster, client, timeout: timeout.0, progress: &on_terminal(shows_progress) };
+        operator.explaining_delays(work(&operator)).await
     }))
 }
 

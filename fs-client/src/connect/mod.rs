@@ -212,7 +212,19 @@ pub async fn with_any_client<T>(
 ) -> Result<T> {
     let client = connect_as_anybody(cluster, client_options).await?;
     let done = work(&client).await;
-    finish(&client, done).await
+    finish(&client, done).await.map_err(|failure| with_group_name(cluster, failure))
+}
+
+/// A client's errors have only a group's number.
+fn with_group_name(cluster: &Cluster, failure: Failure) -> Failure {
+    use crate::Error::{Overtaken, SessionLost, Timeout, Unreachable};
+    match failure.error.chain().find_map(|cause| cause.downcast_ref()) {
+        Some(Timeout { group, .. } | Unreachable { group, .. } | SessionLost { group } | Overtaken { group }) => {
+            let (number, name) = (format!("group {group}"), format!("group {}", cluster.group_name(*group)));
+            Failure::new(failure.kind, failure.message().replacen(&number, &name, 1))
+        }
+        _ => failure,
+    }
 }
 
 /// Closes a client whose work has ended with `done`.

@@ -91,6 +91,23 @@ impl Operator<'_> {
         found
     }
 
+    /// Does the work, and meanwhile names the nodes that slow it down.
+    pub async fn explaining_delays<T>(&self, work: impl Future<Output = T>) -> T {
+        let explain = async {
+            let statuses = self.statuses().await;
+            let silent = self.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
+            let silent = Vec::from_iter(silent.map(|node| node.name.as_str())).join(", ");
+            if !silent.is_empty() && !statuses.is_empty() {
+                self.progress.step(format!("no answer from {silent}, so each step takes a few seconds longer"));
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            done = work => done,
+            never = explain => never,
+        }
+    }
+
     /// A replica's status, as its own node reports it.
     pub async fn replica(&self, group: GroupId, node: ReplicaId) -> Option<GroupStatus> {
         self.node_status(node).await?.groups.into_iter().find(|found| found.group == group.0)

@@ -184,13 +184,13 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
 
 async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    membership::add(operator, group, node, wanted, !change.options.no_wait).await?;
+    operator.explaining_delays(membership::add(operator, group, node, wanted, !change.options.no_wait)).await?;
     conclude(operator, group, &change.options, &added(change, wanted)).await
 }
 
 async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    membership::promote(operator, group, node, !change.options.no_wait).await?;
+    operator.explaining_delays(membership::promote(operator, group, node, !change.options.no_wait)).await?;
     conclude(operator, group, &change.options, &added(change, TargetRole::Voter)).await
 }
 
@@ -202,14 +202,22 @@ fn added(Change { group, node, options }: &Change, role: TargetRole) -> String {
 
 async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    membership::remove(operator, group, node, kind).await?;
+    operator.explaining_delays(membership::remove(operator, group, node, kind)).await?;
     let summary = format!("{} is no longer a member of group {}", node.name, group.name);
     conclude(operator, group, &change.options, &summary).await
 }
 
 async fn replace(operator: &Operator<'_>, name: &str, old: &str, new: &str, options: &ChangeOptions) -> Result<Exit> {
     let (cluster, group) = (operator.cluster, operator.cluster.group(name)?);
-    membership::replace(operator, group, cluster.node(old)?, cluster.node(new)?, !options.no_wait).await?;
+    operator
+        .explaining_delays(membership::replace(
+            operator,
+            group,
+            cluster.node(old)?,
+            cluster.node(new)?,
+            !options.no_wait,
+        ))
+        .await?;
     let summary = match options.no_wait {
         true => format!(
             "{new} will become a voter of group {name}; after that, run: globalfs group remove-voter {name} {old}"

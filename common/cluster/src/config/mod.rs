@@ -408,9 +408,13 @@ impl Cluster {
     pub fn identity(&self, role: Role, name: &str) -> Result<Identity> {
         let (certificate, key) = self.identity_files(role, name);
         let identity = Identity::load(&certificate, &key, &self.authority_file());
-        let is_missing = role == Role::Client && !certificate.exists();
-        let remedy =
-            if is_missing { "; run `globalfs identity issue` on the machine with ca.key to create one" } else { "" };
+        let (role, name) = self.member(role, name);
+        let remedy = match role {
+            _ if certificate.exists() => "",
+            Role::Client => "; run `globalfs identity issue` on the machine with ca.key to create one",
+            Role::Tenant => "; run `globalfs join` with a new token to get one",
+            _ => "",
+        };
         let identity =
             identity.or_kind_with(ErrorKind::Config, || format!("certificate of {role} {name:?}{remedy}"))?;
         if fs::metadata(&key).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
@@ -457,9 +461,14 @@ impl Cluster {
         self.tls.join(KEY_FILE)
     }
 
-    /// The paths of a member's certificate and key. A tenant's machine has only one.
+    /// A tenant's machine has only one certificate, whichever is asked for.
+    fn member<'a>(&'a self, role: Role, name: &'a str) -> (Role, &'a str) {
+        self.tenant.as_deref().map_or((role, name), |tenant| (Role::Tenant, tenant))
+    }
+
+    /// The paths of a member's certificate and key.
     pub fn identity_files(&self, role: Role, name: &str) -> (PathBuf, PathBuf) {
-        let (role, name) = self.tenant.as_deref().map_or((role, name), |tenant| (Role::Tenant, tenant));
+        let (role, name) = self.member(role, name);
         (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
     }
 

@@ -4,6 +4,7 @@
 //! processes have switched, it copies what they wrote meanwhile. A scrub then requests all other copies again.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use cluster::config::topology::{Topology, portable};
 use cluster::config::{Access, Cluster, Region, located, place_of};
@@ -23,6 +24,8 @@ use crate::usage::{self, Location};
 
 /// Older nodes would keep using the old bucket.
 const REPLACEMENT_LEVEL: Level = Level(5);
+/// Nodes poll the topology every second, and refuse or accept a region's writes by what they last saw.
+const POLL_WAIT: Duration = Duration::from_secs(2);
 
 /// Makes a region a read-only mirror, or lets it write.
 pub async fn access(client: &Client, file: &Cluster, region: &Region, access: Access) -> Result {
@@ -39,6 +42,7 @@ pub async fn access(client: &Client, file: &Cluster, region: &Region, access: Ac
         check_access(access, level)
     };
     topology::change(client, file, set).await?;
+    tokio::time::sleep(POLL_WAIT).await;
     Ok(())
 }
 

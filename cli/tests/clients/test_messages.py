@@ -1,0 +1,24 @@
+"""What commands say when something is missing."""
+
+from machines import BINARY, run
+
+
+def test_a_mistyped_region_gets_one_line_and_no_log(cluster, tmp_path):
+    [line] = cluster.command("mount", "--region", "eur", tmp_path, code=2).stderr.splitlines()
+    assert "eur" in line
+
+
+def test_a_silent_group_and_a_silent_node_are_named(cluster):
+    with cluster.without_node("ap-1"):
+        assert "from group ap " in cluster.command("place", "set", "/ap", "--group", "eu", code=4).stderr
+        assert "no answer from ap-1" in cluster.command("group", "remove-learner", "us", "eu-1").stderr
+    cluster.command("group", "add-learner", "us", "eu-1")
+
+
+def test_a_tenant_without_its_certificate_is_told_to_join(cluster, tmp_path):
+    cluster.command("tenant", "create", "careless", "--write", cluster.subvolume())
+    machine = tmp_path / "machine"
+    run(BINARY, "join", "--dir", machine, input=cluster.command("tenant", "token", "careless").stdout)
+    (machine / "tls/tenant.careless.crt").unlink()
+    said = run(BINARY, "--config", machine / "cluster.toml", "mount", "--foreground", "--region", "eu", tmp_path, code=3)
+    assert 'tenant "careless"; run `globalfs join`' in said.stderr
