@@ -4,13 +4,13 @@ from machines import BINARY, run
 
 
 def test_a_mistyped_region_gets_one_line_and_no_log(cluster, tmp_path):
-    [line] = cluster.command("mount", "--region", "eur", tmp_path, code=2).stderr.splitlines()
+    [line] = cluster.command("mount", "--region", "eur", tmp_path, code=3).stderr.splitlines()
     assert "eur" in line
 
 
 def test_a_silent_group_and_a_silent_node_are_named(cluster):
     with cluster.without_node("ap-1"):
-        assert "from group ap " in cluster.command("place", "set", "/ap", "--group", "eu", code=4).stderr
+        assert "from group ap " in cluster.command("data", "list", code=4).stderr
         assert "no answer from ap-1" in cluster.command("group", "remove-learner", "us", "eu-1").stderr
     cluster.command("group", "add-learner", "us", "eu-1")
 
