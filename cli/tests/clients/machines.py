@@ -4,12 +4,13 @@ import errno
 import itertools
 import json
 import os
+import random
 import re
 import shutil
 import socket
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import boto3
@@ -21,6 +22,8 @@ BINARY = Path(os.environ["GLOBALFS_BINARY"])
 REGIONS = ["us", "eu", "ap"]
 MIB = 1 << 20
 NODE = ["node", "--audit", "audit.jsonl", "--audit-reads", "--name"]
+# Below those that the kernel and the other tests choose, so a port stays free while its node is down.
+PORTS = itertools.cycle(random.sample(range(5000, 9000), 4000))
 
 
 def run(*command, code=0, **options):
@@ -38,9 +41,11 @@ def eventually(what, check, seconds=60):
 
 
 def free_port(kind=socket.SOCK_STREAM):
-    with socket.socket(type=kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    for port in itertools.islice(PORTS, 1000):
+        with socket.socket(type=kind) as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise AssertionError("no port is free")
 
 
 @contextmanager
