@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -277,19 +278,21 @@ impl BlobStore {
     }
 
     /// A verified range of a blob. Unless that is cached, fetches the whole blob.
-    pub async fn get(&self, blob: &BlobRef, range: Range<u32>) -> Result<Bytes> {
-        self.check_range(blob, &range)?;
-        if range.is_empty() {
-            return Ok(Bytes::new());
-        }
-        if let Some(data) = self.shared.read_cached(blob, range.clone()).await {
-            return Ok(data);
-        }
-        if self.shared.is_fetching(blob) {
-            self.shared.with_ahead(blob.id.origin, |ahead| ahead.waited());
-        }
-        let whole = self.shared.fetch(blob).await?;
-        Ok(whole.slice(range.start as usize..range.end as usize))
+    pub fn get<'a>(&'a self, blob: &'a BlobRef, range: Range<u32>) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            self.check_range(blob, &range)?;
+            if range.is_empty() {
+                return Ok(Bytes::new());
+            }
+            if let Some(data) = self.shared.read_cached(blob, range.clone()).await {
+                return Ok(data);
+            }
+            if self.shared.is_fetching(blob) {
+                self.shared.with_ahead(blob.id.origin, |ahead| ahead.waited());
+            }
+            let whole = self.shared.fetch(blob).await?;
+            Ok(whole.slice(range.start as usize..range.end as usize))
+        })
     }
 
     /// A range of a blob, if that needs neither disk nor network. For threads that must not block.
@@ -405,52 +408,54 @@ impl StoreInner {
         }
     }
 
-    async fn put_once(
-        &self,
-        backend: &Backend,
-        path: &Path,
-        blob: &BlobRef,
-        data: &Bytes,
-        state: &mut PutState,
-    ) -> Result<(), Failure> {
-        let len_bytes = u64::from(blob.len_bytes);
-        backend.bucket.verify().await?;
-        let put = if state.overwrite {
-            backend.bucket.put_over(path, data.clone()).await
-        } else {
-            backend.bucket.put_new(path, data.clone()).await
-        };
-        match put {
-            Ok(()) => match backend.bucket.verify_put(path, len_bytes).await {
-                Err(failure) if failure.kind == FailureKind::Corrupt => {
-                    // This put created the object and nothing refers to it yet, so overwriting is safe.
-                    state.overwrite = true;
-                    Err(failure)
-                }
-                other => other,
-            },
-            // Our own earlier attempt, whose answer was lost, or another blob?
-            Err(failure) if failure.kind == FailureKind::Exists => {
-                match backend.bucket.read(path, len_bytes, self.limits.stall_timeout).await {
-                    Ok(existing) if blob.matches(&existing) => Ok(()),
-                    Ok(_) => {
-                        state.different += 1;
+    fn put_once<'a>(
+        &'a self,
+        backend: &'a Backend,
+        path: &'a Path,
+        blob: &'a BlobRef,
+        data: &'a Bytes,
+        state: &'a mut PutState,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let len_bytes = u64::from(blob.len_bytes);
+            backend.bucket.verify().await?;
+            let put = if state.overwrite {
+                backend.bucket.put_over(path, data.clone()).await
+            } else {
+                backend.bucket.put_new(path, data.clone()).await
+            };
+            match put {
+                Ok(()) => match backend.bucket.verify_put(path, len_bytes).await {
+                    Err(failure) if failure.kind == FailureKind::Corrupt => {
+                        // This put created the object and nothing refers to it yet, so overwriting is safe.
+                        state.overwrite = true;
                         Err(failure)
                     }
-                    Err(read) if read.kind == FailureKind::Corrupt => {
-                        state.different += 1;
-                        Err(failure)
+                    other => other,
+                },
+                // Our own earlier attempt, whose answer was lost, or another blob?
+                Err(failure) if failure.kind == FailureKind::Exists => {
+                    match backend.bucket.read(path, len_bytes, self.limits.stall_timeout).await {
+                        Ok(existing) if blob.matches(&existing) => Ok(()),
+                        Ok(_) => {
+                            state.different += 1;
+                            Err(failure)
+                        }
+                        Err(read) if read.kind == FailureKind::Corrupt => {
+                            state.different += 1;
+                            Err(failure)
+                        }
+                        // S3 also reports "exists" while another put of the object is in flight: our abandoned attempt.
+                        Err(read) if read.kind == FailureKind::Missing => Err(Failure::new(
+                            FailureKind::Transient,
+                            "the bucket reported that the object exists, but cannot find it",
+                        )),
+                        Err(read) => Err(read),
                     }
-                    // S3 also reports "exists" while another put of the object is in flight: our abandoned attempt.
-                    Err(read) if read.kind == FailureKind::Missing => Err(Failure::new(
-                        FailureKind::Transient,
-                        "the bucket reported that the object exists, but cannot find it",
-                    )),
-                    Err(read) => Err(read),
                 }
+                Err(failure) => Err(failure),
             }
-            Err(failure) => Err(failure),
-        }
+        })
     }
 }
 

@@ -28,6 +28,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -185,54 +186,58 @@ impl Bucket {
 
     /// As [`Bucket::check`], but returns its warnings. With `may_be_full`, a stamped bucket without room is only worth
     /// a warning: files must be removed to make room.
-    pub async fn inspect(&self, may_be_full: bool) -> Result<Vec<String>> {
-        // Check the owner before writing anything.
-        let is_marked = self.is_marked().await?;
-        let id: u128 = rand::random();
-        let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
-        let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
-        let write = async || match self.put_new(&path, content.clone()).await {
-            // An earlier attempt succeeded but its response was lost. The next step verifies the content.
-            Err(failure) if failure.kind == FailureKind::Exists => Ok(None),
-            Err(failure)
-                if may_be_full && is_marked && [FailureKind::Full, FailureKind::OverQuota].contains(&failure.kind) =>
-            {
-                Ok(Some(failure))
-            }
-            put => put.map(|()| None),
-        };
-        if let Some(full) = self.check_step("write to it", write).await? {
-            self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
-            return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
-        }
-        let read = self
-            .check_step("read from it", async || {
-                let read = self.read(&path, content.len() as u64, CHECK_STEP_TIMEOUT).await?;
-                if read == content {
-                    Ok(())
-                } else {
-                    Err(Failure::corrupt("the data read back differs from the data written"))
+    pub fn inspect(&self, may_be_full: bool) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            // Check the owner before writing anything.
+            let is_marked = self.is_marked().await?;
+            let id: u128 = rand::random();
+            let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
+            let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
+            let write = async || match self.put_new(&path, content.clone()).await {
+                // An earlier attempt succeeded but its response was lost. The next step verifies the content.
+                Err(failure) if failure.kind == FailureKind::Exists => Ok(None),
+                Err(failure)
+                    if may_be_full
+                        && is_marked
+                        && [FailureKind::Full, FailureKind::OverQuota].contains(&failure.kind) =>
+                {
+                    Ok(Some(failure))
                 }
-            })
-            .await;
-        let deleted = self.check_step("delete from it", async || self.delete_one(&path).await).await;
-        read.and(deleted)?;
-        self.test_upload_checksums(&path, &content).await;
-        self.note_put();
-        self.note_read();
-        self.measure_room().await;
-        let mut warnings = Vec::new();
-        if self.keeps_versions() {
-            warnings.push(
-                "keeps every version: deleted and overwritten blobs still take space; add a lifecycle rule that \
+                put => put.map(|()| None),
+            };
+            if let Some(full) = self.check_step("write to it", write).await? {
+                self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
+                return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
+            }
+            let read = self
+                .check_step("read from it", async || {
+                    let read = self.read(&path, content.len() as u64, CHECK_STEP_TIMEOUT).await?;
+                    if read == content {
+                        Ok(())
+                    } else {
+                        Err(Failure::corrupt("the data read back differs from the data written"))
+                    }
+                })
+                .await;
+            let deleted = self.check_step("delete from it", async || self.delete_one(&path).await).await;
+            read.and(deleted)?;
+            self.test_upload_checksums(&path, &content).await;
+            self.note_put();
+            self.note_read();
+            self.measure_room().await;
+            let mut warnings = Vec::new();
+            if self.keeps_versions() {
+                warnings.push(
+                    "keeps every version: deleted and overwritten blobs still take space; add a lifecycle rule that \
                  expires old versions"
-                    .to_owned(),
-            );
-        }
-        if let Some(ownership) = self.ownership.as_ref().filter(|_| !is_marked) {
-            self.mark(ownership, &mut warnings).await?;
-        }
-        Ok(warnings.iter().map(|warning| format!("bucket {} {warning}", self.url)).collect())
+                        .to_owned(),
+                );
+            }
+            if let Some(ownership) = self.ownership.as_ref().filter(|_| !is_marked) {
+                self.mark(ownership, &mut warnings).await?;
+            }
+            Ok(warnings.iter().map(|warning| format!("bucket {} {warning}", self.url)).collect())
+        })
     }
 
     /// The bucket's stamp, if it has one. No two buckets get the same.
@@ -306,61 +311,64 @@ impl Bucket {
 
     /// Writes the stamp, if the bucket's blobs fit the owner. Only a conflicting stamp is an error: the bucket works
     /// without one.
-    async fn mark(&self, ownership: &Ownership, warnings: &mut Vec<String>) -> Result<()> {
-        let (bucket, owner) = (self.url(), &ownership.owner);
-        let sample = self.list(None).take(OWNER_SAMPLE_LEN).collect::<Vec<_>>();
-        let found =
-            timeout(CHECK_STEP_TIMEOUT, sample).await.unwrap_or_else(|_| vec![Err(Failure::slow(CHECK_STEP_TIMEOUT))]);
-        let mut origins = Vec::new();
-        for listed in found {
-            match listed {
-                Ok(ListedObject::Blob { id, .. }) => origins.push(id.origin),
-                Ok(ListedObject::Foreign { .. }) => {}
-                Err(Failure { reason, .. }) => {
-                    warnings.push(format!(
+    fn mark<'a>(&'a self, ownership: &'a Ownership, warnings: &'a mut Vec<String>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (bucket, owner) = (self.url(), &ownership.owner);
+            let sample = self.list(None).take(OWNER_SAMPLE_LEN).collect::<Vec<_>>();
+            let found = timeout(CHECK_STEP_TIMEOUT, sample)
+                .await
+                .unwrap_or_else(|_| vec![Err(Failure::slow(CHECK_STEP_TIMEOUT))]);
+            let mut origins = Vec::new();
+            for listed in found {
+                match listed {
+                    Ok(ListedObject::Blob { id, .. }) => origins.push(id.origin),
+                    Ok(ListedObject::Foreign { .. }) => {}
+                    Err(Failure { reason, .. }) => {
+                        warnings.push(format!(
                         "cannot be listed ({reason}), so neither `fsck` nor the sweep can examine it; check the list \
                          permission"
                     ));
-                    return Ok(());
+                        return Ok(());
+                    }
                 }
             }
-        }
-        if !origins.is_empty() && !origins.iter().any(|origin| owner.is_home_of(*origin)) {
-            warnings.push(format!("of {owner} holds only other regions' blobs; check its `url`"));
-            return Ok(());
-        }
-        if origins.is_empty() && !self.may_be_new {
-            warnings.push(format!(
-                "of {owner} was empty and is treated as new; if the region already has files, they cannot be read: \
-                 check its `url`"
-            ));
-        }
-        let stamp = match Stamp::new(owner).encode() {
-            Ok(stamp) => stamp,
-            Err(error) => {
-                tracing::error!(bucket, %error, "cannot encode the bucket's owner stamp; report this as a bug");
+            if !origins.is_empty() && !origins.iter().any(|origin| owner.is_home_of(*origin)) {
+                warnings.push(format!("of {owner} holds only other regions' blobs; check its `url`"));
                 return Ok(());
             }
-        };
-        let marked = timeout(CHECK_STEP_TIMEOUT, self.put_new(&Path::from(STAMP), stamp.into())).await;
-        match marked.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) {
-            Ok(()) => {
-                tracing::info!(bucket, %owner, "wrote the bucket's owner stamp");
-                ownership.is_confirmed.store(true, Ordering::Relaxed);
-                Ok(())
-            }
-            // Another process has stamped the bucket first.
-            Err(failure) if failure.kind == FailureKind::Exists => match self.read_stamp().await {
-                Ok(Some(stamp)) => self.compare(ownership, &stamp),
-                _ => Ok(()),
-            },
-            Err(Failure { reason, .. }) => {
+            if origins.is_empty() && !self.may_be_new {
                 warnings.push(format!(
-                    "has no owner stamp, which cannot be written ({reason}); check the write permission"
+                    "of {owner} was empty and is treated as new; if the region already has files, they cannot be read: \
+                 check its `url`"
                 ));
-                Ok(())
             }
-        }
+            let stamp = match Stamp::new(owner).encode() {
+                Ok(stamp) => stamp,
+                Err(error) => {
+                    tracing::error!(bucket, %error, "cannot encode the bucket's owner stamp; report this as a bug");
+                    return Ok(());
+                }
+            };
+            let marked = timeout(CHECK_STEP_TIMEOUT, self.put_new(&Path::from(STAMP), stamp.into())).await;
+            match marked.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) {
+                Ok(()) => {
+                    tracing::info!(bucket, %owner, "wrote the bucket's owner stamp");
+                    ownership.is_confirmed.store(true, Ordering::Relaxed);
+                    Ok(())
+                }
+                // Another process has stamped the bucket first.
+                Err(failure) if failure.kind == FailureKind::Exists => match self.read_stamp().await {
+                    Ok(Some(stamp)) => self.compare(ownership, &stamp),
+                    _ => Ok(()),
+                },
+                Err(Failure { reason, .. }) => {
+                    warnings.push(format!(
+                        "has no owner stamp, which cannot be written ({reason}); check the write permission"
+                    ));
+                    Ok(())
+                }
+            }
+        })
     }
 
     pub(crate) async fn read_stamp(&self) -> Result<Option<Bytes>, Failure> {

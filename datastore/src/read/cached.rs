@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use crate::block::has_blocks;
 use crate::store::StoreInner;
@@ -80,20 +81,22 @@ impl StoreInner {
     }
 
     /// Caches verified parts on disk, or failing that in memory.
-    pub(crate) async fn cache_parts(&self, mut parts: Vec<(Part, Bytes)>, is_wanted: bool) {
-        if let Some(cache) = self.cache.clone() {
-            let mut refused = parts.clone();
-            let insert = move || {
-                refused.retain(|(part, data)| cache.insert(*part, data).is_err() || !cache.contains(*part));
-                refused
-            };
-            parts = tokio::task::spawn_blocking(insert).await.unwrap_or(parts);
-        }
-        for (part, data) in parts {
-            // A slice would keep its neighbours in memory after their eviction.
-            let data = if part.block.is_some() { Bytes::copy_from_slice(&data) } else { data };
-            self.memory.lock().insert(part, data, self.limits.memory_bytes_max, is_wanted);
-        }
+    pub(crate) fn cache_parts(&self, mut parts: Vec<(Part, Bytes)>, is_wanted: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(cache) = self.cache.clone() {
+                let mut refused = parts.clone();
+                let insert = move || {
+                    refused.retain(|(part, data)| cache.insert(*part, data).is_err() || !cache.contains(*part));
+                    refused
+                };
+                parts = tokio::task::spawn_blocking(insert).await.unwrap_or(parts);
+            }
+            for (part, data) in parts {
+                // A slice would keep its neighbours in memory after their eviction.
+                let data = if part.block.is_some() { Bytes::copy_from_slice(&data) } else { data };
+                self.memory.lock().insert(part, data, self.limits.memory_bytes_max, is_wanted);
+            }
+        })
     }
 }
 

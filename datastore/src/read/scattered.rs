@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -126,46 +127,50 @@ impl StoreInner {
         Some(data)
     }
 
-    async fn fetch_blocks_from_buckets(
-        &self,
-        blob: &BlobRef,
-        blocks: &Range<u32>,
+    fn fetch_blocks_from_buckets<'a>(
+        &'a self,
+        blob: &'a BlobRef,
+        blocks: &'a Range<u32>,
         deadline: Instant,
-    ) -> Option<(BlockTable, Bytes)> {
-        let path = Path::from(blob.id.object_path());
-        for backend in self.ranked(blob.id.origin) {
-            // A near bucket's whole blob is better than a far one's block.
-            if !backend.bucket.serves_blocks() {
-                return None;
-            }
-            let Admission::Go(permit) = backend.breaker.admit() else { continue };
-            let attempt = async {
-                let read = backend.bucket.read_blocks(&path, blob, blocks, self.limits.stall_timeout).await?;
-                match read {
-                    Some((table, data)) if !table.matches(blocks, &data) => {
-                        Err(Failure::corrupt("the bucket returned a block with a wrong checksum"))
-                    }
-                    read => Ok(read),
-                }
-            };
-            match backend.request_admitted(permit, deadline, blocks.len(), attempt).await {
-                Ok(Some(found)) => {
-                    backend.bucket.note_read();
-                    backend.traffic.lock().read_bytes += blocks.len() as u64;
-                    if backend.region != self.local {
-                        self.probe(blob.id);
-                    }
-                    return Some(found);
-                }
-                Ok(None) => {
-                    self.history.with(blob, |history| history.lacks_table = true);
+    ) -> BoxFuture<'a, Option<(BlockTable, Bytes)>> {
+        Box::pin(async move {
+            let path = Path::from(blob.id.object_path());
+            for backend in self.ranked(blob.id.origin) {
+                // A near bucket's whole blob is better than a far one's block.
+                if !backend.bucket.serves_blocks() {
                     return None;
                 }
-                Err(failure) if failure.kind == FailureKind::Missing => backend.sightings.note(blob.id.origin, None),
-                Err(_) => return None,
+                let Admission::Go(permit) = backend.breaker.admit() else { continue };
+                let attempt = async {
+                    let read = backend.bucket.read_blocks(&path, blob, blocks, self.limits.stall_timeout).await?;
+                    match read {
+                        Some((table, data)) if !table.matches(blocks, &data) => {
+                            Err(Failure::corrupt("the bucket returned a block with a wrong checksum"))
+                        }
+                        read => Ok(read),
+                    }
+                };
+                match backend.request_admitted(permit, deadline, blocks.len(), attempt).await {
+                    Ok(Some(found)) => {
+                        backend.bucket.note_read();
+                        backend.traffic.lock().read_bytes += blocks.len() as u64;
+                        if backend.region != self.local {
+                            self.probe(blob.id);
+                        }
+                        return Some(found);
+                    }
+                    Ok(None) => {
+                        self.history.with(blob, |history| history.lacks_table = true);
+                        return None;
+                    }
+                    Err(failure) if failure.kind == FailureKind::Missing => {
+                        backend.sightings.note(blob.id.origin, None)
+                    }
+                    Err(_) => return None,
+                }
             }
-        }
-        None
+            None
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! object is taken for the blob without a look at its bytes.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use object_store::path::Path;
 use tokio::time::Instant;
 
@@ -14,46 +15,57 @@ impl BlobStore {
     /// Makes sure that the bucket of `target` has the blob durably, replacing a wrong object of that name. With
     /// `may_exist` it looks there before it fetches. Fills no cache and bypasses the fetch budget: the caller bounds
     /// the memory.
-    pub async fn copy(&self, blob: &BlobRef, target: Region, may_exist: bool) -> Result<()> {
-        let shared = &self.shared;
-        self.check_range(blob, &(0..blob.len_bytes))?;
-        let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
-        shared.confirm(backend).await?;
-        if may_exist && shared.has(backend, blob).await? {
-            return Ok(());
-        }
-        let data = match shared.read_cached(blob, 0..blob.len_bytes).await {
-            Some(data) => data,
-            None => match shared.fetch_verified(blob, Some(target), Instant::now() + shared.limits.deadline).await {
-                Ok((data, _)) => data,
-                // An earlier attempt may have made the copy before the source was lost.
-                Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
-                Err(error) => return Err(error),
-            },
-        };
-        shared.put(backend, blob, data, true).await?;
-        // A bucket may damage what it stores. From far away, reading it back would double the traffic.
-        if target == shared.local && !shared.has(backend, blob).await? {
-            let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
-            return Err(bucket_error(backend, "copy", failure));
-        }
-        Ok(())
+    pub fn copy<'a>(&'a self, blob: &'a BlobRef, target: Region, may_exist: bool) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            self.check_range(blob, &(0..blob.len_bytes))?;
+            let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
+            shared.confirm(backend).await?;
+            if may_exist && shared.has(backend, blob).await? {
+                return Ok(());
+            }
+            let data = match shared.read_cached(blob, 0..blob.len_bytes).await {
+                Some(data) => data,
+                None => {
+                    match shared.fetch_verified(blob, Some(target), Instant::now() + shared.limits.deadline).await {
+                        Ok((data, _)) => data,
+                        // An earlier attempt may have made the copy before the source was lost.
+                        Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
+                        Err(error) => return Err(error),
+                    }
+                }
+            };
+            shared.put(backend, blob, data, true).await?;
+            // A bucket may damage what it stores. From far away, reading it back would double the traffic.
+            if target == shared.local && !shared.has(backend, blob).await? {
+                let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
+                return Err(bucket_error(backend, "copy", failure));
+            }
+            Ok(())
+        })
     }
 
     /// Puts a new blob into the buckets of all these regions. After a failure, some of them may have it.
-    pub async fn put_everywhere(&self, blob: &BlobRef, data: Bytes, regions: &[Region]) -> Result<()> {
-        let shared = &self.shared;
-        let put = |&region: &Region| {
-            let data = data.clone();
-            async move {
-                let backend = shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-                shared.confirm(&backend).await?;
-                shared.put(&backend, blob, data, false).await
-            }
-        };
-        futures::future::join_all(regions.iter().map(put)).await.into_iter().collect::<Result<()>>()?;
-        shared.cache_written(blob, &data).await;
-        Ok(())
+    pub fn put_everywhere<'a>(
+        &'a self,
+        blob: &'a BlobRef,
+        data: Bytes,
+        regions: &'a [Region],
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            let put = |&region: &Region| {
+                let data = data.clone();
+                async move {
+                    let backend = shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+                    shared.confirm(&backend).await?;
+                    shared.put(&backend, blob, data, false).await
+                }
+            };
+            futures::future::join_all(regions.iter().map(put)).await.into_iter().collect::<Result<()>>()?;
+            shared.cache_written(blob, &data).await;
+            Ok(())
+        })
     }
 
     /// Reads a blob in one region's bucket: true if it is there with the right bytes.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use object_store::path::Path;
 use tokio::time::Instant;
 
@@ -24,23 +25,30 @@ impl BlobStore {
         self.delete_in(ids, &self.shared.backends.all()).await
     }
 
-    pub(crate) async fn delete_in(&self, ids: &[BlobId], backends: &[Arc<Backend>]) -> Vec<(BlobId, Error)> {
-        let mut failed = BTreeMap::new();
-        if let Some(cache) = self.shared.cache.clone() {
-            let ids = ids.to_vec();
-            let removed = tokio::task::spawn_blocking(move || ids.into_iter().for_each(|id| cache.remove(id))).await;
-            if removed.is_err() {
-                tracing::debug!("the cache was not cleaned: the runtime is shutting down");
-            }
-        }
-        for backend in backends {
-            for batch in ids.chunks(DELETE_BATCH) {
-                for (id, error) in self.shared.delete_batch(backend, batch).await {
-                    failed.entry(id).or_insert(error);
+    pub(crate) fn delete_in<'a>(
+        &'a self,
+        ids: &'a [BlobId],
+        backends: &'a [Arc<Backend>],
+    ) -> BoxFuture<'a, Vec<(BlobId, Error)>> {
+        Box::pin(async move {
+            let mut failed = BTreeMap::new();
+            if let Some(cache) = self.shared.cache.clone() {
+                let ids = ids.to_vec();
+                let removed =
+                    tokio::task::spawn_blocking(move || ids.into_iter().for_each(|id| cache.remove(id))).await;
+                if removed.is_err() {
+                    tracing::debug!("the cache was not cleaned: the runtime is shutting down");
                 }
             }
-        }
-        failed.into_iter().collect()
+            for backend in backends {
+                for batch in ids.chunks(DELETE_BATCH) {
+                    for (id, error) in self.shared.delete_batch(backend, batch).await {
+                        failed.entry(id).or_insert(error);
+                    }
+                }
+            }
+            failed.into_iter().collect()
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
@@ -130,22 +131,24 @@ impl Uploader {
     }
 
     /// As [`Uploader::submit`]. With a `fallback` the blob may get another name: commit [`Uploader::stored_as`].
-    pub async fn submit_with(&self, id: BlobId, data: Bytes, fallback: Option<Fallback>) -> Result<BlobRef> {
-        let shared = &self.shared;
-        let blob = shared.store.describe(id, &data)?;
-        let room = timeout(shared.config.submit_deadline, self.room(blob.len_bytes)).await.unwrap_or(Ok(None))?;
-        let Some(room) = room else {
-            let failed = self.status().failed;
-            return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
-        };
-        let (state, _) = watch::channel(State::Pending);
-        let targets = Arc::<Targets>::default();
-        let upload = Upload { blob, data, fallback, targets: targets.clone(), state, _room: room };
-        if shared.uploads.lock().insert(id, upload).is_some() {
-            tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
-        }
-        self.start(blob, targets);
-        Ok(blob)
+    pub fn submit_with(&self, id: BlobId, data: Bytes, fallback: Option<Fallback>) -> BoxFuture<'_, Result<BlobRef>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            let blob = shared.store.describe(id, &data)?;
+            let room = timeout(shared.config.submit_deadline, self.room(blob.len_bytes)).await.unwrap_or(Ok(None))?;
+            let Some(room) = room else {
+                let failed = self.status().failed;
+                return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
+            };
+            let (state, _) = watch::channel(State::Pending);
+            let targets = Arc::<Targets>::default();
+            let upload = Upload { blob, data, fallback, targets: targets.clone(), state, _room: room };
+            if shared.uploads.lock().insert(id, upload).is_some() {
+                tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
+            }
+            self.start(blob, targets);
+            Ok(blob)
+        })
     }
 
     async fn room(&self, len_bytes: u32) -> Result<Option<OwnedSemaphorePermit>> {
@@ -172,26 +175,28 @@ impl Uploader {
 
     /// Waits until the blobs are in the bucket. Reports the first failure (in the order of `ids`) after all of them
     /// have ended. Blobs that are not known are those uploaded already.
-    pub async fn flush(&self, ids: &[BlobId]) -> Result<()> {
-        let watching: Vec<(BlobId, watch::Receiver<State>)> = {
-            let uploads = self.shared.uploads.lock();
-            ids.iter().filter_map(|id| Some((*id, uploads.get(id)?.state.subscribe()))).collect()
-        };
-        let mut first = Ok(());
-        for (id, mut state) in watching {
-            let ended = match state.wait_for(|state| !matches!(state, State::Pending)).await {
-                Ok(state) => state.clone(),
-                // The sender is dropped with the upload, after its last state was seen.
-                Err(_) => State::Abandoned,
+    pub fn flush<'a>(&'a self, ids: &'a [BlobId]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let watching: Vec<(BlobId, watch::Receiver<State>)> = {
+                let uploads = self.shared.uploads.lock();
+                ids.iter().filter_map(|id| Some((*id, uploads.get(id)?.state.subscribe()))).collect()
             };
-            let result = match ended {
-                State::Pending | State::Done => Ok(()),
-                State::Failed(error) => Err(error),
-                State::Abandoned => Err(Error::Abandoned { id }),
-            };
-            first = first.and(result);
-        }
-        first
+            let mut first = Ok(());
+            for (id, mut state) in watching {
+                let ended = match state.wait_for(|state| !matches!(state, State::Pending)).await {
+                    Ok(state) => state.clone(),
+                    // The sender is dropped with the upload, after its last state was seen.
+                    Err(_) => State::Abandoned,
+                };
+                let result = match ended {
+                    State::Pending | State::Done => Ok(()),
+                    State::Failed(error) => Err(error),
+                    State::Abandoned => Err(Error::Abandoned { id }),
+                };
+                first = first.and(result);
+            }
+            first
+        })
     }
 
     /// Starts the failed ones among these blobs again.

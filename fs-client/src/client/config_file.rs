@@ -7,6 +7,7 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure};
 use cluster::units::ByteSize;
+use futures::future::BoxFuture;
 use multicast::ids::GroupId;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -156,36 +157,38 @@ impl Client {
         Some(self.follower.as_ref()?.cluster.region(name).ok()?.number)
     }
 
-    async fn attach(path: &Path, options: ConnectOptions) -> cluster::error::Result<Client> {
-        let file = Cluster::load(path)?;
-        let mut options = options.for_cluster(&file)?;
-        let mut certificates = CertificateWatcher::watch(&file, options.role, &options.identity);
-        let cluster = file.clone().with_topology(&topology::fetch_newest(&file, &options).await?);
-        let region = cluster.region(&options.region)?;
-        if !region.is_in_use() {
-            let problem = format!("region {} has failed over or is being removed; use another region", region.name);
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-        options.is_mirror = region.is_read_only();
-        let (attachment, warnings) = Attachment::connect(&cluster, &options).await?;
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
-        let client = attachment.client.clone();
-        client.set_read_only(options.is_mirror);
-        let task = tokio::spawn(async move {
-            let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
-            let is_removed = Notify::new();
-            let retire = async {
-                is_removed.notified().await;
-                // As a mount does before it unmounts: a region that is being removed waits for this.
-                if let Err(error) = client.fs.writes().flush_all().await {
-                    tracing::error!(%error, "the client's region is no longer in use, and some writes were not committed");
-                }
-                client.set_read_only(true);
-            };
-            tokio::join!(attachment.follow(file, || is_removed.notify_one()), certificates.poll(&endpoint), retire)
-        });
-        Ok(Client { follower: Some(Arc::new(Follower { task: task.abort_handle(), cluster })), ..client })
+    fn attach(path: &Path, options: ConnectOptions) -> BoxFuture<'_, cluster::error::Result<Client>> {
+        Box::pin(async move {
+            let file = Cluster::load(path)?;
+            let mut options = options.for_cluster(&file)?;
+            let mut certificates = CertificateWatcher::watch(&file, options.role, &options.identity);
+            let cluster = file.clone().with_topology(&topology::fetch_newest(&file, &options).await?);
+            let region = cluster.region(&options.region)?;
+            if !region.is_in_use() {
+                let problem = format!("region {} has failed over or is being removed; use another region", region.name);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+            options.is_mirror = region.is_read_only();
+            let (attachment, warnings) = Attachment::connect(&cluster, &options).await?;
+            for warning in warnings {
+                tracing::warn!("{warning}");
+            }
+            let client = attachment.client.clone();
+            client.set_read_only(options.is_mirror);
+            let task = tokio::spawn(async move {
+                let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
+                let is_removed = Notify::new();
+                let retire = async {
+                    is_removed.notified().await;
+                    // As a mount does before it unmounts: a region that is being removed waits for this.
+                    if let Err(error) = client.fs.writes().flush_all().await {
+                        tracing::error!(%error, "the client's region is no longer in use, and some writes were not committed");
+                    }
+                    client.set_read_only(true);
+                };
+                tokio::join!(attachment.follow(file, || is_removed.notify_one()), certificates.poll(&endpoint), retire)
+            });
+            Ok(Client { follower: Some(Arc::new(Follower { task: task.abort_handle(), cluster })), ..client })
+        })
     }
 }

@@ -19,6 +19,7 @@ use cluster::config::{self, Cluster, Node, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::units::ByteSize;
 use datastore::{BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Link, Region, StoreLimits, Unreachable};
+use futures::future::BoxFuture;
 use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
@@ -188,10 +189,15 @@ pub fn refuse_tenant(cluster: &Cluster) -> Result {
 }
 
 /// As [`connect`], also for a tenant.
-pub async fn connect_as_anybody(cluster: &Cluster, client_options: &ClientOptions) -> Result<Client> {
-    let (endpoint, _) = endpoint(cluster, client_options)?;
-    let config = tenant::admitted(cluster, client_config(cluster, client_options), &endpoint, None).await?;
-    Client::connect(config, endpoint, None).map_err(client_failure)
+pub fn connect_as_anybody<'a>(
+    cluster: &'a Cluster,
+    client_options: &'a ClientOptions,
+) -> BoxFuture<'a, Result<Client>> {
+    Box::pin(async move {
+        let (endpoint, _) = endpoint(cluster, client_options)?;
+        let config = tenant::admitted(cluster, client_config(cluster, client_options), &endpoint, None).await?;
+        Client::connect(config, endpoint, None).map_err(client_failure)
+    })
 }
 
 /// Runs `work` with a new client and closes the client afterwards.

@@ -8,6 +8,7 @@ use cluster::config::{self, Cluster, place_of};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, Bucket, BucketConfig, ErrorClass, Region};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use metadata::copies::CopyStatus;
 use tokio::time::timeout;
@@ -28,11 +29,17 @@ pub enum OwnBucket {
 }
 
 /// Checks that a region's bucket works and is the region's. Also returns warnings for the user.
-pub async fn open(cluster: &Cluster, region: &config::Region, may_be_full: bool) -> Result<(Bucket, Vec<String>)> {
-    let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
-    let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
-    warnings.extend(bucket.inspect(may_be_full).await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?);
-    Ok((bucket, warnings))
+pub fn open<'a>(
+    cluster: &'a Cluster,
+    region: &'a config::Region,
+    may_be_full: bool,
+) -> BoxFuture<'a, Result<(Bucket, Vec<String>)>> {
+    Box::pin(async move {
+        let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
+        let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
+        warnings.extend(bucket.inspect(may_be_full).await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?);
+        Ok((bucket, warnings))
+    })
 }
 
 /// As [`open`], but a full bucket is usable, and one that is down is no failure if there are copies.

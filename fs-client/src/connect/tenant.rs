@@ -7,6 +7,7 @@ use cluster::config::Cluster;
 use cluster::config::tenant::{SECRET_FILE, load_secret};
 use cluster::error::{ErrorKind, Failure, Result};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use metadata::access::{Denial, Introduction, Secret};
 use net::Endpoint;
@@ -21,45 +22,48 @@ const NOTICE_TIME: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Completes the configuration if `cluster` is a tenant's. Without a `token`, the machine's own secret is used.
-pub async fn admitted(
-    cluster: &Cluster,
+pub fn admitted<'a>(
+    cluster: &'a Cluster,
     config: ClientConfig,
-    endpoint: &Endpoint,
+    endpoint: &'a Endpoint,
     token: Option<Secret>,
-) -> Result<ClientConfig> {
-    let Some(name) = &cluster.tenant else { return Ok(config) };
-    let secret = token.map_or_else(|| load_secret(&cluster.tls.join(SECRET_FILE)), Ok)?;
-    let introduction = Introduction { secret, nonce: config.handover.session() };
-    let ask = |node: NodeInfo, pause| async move {
-        sleep(pause).await;
-        (ask_once(endpoint, &node, introduction).await, node)
-    };
-    let mut answers: FuturesUnordered<_> = config.nodes.iter().map(|node| ask(node.clone(), Duration::ZERO)).collect();
-    let (mut until, mut denied, mut problem) = (Instant::now() + config.timeouts.deadline, None, String::new());
-    while let Ok(Some((answer, node))) = timeout_at(until, answers.next()).await {
-        match answer {
-            Ok((version, Ok(welcome))) if denied.is_none_or(|(newest, _)| version >= newest) => {
-                let tenancy = Tenancy::new(name, introduction, (version, welcome), config.limits.cache_entries_max);
-                return Ok(ClientConfig { tenancy: Some(Arc::new(tenancy)), ..config });
+) -> BoxFuture<'a, Result<ClientConfig>> {
+    Box::pin(async move {
+        let Some(name) = &cluster.tenant else { return Ok(config) };
+        let secret = token.map_or_else(|| load_secret(&cluster.tls.join(SECRET_FILE)), Ok)?;
+        let introduction = Introduction { secret, nonce: config.handover.session() };
+        let ask = |node: NodeInfo, pause| async move {
+            sleep(pause).await;
+            (ask_once(endpoint, &node, introduction).await, node)
+        };
+        let mut answers: FuturesUnordered<_> =
+            config.nodes.iter().map(|node| ask(node.clone(), Duration::ZERO)).collect();
+        let (mut until, mut denied, mut problem) = (Instant::now() + config.timeouts.deadline, None, String::new());
+        while let Ok(Some((answer, node))) = timeout_at(until, answers.next()).await {
+            match answer {
+                Ok((version, Ok(welcome))) if denied.is_none_or(|(newest, _)| version >= newest) => {
+                    let tenancy = Tenancy::new(name, introduction, (version, welcome), config.limits.cache_entries_max);
+                    return Ok(ClientConfig { tenancy: Some(Arc::new(tenancy)), ..config });
+                }
+                // A node that has just started has no document.
+                Ok((version @ 1.., Err(denial))) if denied.is_none_or(|(newest, _)| version >= newest) => {
+                    (denied, until) = (Some((version, denial)), until.min(Instant::now() + NOTICE_TIME));
+                }
+                Ok(_) => {}
+                Err(error) => problem = format!(" ({}: {error})", node.name),
             }
-            // A node that has just started has no document.
-            Ok((version @ 1.., Err(denial))) if denied.is_none_or(|(newest, _)| version >= newest) => {
-                (denied, until) = (Some((version, denial)), until.min(Instant::now() + NOTICE_TIME));
+            answers.push(ask(node, PAUSE));
+        }
+        Err(match denied {
+            Some((_, denial)) => {
+                let kind = if denial == Denial::Busy { ErrorKind::Unavailable } else { ErrorKind::NotPermitted };
+                Failure::new(kind, format!("tenant {name}: {denial}"))
             }
-            Ok(_) => {}
-            Err(error) => problem = format!(" ({}: {error})", node.name),
-        }
-        answers.push(ask(node, PAUSE));
-    }
-    Err(match denied {
-        Some((_, denial)) => {
-            let kind = if denial == Denial::Busy { ErrorKind::Unavailable } else { ErrorKind::NotPermitted };
-            Failure::new(kind, format!("tenant {name}: {denial}"))
-        }
-        None => Failure::new(
-            ErrorKind::Unavailable,
-            format!("tenant {name}: no node answers{problem}; check that UDP passes to the nodes' ports"),
-        ),
+            None => Failure::new(
+                ErrorKind::Unavailable,
+                format!("tenant {name}: no node answers{problem}; check that UDP passes to the nodes' ports"),
+            ),
+        })
     })
 }
 

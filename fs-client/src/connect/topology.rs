@@ -10,6 +10,7 @@ use cluster::config::{Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use metadata::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::outcome::{Errno, OpError};
@@ -74,12 +75,17 @@ pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<
 }
 
 /// As [`fetch_blocking`], on the caller's runtime.
-pub(crate) async fn fetch_newest(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
-    let client = super::connect_as_anybody(file, client_options).await?;
-    let found = newest(&client, file, client_options.deadline).await;
-    let found = super::finish(&client, found).await?;
-    denied::learn(&file.clone().with_topology(&found), &found);
-    Ok(found)
+pub(crate) fn fetch_newest<'a>(
+    file: &'a Cluster,
+    client_options: &'a ClientOptions,
+) -> BoxFuture<'a, Result<Topology>> {
+    Box::pin(async move {
+        let client = super::connect_as_anybody(file, client_options).await?;
+        let found = newest(&client, file, client_options.deadline).await;
+        let found = super::finish(&client, found).await?;
+        denied::learn(&file.clone().with_topology(&found), &found);
+        Ok(found)
+    })
 }
 
 /// Asks all nodes of the file at once, because any replica of `global` may be the last one that runs.

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use client_core::cache::Cache;
 use datastore::BlobStore;
+use futures::future::BoxFuture;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, OpError};
 use metadata::read::{ReadAnswer, ReadOp};
@@ -240,34 +241,38 @@ impl Fs {
     }
 
     /// Reads from an inode's home, following the inode if it moves.
-    async fn ask(self: &Arc<Self>, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
-        if matches!(op, ReadOp::ReadDir { .. }) {
-            self.writes().settle_drafts_in(node.ino).await;
-        }
-        let mut home = node.home;
-        for _ in 0..MOVES_MAX {
-            match self.volume.read(home, op.clone()).await.map_err(|error| log_errno(&error))? {
-                Ok(answer) => return Ok(answer),
-                Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
-                    self.table.moved(ino, now);
-                    home = now;
-                }
-                Err(error) => return Err(Errno::from(&error)),
+    fn ask(self: &Arc<Self>, node: NodeRef, op: ReadOp) -> BoxFuture<'_, FsResult<ReadAnswer>> {
+        Box::pin(async move {
+            if matches!(op, ReadOp::ReadDir { .. }) {
+                self.writes().settle_drafts_in(node.ino).await;
             }
-        }
-        Err(Errno::ESTALE)
+            let mut home = node.home;
+            for _ in 0..MOVES_MAX {
+                match self.volume.read(home, op.clone()).await.map_err(|error| log_errno(&error))? {
+                    Ok(answer) => return Ok(answer),
+                    Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
+                        self.table.moved(ino, now);
+                        home = now;
+                    }
+                    Err(error) => return Err(Errno::from(&error)),
+                }
+            }
+            Err(Errno::ESTALE)
+        })
     }
 
     /// Executes an update. `Ok(None)` means that it was stale, and must be rebuilt from the new `facts`.
-    async fn update(self: &Arc<Self>, op: FsOp, facts: &mut Facts) -> FsResult<Option<Done>> {
-        self.writes().settle_drafts_before(&op).await;
-        match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
-            Ok(done) => Ok(Some(done)),
-            Err(error) => {
-                facts.learn(&self.table, error).await?;
-                Ok(None)
+    fn update<'a>(self: &'a Arc<Self>, op: FsOp, facts: &'a mut Facts) -> BoxFuture<'a, FsResult<Option<Done>>> {
+        Box::pin(async move {
+            self.writes().settle_drafts_before(&op).await;
+            match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
+                Ok(done) => Ok(Some(done)),
+                Err(error) => {
+                    facts.learn(&self.table, error).await?;
+                    Ok(None)
+                }
             }
-        }
+        })
     }
 
     /// Registers the session in a group, so that the group keeps files that are open here. Best effort. While a group
@@ -319,12 +324,14 @@ impl Fs {
     }
 
     /// Flushes and ends the session; ends within the configured time.
-    pub async fn close(self: &Arc<Self>) -> Result<()> {
-        let flushed = self.writes().flush_bounded().await;
-        let _ = tokio::time::timeout(FOLD_TIMEOUT, self.writes().finish_folds()).await;
-        let ended = async { tokio::join!(self.volume.close(), self.writes().delete_unused_blobs()) };
-        let _ = tokio::time::timeout(self.timeouts.close, ended).await;
-        flushed
+    pub fn close(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let flushed = self.writes().flush_bounded().await;
+            let _ = tokio::time::timeout(FOLD_TIMEOUT, self.writes().finish_folds()).await;
+            let ended = async { tokio::join!(self.volume.close(), self.writes().delete_unused_blobs()) };
+            let _ = tokio::time::timeout(self.timeouts.close, ended).await;
+            flushed
+        })
     }
 }
 

@@ -153,48 +153,50 @@ impl Engine {
     }
 
     /// The call's answer. The deadline is `patience` after the application has begun to wait.
-    async fn run(&self, mut call: Call, patience: Duration) -> Result<Reply> {
-        let (session, group, started) = (self.core(), call.group(), waiting::since());
-        let deadline = started + patience;
-        let fatal = |error| self.error(group, error);
-        let mut backoff = Backoff::default();
-        let mut why = None;
-        while Instant::now() < deadline {
-            self.check_admitted()?;
-            let (node, follow) = match call.poll(session, |id| self.may_be_up(id)).map_err(fatal)? {
-                Step::Register(group) => {
-                    self.ensure_session(group).await?;
-                    continue;
-                }
-                Step::Send(node) => (node, false),
-                Step::FollowAndSend(node) => (node, true),
-            };
-            let (link, sent_at) = (self.link(node)?, Instant::now());
-            let until = deadline.min(sent_at + self.config.timeouts.attempt);
-            let retry = match self.attempt(&call, &link, follow, until).await {
-                Ok(reply) => match call.handle_reply(session, node, &reply, sent_at.elapsed()).map_err(fatal)? {
-                    Some(retry) => retry,
-                    None => {
-                        self.act_on(call.take_hints());
-                        return Ok(reply);
+    fn run(&self, mut call: Call, patience: Duration) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            let (session, group, started) = (self.core(), call.group(), waiting::since());
+            let deadline = started + patience;
+            let fatal = |error| self.error(group, error);
+            let mut backoff = Backoff::default();
+            let mut why = None;
+            while Instant::now() < deadline {
+                self.check_admitted()?;
+                let (node, follow) = match call.poll(session, |id| self.may_be_up(id)).map_err(fatal)? {
+                    Step::Register(group) => {
+                        self.ensure_session(group).await?;
+                        continue;
                     }
-                },
-                Err(failure) => call.handle_failure(session, node, &failure),
-            };
-            self.act_on(call.take_hints());
-            why = Some(retry.why);
-            let pause = backoff.pause(retry.at_once, random() as u16);
-            if Instant::now() + backoff.longest() >= deadline {
-                // The call fails no earlier: only a whole deadline of silence lets later calls fail at once.
-                tokio::time::sleep_until(deadline.into()).await;
-            } else if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
+                    Step::Send(node) => (node, false),
+                    Step::FollowAndSend(node) => (node, true),
+                };
+                let (link, sent_at) = (self.link(node)?, Instant::now());
+                let until = deadline.min(sent_at + self.config.timeouts.attempt);
+                let retry = match self.attempt(&call, &link, follow, until).await {
+                    Ok(reply) => match call.handle_reply(session, node, &reply, sent_at.elapsed()).map_err(fatal)? {
+                        Some(retry) => retry,
+                        None => {
+                            self.act_on(call.take_hints());
+                            return Ok(reply);
+                        }
+                    },
+                    Err(failure) => call.handle_failure(session, node, &failure),
+                };
+                self.act_on(call.take_hints());
+                why = Some(retry.why);
+                let pause = backoff.pause(retry.at_once, random() as u16);
+                if Instant::now() + backoff.longest() >= deadline {
+                    // The call fails no earlier: only a whole deadline of silence lets later calls fail at once.
+                    tokio::time::sleep_until(deadline.into()).await;
+                } else if !pause.is_zero() {
+                    tokio::time::sleep(pause).await;
+                }
             }
-        }
-        let why = why.unwrap_or_else(|| "earlier requests of the same system call used up the deadline".into());
-        let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::warn!(%group, why, elapsed_ms, "a request timed out; see `globalfs status`");
-        Err(Error::Timeout { group, elapsed_ms, why })
+            let why = why.unwrap_or_else(|| "earlier requests of the same system call used up the deadline".into());
+            let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            tracing::warn!(%group, why, elapsed_ms, "a request timed out; see `globalfs status`");
+            Err(Error::Timeout { group, elapsed_ms, why })
+        })
     }
 
     async fn attempt(

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client_core::call::NoReply;
 use client_core::session::{ConnectionId, Expect};
+use futures::future::BoxFuture;
 use metadata::codec::{decode_to_client, encode_to_node};
 use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Reply, Request, ToClient, ToNode};
 use net::{ChannelKind, Endpoint, FrameReceiver, FrameSender, TrySendError};
@@ -191,35 +192,37 @@ impl Link {
     }
 
     /// Sends a request and waits for its reply, at most until `until`.
-    pub async fn call(&self, body: Request, expect: Expect, until: Instant) -> Result<Reply, NoReply> {
-        if self.connection().is_none() {
-            self.connected(until).await?;
-        }
-        let request = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let (op, group) = about(&body);
-        let span = tracing::debug_span!("call", peer = self.node.name, request, op, group);
-        let frame = encode_to_node(&ToNode { request, body });
-        let (reply, answered) = oneshot::channel();
-        let sender = {
-            let mut state = self.state.lock();
-            let Some(live) = &state.live else {
-                drop(state);
-                return Err(self.not_connected());
+    pub fn call(&self, body: Request, expect: Expect, until: Instant) -> BoxFuture<'_, Result<Reply, NoReply>> {
+        Box::pin(async move {
+            if self.connection().is_none() {
+                self.connected(until).await?;
+            }
+            let request = self.next_request.fetch_add(1, Ordering::Relaxed);
+            let (op, group) = about(&body);
+            let span = tracing::debug_span!("call", peer = self.node.name, request, op, group);
+            let frame = encode_to_node(&ToNode { request, body });
+            let (reply, answered) = oneshot::channel();
+            let sender = {
+                let mut state = self.state.lock();
+                let Some(live) = &state.live else {
+                    drop(state);
+                    return Err(self.not_connected());
+                };
+                let sender = live.sender.clone();
+                state.calls.insert(request, PendingReply { expect, reply });
+                self.called.notify_one();
+                sender
             };
-            let sender = live.sender.clone();
-            state.calls.insert(request, PendingReply { expect, reply });
-            self.called.notify_one();
-            sender
-        };
-        let _withdraw = Withdraw { link: self, request };
-        let answer = async {
-            send(&sender, frame).await.map_err(|error| NoReply::NotSent(error.to_string()))?;
-            answered.await.map_err(|_| NoReply::Lost("the connection was lost".into()))
-        };
-        match tokio::time::timeout_at(until.into(), answer).instrument(span).await {
-            Ok(result) => result,
-            Err(_) => Err(NoReply::Lost("no answer in time".into())),
-        }
+            let _withdraw = Withdraw { link: self, request };
+            let answer = async {
+                send(&sender, frame).await.map_err(|error| NoReply::NotSent(error.to_string()))?;
+                answered.await.map_err(|_| NoReply::Lost("the connection was lost".into()))
+            };
+            match tokio::time::timeout_at(until.into(), answer).instrument(span).await {
+                Ok(result) => result,
+                Err(_) => Err(NoReply::Lost("no answer in time".into())),
+            }
+        })
     }
 
     /// Sends a request whose reply only the dispatcher wants. False if there is no connection or no room.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use metadata::op::{FsOp, SetAttr, SetTime, XattrCondition};
 use metadata::outcome::Done;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -42,13 +43,15 @@ impl<'a> Attrs<'a> {
         }
     }
 
-    pub(super) async fn ask_attr(self, node: NodeRef) -> FsResult<Arc<Attr>> {
-        let known = || self.fs.volume.cache().attr(node.home, node.ino);
-        match self.fs.ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known).await? {
-            Answer::Cache(attr) => Ok(attr),
-            Answer::Replica(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
-            Answer::Replica(_) => Err(Errno::EIO),
-        }
+    pub(super) fn ask_attr(self, node: NodeRef) -> BoxFuture<'a, FsResult<Arc<Attr>>> {
+        Box::pin(async move {
+            let known = || self.fs.volume.cache().attr(node.home, node.ino);
+            match self.fs.ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known).await? {
+                Answer::Cache(attr) => Ok(attr),
+                Answer::Replica(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
+                Answer::Replica(_) => Err(Errno::EIO),
+            }
+        })
     }
 
     /// The committed attributes if they are cached, or those of a draft.
@@ -173,29 +176,31 @@ impl<'a> Attrs<'a> {
         result
     }
 
-    pub(in crate::fs) async fn send_attr(self, node: NodeRef, set: &SetAttr) -> FsResult<Attr> {
-        let mut facts = Facts::new(self.fs.timeouts.deadline);
-        loop {
-            let node = facts.at_home(node);
-            let mut set = set.clone();
-            if self.fs.volume.level(node.home) < Level(2) {
-                // Clamp times that are too late for the group's format.
-                for time in [&mut set.atime, &mut set.mtime].into_iter().flatten() {
-                    if let SetTime::Next(_) = time {
-                        *time = SetTime::At(TimeNs(i64::MAX));
+    pub(in crate::fs) fn send_attr(self, node: NodeRef, set: &'a SetAttr) -> BoxFuture<'a, FsResult<Attr>> {
+        Box::pin(async move {
+            let mut facts = Facts::new(self.fs.timeouts.deadline);
+            loop {
+                let node = facts.at_home(node);
+                let mut set = set.clone();
+                if self.fs.volume.level(node.home) < Level(2) {
+                    // Clamp times that are too late for the group's format.
+                    for time in [&mut set.atime, &mut set.mtime].into_iter().flatten() {
+                        if let SetTime::Next(_) = time {
+                            *time = SetTime::At(TimeNs(i64::MAX));
+                        }
                     }
                 }
-            }
-            let op = FsOp::SetAttr { node, set };
-            match self.fs.update(op, &mut facts).await? {
-                Some(Done::Node { attr, .. }) => {
-                    self.fs.table.file(node.ino).inspect(|file| file.unsynced.lock().note_change(&attr));
-                    return Ok(*attr);
+                let op = FsOp::SetAttr { node, set };
+                match self.fs.update(op, &mut facts).await? {
+                    Some(Done::Node { attr, .. }) => {
+                        self.fs.table.file(node.ino).inspect(|file| file.unsynced.lock().note_change(&attr));
+                        return Ok(*attr);
+                    }
+                    Some(_) => return Err(Errno::EIO),
+                    None => {}
                 }
-                Some(_) => return Err(Errno::EIO),
-                None => {}
             }
-        }
+        })
     }
 
     /// A symlink's target.

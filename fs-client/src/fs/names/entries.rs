@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use metadata::op::{Ancestor, FsOp, NewNode, RenameMode};
 use metadata::outcome::{Done, OpError};
 use metadata::read::{ReadAnswer, ReadOp};
@@ -58,7 +59,7 @@ pub enum CreateOutcome {
     Taken(Dirent),
 }
 
-impl Names<'_> {
+impl<'a> Names<'a> {
     fn facts(self) -> Facts {
         Facts::new(self.fs.timeouts.deadline)
     }
@@ -135,19 +136,26 @@ impl Names<'_> {
     }
 
     /// Makes a new inode with a name.
-    pub async fn create(self, parent: NodeRef, name: &Bytes, entry: &NewEntry) -> FsResult<CreateOutcome> {
-        check_name(name)?;
-        if let NewNode::Symlink { target } = &entry.node
-            && target.len() > SYMLINK_BYTES_MAX
-        {
-            return Err(Errno::ENAMETOOLONG);
-        }
-        self.fs.writes().settle_drafts_named(parent.ino, name).await;
-        let (created, parent) = self.create_now(parent, name, &self.fs.squashed(entry)).await?;
-        if matches!(created, CreateOutcome::New(_)) {
-            self.fs.attrs().expect_attr(parent);
-        }
-        Ok(created)
+    pub fn create(
+        self,
+        parent: NodeRef,
+        name: &'a Bytes,
+        entry: &'a NewEntry,
+    ) -> BoxFuture<'a, FsResult<CreateOutcome>> {
+        Box::pin(async move {
+            check_name(name)?;
+            if let NewNode::Symlink { target } = &entry.node
+                && target.len() > SYMLINK_BYTES_MAX
+            {
+                return Err(Errno::ENAMETOOLONG);
+            }
+            self.fs.writes().settle_drafts_named(parent.ino, name).await;
+            let (created, parent) = self.create_now(parent, name, &self.fs.squashed(entry)).await?;
+            if matches!(created, CreateOutcome::New(_)) {
+                self.fs.attrs().expect_attr(parent);
+            }
+            Ok(created)
+        })
     }
 
     /// As [`Names::create`], without flushing drafts of that name. Also returns the directory with its current home.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use client_core::content::{FileMap, Piece, Source};
 use client_core::walk::Demand;
 use datastore::BlobRef;
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use futures::{StreamExt, TryStreamExt};
 use metadata::copies::StoredBlob;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -50,7 +50,7 @@ pub(super) enum Access {
     Scattered,
 }
 
-impl Reads<'_> {
+impl<'a> Reads<'a> {
     /// Reads from the caches, if they have everything. Never waits.
     pub fn read_cached(self, node: NodeRef, offset: u64, size: u32) -> Option<Bytes> {
         let file = self.fs.table.file(node.ino);
@@ -270,9 +270,11 @@ impl Reads<'_> {
         self.fetch(range, len, Access::Sequential).await
     }
 
-    async fn fetch(self, range: &BlobRange, len: u64, access: Access) -> Result<Bytes, Error> {
-        let span = span_of(range, len);
-        self.fs.decode(&span, self.fetch_stored(range, span.stored.clone(), access).await?).await
+    fn fetch(self, range: &'a BlobRange, len: u64, access: Access) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let span = span_of(range, len);
+            self.fs.decode(&span, self.fetch_stored(range, span.stored.clone(), access).await?).await
+        })
     }
 
     async fn fetch_stored(self, range: &BlobRange, wanted: Range<u32>, access: Access) -> Result<Bytes, Error> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::compaction::{self, Batch, PIECES_MAX, Regions, Scope};
 use datastore::{BlobStore, Region};
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use metadata::compaction::{COMPACTION_LEVEL, Layout, Rewrite};
 use metadata::copies::StoredBlob;
@@ -53,35 +54,37 @@ pub struct Compacted {
     pub is_busy: bool,
 }
 
-impl Writes<'_> {
+impl<'a> Writes<'a> {
     /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below level 5.
-    pub async fn compact(self, mut node: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
-        let store = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store;
-        let (mut done, mut next) = (Compacted::default(), Some(0));
-        while let Some(offset) = next {
-            let layout = self.layout(&mut node, offset).await?;
-            if layout.is_busy {
-                return Ok(Compacted { is_busy: true, ..done });
-            }
-            next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
-            let regions = Regions { local: store.local().0, is_in_use: how.is_in_use };
-            let batches = compaction::plan(&layout, how.scope, regions);
-            let rewrite = |batch: Batch| async move {
-                tokio::time::sleep((how.pace)(batch.bytes())).await;
-                let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch).await? };
-                Ok::<_, Error>((bytes, batch.pieces.len() as u64))
-            };
-            // After a failure the others still end, so that their blobs become referenced or garbage.
-            for several in batches.chunks(BATCHES_AT_ONCE) {
-                for rewritten in futures::future::join_all(several.iter().cloned().map(rewrite)).await {
-                    if let (bytes @ 1.., pieces) = rewritten? {
-                        (done.bytes, done.pieces, done.blobs) =
-                            (done.bytes + bytes, done.pieces + pieces, done.blobs + 1);
+    pub fn compact(self, mut node: NodeRef, how: &'a Compaction<'_>) -> BoxFuture<'a, Result<Compacted>> {
+        Box::pin(async move {
+            let store = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store;
+            let (mut done, mut next) = (Compacted::default(), Some(0));
+            while let Some(offset) = next {
+                let layout = self.layout(&mut node, offset).await?;
+                if layout.is_busy {
+                    return Ok(Compacted { is_busy: true, ..done });
+                }
+                next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
+                let regions = Regions { local: store.local().0, is_in_use: how.is_in_use };
+                let batches = compaction::plan(&layout, how.scope, regions);
+                let rewrite = |batch: Batch| async move {
+                    tokio::time::sleep((how.pace)(batch.bytes())).await;
+                    let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch).await? };
+                    Ok::<_, Error>((bytes, batch.pieces.len() as u64))
+                };
+                // After a failure the others still end, so that their blobs become referenced or garbage.
+                for several in batches.chunks(BATCHES_AT_ONCE) {
+                    for rewritten in futures::future::join_all(several.iter().cloned().map(rewrite)).await {
+                        if let (bytes @ 1.., pieces) = rewritten? {
+                            (done.bytes, done.pieces, done.blobs) =
+                                (done.bytes + bytes, done.pieces + pieces, done.blobs + 1);
+                        }
                     }
                 }
             }
-        }
-        Ok(done)
+            Ok(done)
+        })
     }
 
     /// Up to [`PIECES_MAX`] pieces from an offset on. Follows the file if it has moved.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::future::BoxFuture;
 use metadata::types::InodeId;
 
 use super::Writes;
@@ -11,22 +12,24 @@ use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{FsResult, known_asker, log_errno};
 
-impl Writes<'_> {
+impl<'a> Writes<'a> {
     /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost
     /// data.
-    pub async fn flush_all(self) -> FsResult<()> {
-        let mut result = Ok(());
-        let mut flushing = tokio::task::JoinSet::new();
-        for file in self.fs.table.files() {
-            if file.needs_flush() {
-                let fs = self.fs.clone();
-                flushing.spawn(async move { fs.writes().flush_for(&file, ErrorRecipient::mount()).await });
+    pub fn flush_all(self) -> BoxFuture<'a, FsResult<()>> {
+        Box::pin(async move {
+            let mut result = Ok(());
+            let mut flushing = tokio::task::JoinSet::new();
+            for file in self.fs.table.files() {
+                if file.needs_flush() {
+                    let fs = self.fs.clone();
+                    flushing.spawn(async move { fs.writes().flush_for(&file, ErrorRecipient::mount()).await });
+                }
             }
-        }
-        while let Some(flushed) = flushing.join_next().await {
-            result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
-        }
-        result.and(self.sync_journals(None).await)
+            while let Some(flushed) = flushing.join_next().await {
+                result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
+            }
+            result.and(self.sync_journals(None).await)
+        })
     }
 
     /// As [`Writes::flush_all`], within the configured time.

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use datastore::{BlobRef, Fallback};
+use futures::future::BoxFuture;
 use metadata::op::{Change, FsOp, WriteAt};
 use metadata::outcome::{OpError, Outcome};
 use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
@@ -53,7 +54,7 @@ enum CommitOutcome {
     BlobGone(BlobId),
 }
 
-impl Writes<'_> {
+impl<'a> Writes<'a> {
     /// Commits all written data durably, and reports and clears any earlier loss of data. For a caller that is the
     /// file's only user; others use [`Writes::flush_for`] or [`Writes::write_back`].
     pub async fn flush(self, file: &Arc<OpenFile>) -> FsResult<()> {
@@ -175,18 +176,20 @@ impl Writes<'_> {
 
     /// Flushes only the data that are buffered at the start: otherwise a busy writer would keep the flush running
     /// forever.
-    async fn flush_now(self, file: &Arc<OpenFile>) -> FsResult<()> {
-        self.publish_causes(file).await;
-        let _work = file.work.lock().await;
-        self.resolve_in_doubt(file).await?;
-        let mut delivery = match self.begin_flush(file) {
-            Some(delivery) => delivery,
-            None if file.draft().is_some() => Delivery::empty(),
-            None => return Ok(()),
-        };
-        let result = self.deliver(file, &mut delivery).await;
-        file.is_new.store(false, Ordering::Relaxed);
-        self.finish_flush(file, delivery, result)
+    fn flush_now(self, file: &'a Arc<OpenFile>) -> BoxFuture<'a, FsResult<()>> {
+        Box::pin(async move {
+            self.publish_causes(file).await;
+            let _work = file.work.lock().await;
+            self.resolve_in_doubt(file).await?;
+            let mut delivery = match self.begin_flush(file) {
+                Some(delivery) => delivery,
+                None if file.draft().is_some() => Delivery::empty(),
+                None => return Ok(()),
+            };
+            let result = self.deliver(file, &mut delivery).await;
+            file.is_new.store(false, Ordering::Relaxed);
+            self.finish_flush(file, delivery, result)
+        })
     }
 
     /// Creates a draft's file in the metadata, without its data. After a transient failure it stays a draft.

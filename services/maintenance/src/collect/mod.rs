@@ -18,6 +18,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, SessionResume, blob_ids};
+use futures::future::BoxFuture;
 use maintenance_core::{Decision, Verdict};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
@@ -114,47 +115,49 @@ impl Deleter {
 
     /// Deletes the given blobs that are unreferenced and will stay so. `garbage_of` is the group that lists them as
     /// garbage, if any.
-    async fn delete_free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Deleted> {
-        let cluster = &self.present();
-        let Some(decision) = Decision::new(driver::view(cluster), garbage_of, blobs, &self.imbalance) else {
-            return Ok(Deleted { gone: Vec::new(), problem: pause(cluster), again: true });
-        };
-        let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
-        let store = self.store(cluster, wan)?;
-        // To a cluster that was founded anew after a loss, all blobs of the lost one look like strays.
-        let backup = maintenance_core::backup::folder_of(GroupId::GLOBAL);
-        if garbage_of.is_none() && cluster.backup_key.is_none() && store.has_named(&backup).await {
-            let problem = "the buckets hold a backup that this cluster has not written, so no stray is deleted: restore \
+    fn delete_free<'a>(&'a self, garbage_of: Option<GroupId>, blobs: &'a [BlobId]) -> BoxFuture<'a, Result<Deleted>> {
+        Box::pin(async move {
+            let cluster = &self.present();
+            let Some(decision) = Decision::new(driver::view(cluster), garbage_of, blobs, &self.imbalance) else {
+                return Ok(Deleted { gone: Vec::new(), problem: pause(cluster), again: true });
+            };
+            let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
+            let store = self.store(cluster, wan)?;
+            // To a cluster that was founded anew after a loss, all blobs of the lost one look like strays.
+            let backup = maintenance_core::backup::folder_of(GroupId::GLOBAL);
+            if garbage_of.is_none() && cluster.backup_key.is_none() && store.has_named(&backup).await {
+                let problem = "the buckets hold a backup that this cluster has not written, so no stray is deleted: restore \
                            it with `globalfs backup restore`, or delete it with `globalfs backup off --yes`";
-            return Ok(Deleted { gone: Vec::new(), problem: Some(problem.into()), again: true });
-        }
-        let mut config = connect::client_config(cluster, &self.client_options);
-        config.past = self.past.lock().ok().and_then(|mut past| past.take());
-        let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
-        let verdict = driver::decide(decision, &client, cluster).await;
-        // Every open session delays the end of unlinked files.
-        if let Err(error) = client.close().await {
-            tracing::debug!(%error, "cannot close the collector's sessions");
-        }
-        if let Ok(mut past) = self.past.lock() {
-            *past = Some(client.past());
-        }
-        match verdict? {
-            Verdict::Delete { free, handed_over, epoch } => {
-                let mut outcome = delete(&store, &free, epoch, &cluster.removed_regions).await;
-                outcome.gone.extend(handed_over);
-                Ok(outcome)
+                return Ok(Deleted { gone: Vec::new(), problem: Some(problem.into()), again: true });
             }
-            Verdict::FilesMoved => Ok(Deleted { gone: Vec::new(), problem: None, again: true }),
-            Verdict::MissedGroup(group) => {
-                let problem = format!("group {group} is new, and no reachable node knows its members");
-                Err(Failure::new(ErrorKind::Unavailable, problem))
+            let mut config = connect::client_config(cluster, &self.client_options);
+            config.past = self.past.lock().ok().and_then(|mut past| past.take());
+            let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
+            let verdict = driver::decide(decision, &client, cluster).await;
+            // Every open session delays the end of unlinked files.
+            if let Err(error) = client.close().await {
+                tracing::debug!(%error, "cannot close the collector's sessions");
             }
-            Verdict::WrongAnswer => {
-                let problem = "internal error: the collector got an answer that does not match its request";
-                Err(Failure::new(ErrorKind::Other, problem))
+            if let Ok(mut past) = self.past.lock() {
+                *past = Some(client.past());
             }
-        }
+            match verdict? {
+                Verdict::Delete { free, handed_over, epoch } => {
+                    let mut outcome = delete(&store, &free, epoch, &cluster.removed_regions).await;
+                    outcome.gone.extend(handed_over);
+                    Ok(outcome)
+                }
+                Verdict::FilesMoved => Ok(Deleted { gone: Vec::new(), problem: None, again: true }),
+                Verdict::MissedGroup(group) => {
+                    let problem = format!("group {group} is new, and no reachable node knows its members");
+                    Err(Failure::new(ErrorKind::Unavailable, problem))
+                }
+                Verdict::WrongAnswer => {
+                    let problem = "internal error: the collector got an answer that does not match its request";
+                    Err(Failure::new(ErrorKind::Other, problem))
+                }
+            }
+        })
     }
 }
 
