@@ -62,7 +62,11 @@ impl Foreground {
     /// The exit code and the log of the mount's process.
     fn end(&mut self) -> (Option<i32>, String) {
         let status = eventually(LIMIT, "the end of the mount's process", || self.process.try_wait().unwrap());
-        (status.code(), text(&self.point.with_extension("log")))
+        (status.code(), self.log())
+    }
+
+    fn log(&self) -> String {
+        text(&self.point.with_extension("log"))
     }
 
     #[track_caller]
@@ -78,12 +82,13 @@ impl Drop for Foreground {
     }
 }
 
-#[test]
-fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
+/// Mounts that are cut off with uncommitted changes. `None` if the cut met one that was not answering early, as after a
+/// refused lease or a late reply.
+fn cut_off_at_work() -> Option<(Cluster, [Foreground; 5])> {
     let cluster = Cluster::up(Options::default());
     let blocking = |name| Foreground::start(&cluster, name, "on_cut=block,deadline=3s");
-    let [mut refused, mut forced, mut stopped, mut plain] = ["refused", "forced", "stopped", "plain"].map(blocking);
-    let mut lost = Foreground::start(&cluster, "lost", "deadline=3s");
+    let [refused, forced, stopped, plain] = ["refused", "forced", "stopped", "plain"].map(blocking);
+    let lost = Foreground::start(&cluster, "lost", "deadline=3s");
     // A loss is reported only once, so a user who cannot unmount must not get the report.
     let (is_answered, told) = as_user(65534, "getfattr -n system.globalfs.commit.0 $1", &lost.point);
     assert!(!is_answered && told.contains("not permitted"), "{told}");
@@ -93,6 +98,9 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     // A new mount may be refused leases for 2 s, or switch replicas, and would have nothing uncommitted at the cut.
     thread::sleep(Duration::from_secs(4));
     cluster.cut("us", "ap");
+    let knows_the_cut = |mount: &&Foreground| mount.log().contains("emulated network changed");
+    eventually(LIMIT, "the cut", || all.iter().all(knows_the_cut).then_some(()));
+    let at_the_cut = all.map(|mount| mount.made().len());
     eventually(LIMIT, "the programs to wait", || {
         let before = all.map(Foreground::made);
         thread::sleep(Duration::from_millis(500));
@@ -102,7 +110,17 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
         let _gone_already = kill_process_group(Pid::from_child(&program), Signal::KILL);
         program.wait().unwrap();
     }
+    let in_the_end = all.map(|mount| mount.made().len());
+    eprintln!("directories at the cut: {at_the_cut:?}; in the end: {in_the_end:?}");
+    // The reply for one directory may have been on its way.
+    let went_on = at_the_cut.into_iter().zip(in_the_end).all(|(before, after)| after > before + 1);
+    went_on.then_some((cluster, [refused, forced, stopped, plain, lost]))
+}
 
+#[test]
+fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
+    let (cluster, [mut refused, mut forced, mut stopped, mut plain, mut lost]) =
+        (0..8).find_map(|_| cut_off_at_work()).expect("mounts that answer early for a moment after a cut");
     kill_process(Pid::from_child(&stopped.process), Signal::TERM).unwrap();
     eventually(LIMIT, "umount(2)", || rustix::mount::unmount(&plain.point, UnmountFlags::empty()).ok());
     thread::scope(|scope| {
