@@ -14,7 +14,7 @@ export PYO3_PYTHON=${PYO3_PYTHON:-python3}
 nextest_version=0.9.132
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
-csi_sanity_version=5.4.0
+csi_sanity_version=5.6.0
 go_version=1.24.7
 deny_version=0.19.0
 
