@@ -44,7 +44,8 @@ impl Foreground {
     /// Starts a program that makes directories without end.
     fn work(&self) -> Child {
         let mut command = Command::new("sh");
-        command.args(["-c", "n=0; while mkdir $0/$n; do echo $n; n=$((n + 1)); done"]).arg(self.directory());
+        // Relative paths: a lookup above the leased directory may wait for the end of a cut.
+        command.args(["-c", "cd $0 && n=0 && while mkdir $n; do echo $n; n=$((n + 1)); done"]).arg(self.directory());
         command.stdout(File::create(self.point.with_extension("made")).unwrap()).process_group(0).spawn().unwrap()
     }
 
@@ -120,7 +121,7 @@ fn cut_off_at_work() -> Option<(Cluster, [Foreground; 5])> {
 #[test]
 fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     let (cluster, [mut refused, mut forced, mut stopped, mut plain, mut lost]) =
-        (0..8).find_map(|_| cut_off_at_work()).expect("mounts that answer early for a moment after a cut");
+        (0..20).find_map(|_| cut_off_at_work()).expect("mounts that answer early for a moment after a cut");
     kill_process(Pid::from_child(&stopped.process), Signal::TERM).unwrap();
     eventually(LIMIT, "umount(2)", || rustix::mount::unmount(&plain.point, UnmountFlags::empty()).ok());
     thread::scope(|scope| {
