@@ -5,8 +5,8 @@ cd "$(dirname "$0")"
 
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/globalfs/target}
 tools=${GLOBALFS_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/globalfs/tools}
-binary=$CARGO_TARGET_DIR/release/globalfs
-export PATH=$PWD/.cargo/unity:$PATH
+dev_binary=$CARGO_TARGET_DIR/debug/globalfs
+release_binary=$CARGO_TARGET_DIR/release/globalfs
 # Otherwise each change of PATH compiles the Python package again.
 export PYO3_PYTHON=${PYO3_PYTHON:-python3}
 
@@ -23,8 +23,9 @@ say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 usage() {
   cat <<'TXT'
 ./x up [OPTIONS]     build, start an embedded cluster and mount it (options: globalfs up --help)
+./x up --release     the same with the release binary, for measuring
 ./x test [FILTER]    install what is missing and run every check and test
-./x build            build the globalfs binary and print its path
+./x build            build the release binary and print its path
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
@@ -41,7 +42,8 @@ usage() {
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
-./x run ARGS...      build, then run globalfs with ARGS
+./x run ARGS...      build, then run globalfs with ARGS; with --release before them, the release binary
+./x cargo ARGS...    cargo with the settings of these commands, so that nothing is compiled twice
 TXT
 }
 
@@ -157,9 +159,9 @@ test_clients() {
   rm -rf "$site"
   mkdir -p "$site/globalfs.dist-info"
   cp -r python/globalfs "$site"
-  cp "${binary%/*}/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
+  cp "$CARGO_TARGET_DIR/debug/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
-  GLOBALFS_BINARY=$binary PYTHONPATH=$site PATH=$tools/clients/bin:$PATH python -B -m pytest cli/tests/clients "$@"
+  GLOBALFS_BINARY=$dev_binary PYTHONPATH=$site PATH=$tools/clients/bin:$PATH python -B -m pytest cli/tests/clients "$@"
 }
 
 test_package() { # systemd or kubernetes, pytest's arguments
@@ -175,23 +177,28 @@ test_package() { # systemd or kubernetes, pytest's arguments
   else
     packages systemd-container
   fi
-  build_as_tested
+  build_release
   say "building the package and the images"
   rm -rf "$prepared/dist"
-  packaging/debian/build "$binary" "$prepared/dist"
+  packaging/debian/build "$release_binary" "$prepared/dist"
   GO=$go packaging/tests/prepare "$1" "$prepared"
-  packaging/tests/isolated env -i PATH="$PATH" GLOBALFS_BINARY="$binary" GLOBALFS_PREPARED="$prepared" \
+  packaging/tests/isolated env -i PATH="$PATH" GLOBALFS_BINARY="$release_binary" GLOBALFS_PREPARED="$prepared" \
     "$tools/clients/bin/python" -B -m pytest "packaging/tests/test_$1.py" "${@:2}"
 }
 
-build() { cargo build --release --locked --bin globalfs; }
+# Cargo for the dev profile, and for the release profile.
+dev() { .cargo/with-rocksdb any cargo "$@"; }
+release() { .cargo/with-rocksdb bundled cargo "$@"; }
 
-# Selects the same features of dependencies as the tests do, so that nothing is compiled twice.
-build_as_tested() { cargo build --release --locked --workspace --bin globalfs --example delayed_s3; }
+# The example makes cargo select the features that the tests need, so that they compile nothing again.
+build_dev() { dev build --locked --workspace --bin globalfs --example delayed_s3; }
+
+# Without those features, among which are the switches for planted bugs.
+build_release() { release build --release --locked -p globalfs; }
 
 lint_rust() {
   cargo fmt --all --check
-  cargo clippy --release --locked --workspace --all-targets -- -D warnings
+  dev clippy --locked --workspace --all-targets -- -D warnings
 }
 
 # Prints the tracked files with this suffix or interpreter, except for those in .config/unlinted-scripts.txt.
@@ -224,7 +231,7 @@ lint_scripts() {
 lint() {
   packages git
   lint_rust
-  RUSTDOCFLAGS='-D warnings' cargo doc --release --locked --workspace --no-deps
+  RUSTDOCFLAGS='-D warnings' dev doc --locked --workspace --no-deps
   cargo_tool cargo-deny $deny_version conda
   "$tools/bin/cargo-deny" --locked check --config .config/deny.toml licenses sources
   local manifest
@@ -241,14 +248,14 @@ test_all() {
   cargo fmt --all --check
   say "building"
   # All at once, so that no processor waits for the last crate of a step.
-  cargo build --release --locked --workspace --lib --bins --tests --examples
+  dev build --locked --workspace --lib --bins --tests --examples
   say "alerting rules, and the examples in documentation comments, which nextest leaves out"
   promtool test rules packaging/prometheus/alerts_test.yml
-  cargo test --release --locked --workspace --doc
+  dev test --locked --workspace --doc
   # With this list nextest does not wait for the build directory, which the lints lock.
   local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports failed=0 name
   local -A running
-  cargo nextest list --release --locked --workspace --list-type binaries-only --message-format json >"$programs"
+  dev nextest list --locked --workspace --list-type binaries-only --message-format json >"$programs"
   mkdir -p "$reports"
   setup_clients
   local nextest=(cargo nextest run --binaries-metadata "$programs" --profile)
@@ -297,10 +304,12 @@ peers_on_s3() { # script, options
     *)
       setup_build
       packages iproute2 redis-server curl
-      build_as_tested
+      build_release
+      # By itself, because an example would give the binary the features of tests.
+      cargo build --release --locked -p datastore --example delayed_s3
       ;;
   esac
-  exec python3 -B "benches/peers/$1.py" --globalfs "$binary" --server "${binary%/*}/examples/delayed_s3" "${@:2}"
+  exec python3 -B "benches/peers/$1.py" --globalfs "$release_binary" --server "$CARGO_TARGET_DIR/release/examples/delayed_s3" "${@:2}"
 }
 
 peers() {
@@ -311,30 +320,49 @@ peers() {
     *)
       setup_build
       packages iproute2 git ceph-mon ceph-osd ceph-mds ceph-fuse ceph-common glusterfs-server glusterfs-client redis-server
-      build_as_tested
+      build_release
       ;;
   esac
-  exec python3 -B benches/peers/compare.py --globalfs "$binary" "$@"
+  exec python3 -B benches/peers/compare.py --globalfs "$release_binary" "$@"
+}
+
+run() {
+  setup_build
+  if [ "${1:-}" = --release ]; then
+    build_release
+    exec "$release_binary" "${@:2}"
+  fi
+  build_dev
+  exec "$dev_binary" "$@"
+}
+
+up() {
+  local option profile=() options=()
+  for option in "$@"; do
+    if [ "$option" = --release ]; then profile=(--release); else options+=("$option"); fi
+  done
+  run "${profile[@]}" up "${options[@]}"
 }
 
 command=${1:-help}
 [ $# -eq 0 ] || shift
 case $command in
   setup) if [ "${1:-}" = tests ]; then setup_tests; else setup_build; fi ;;
-  build) setup_build; build; echo "$binary" ;;
-  up) setup_build; build; exec "$binary" up "$@" ;;
-  run) setup_build; build; exec "$binary" "$@" ;;
+  build) setup_build; build_release; echo "$release_binary" ;;
+  up) up "$@" ;;
+  run) run "$@" ;;
+  cargo) setup_build; if [[ " $* " = *" --release "* ]]; then release "$@"; else dev "$@"; fi ;;
   lint) setup_build; lint ;;
-  check) setup_tests; lint_rust; cargo nextest run --release --locked --workspace --profile check "$@" ;;
-  unit) setup_tests; cargo nextest run --release --locked --workspace -E 'not binary(e2e)' "$@" ;;
-  clients) setup_tests; cargo build --release --locked --workspace --lib --bins --example delayed_s3; test_clients "$@" ;;
+  check) setup_tests; lint_rust; dev nextest run --locked --workspace --profile check "$@" ;;
+  unit) setup_tests; dev nextest run --locked --workspace -E 'not binary(e2e)' "$@" ;;
+  clients) setup_tests; dev build --locked --workspace --lib --bins --example delayed_s3; test_clients "$@" ;;
   peers) peers "$@" ;;
-  copies) setup_build; packages python3 iproute2; build_as_tested; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
-  package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
+  copies) setup_build; packages python3 iproute2; build_release; exec python3 -B benches/peers/copies.py --globalfs "$release_binary" "$@" ;;
+  package) setup_build; packages dpkg-dev; build_release; packaging/debian/build "$release_binary" dist ;;
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
-  conformance) setup_tests; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
-  test) setup_tests; if [ $# -eq 0 ]; then test_all; else cargo nextest run --release --locked --workspace "$@"; fi ;;
+  conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
+  test) setup_tests; if [ $# -eq 0 ]; then test_all; else dev nextest run --locked --workspace "$@"; fi ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;
 esac

@@ -9,6 +9,13 @@ static COLORED: AtomicBool = AtomicBool::new(false);
 /// The first error from writing to stdout.
 static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
+/// What a binary that is not a release build says where users may measure it.
+pub const DEV_BUILD_NOTE: Option<&str> = if cfg!(dev_build) {
+    Some("this is a development build: for measurements, use the release build, as in `./x up --release`")
+} else {
+    None
+};
+
 /// Prints a line on stdout. Unlike `println!` it does not panic on a write error: `main` reports that at the end.
 macro_rules! say {
     ($($words:tt)*) => { $crate::output::answer(format_args!("{}\n", format_args!($($words)*))) };

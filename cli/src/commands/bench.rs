@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{bench_geo, bench_multicast};
 use crate::exit::Exit;
-use crate::output::{Table, bold, say, say_all, tell};
+use crate::output::{DEV_BUILD_NOTE, Table, bold, say, say_all, tell};
 use crate::progress;
 
 /// Options of `bench`.
@@ -92,6 +92,9 @@ const THREADS_MAX: usize = 1024;
 
 /// Measures and reports.
 pub fn run(args: &BenchArgs) -> Result<Exit> {
+    if let (Some(note), Action::Fs(_) | Action::Multicast(_) | Action::Calibrate(_)) = (DEV_BUILD_NOTE, &args.action) {
+        tell!("globalfs: {note}");
+    }
     match &args.action {
         Action::Fs(args) => run_fs(args),
         Action::Geo(args) => bench_geo::run(args),

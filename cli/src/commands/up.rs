@@ -14,7 +14,7 @@ use super::service::{self, Parent};
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
 use crate::find;
-use crate::output::{Table, bold, green, say};
+use crate::output::{DEV_BUILD_NOTE, Table, bold, green, say};
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -198,6 +198,9 @@ fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &
     }
     text.push_str(&format!("configuration {}, logs {}\n", cluster.file.display(), layout.data.join("log").display()));
     text.push_str(note);
+    if let Some(note) = DEV_BUILD_NOTE {
+        text.push_str(&format!("{note}\n"));
+    }
     if let Some(Gateway { endpoint, buckets_in, key }) = gateway {
         text.push_str(&format!(
             "each directory in {buckets_in} is a bucket; for S3 clients:\n  export AWS_ENDPOINT_URL={endpoint} \
