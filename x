@@ -24,7 +24,10 @@ usage() {
   cat <<'TXT'
 ./x up [OPTIONS]     build, start an embedded cluster and mount it (options: globalfs up --help)
 ./x up --release     the same with the release binary, for measuring
-./x test [FILTER]    install what is missing and run every check and test
+./x test             install what is missing, and run the lints and the quick tier of the tests
+./x test --full      the same tests at their full size and on the packaged binary, and those of the slow tools
+./x test --slice N   one of 16 slices of the full tier's Rust tests, on the dev binary
+./x test [--full] [CRATE | e2e] [FILTER]   only the tests of a crate or the end-to-end ones, and only those whose names match
 ./x build            build the release binary and print its path
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
@@ -33,6 +36,7 @@ usage() {
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x systemd [ARGS]   as root: boot a container with the package, and test its units (arguments: pytest's)
 ./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and run pods on the manifests (the same)
+./x sim ARGS...      build, then run the simulator with ARGS (options: ./x sim --help)
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
@@ -117,14 +121,24 @@ setup_promtool() {
 setup_tests() {
   setup_build
   export PATH=$tools/bin:$PATH
-  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl ca-certificates dpkg-dev \
-    mmdebstrap fuse3
-  # The reports of the lab are looked at in a browser.
-  command -v chromium >/dev/null || packages chromium
+  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl ca-certificates fuse3
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version conda
   cargo_tool pjdfstest $pjdfstest_version
   cargo_tool fsx $fsx_version
   setup_promtool
+  # With these, tests return early or accept whatever they find.
+  if [ "${CI:-}" = true ]; then unset GLOBALFS_TEST_REFERENCE UPDATE_GOLDEN; fi
+  # pjdfstest acts as two unprivileged users; Debian has the first.
+  id tests >/dev/null 2>&1 || as_root useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests
+  # Most tests that start clusters wait for them more than half of the time.
+  export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 2))}
+  export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
+}
+
+setup_full_tier() {
+  export GLOBALFS_TEST_FULL=1
+  packages dpkg-dev mmdebstrap
+  command -v chromium >/dev/null || packages chromium
   export GLOBALFS_CSI_SANITY=$tools/csi-sanity-$csi_sanity_version/csi-sanity
   if [ ! -x "$GLOBALFS_CSI_SANITY" ]; then
     say "installing csi-sanity $csi_sanity_version (once)"
@@ -132,13 +146,16 @@ setup_tests() {
     go=$(recent_go)
     GOBIN=${GLOBALFS_CSI_SANITY%/*} "$go" install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
   fi
-  # With these, tests return early or accept whatever they find.
-  if [ "${CI:-}" = true ]; then unset GLOBALFS_TEST_REFERENCE UPDATE_GOLDEN; fi
-  # pjdfstest acts as two unprivileged users; Debian has the first.
-  id tests >/dev/null 2>&1 || as_root useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests
-  # One more than there are processors: most tests that start clusters wait for them half of the time.
-  export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}
-  export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
+}
+
+# Makes the end-to-end tests run the binary that the package contains.
+use_packaged_binary() {
+  local folder=$CARGO_TARGET_DIR/packaged package
+  build_release
+  rm -rf "$folder"
+  package=$(packaging/debian/build "$release_binary" "$folder")
+  dpkg-deb -x "$package" "$folder"
+  export GLOBALFS_BINARY=$folder/usr/bin/globalfs
 }
 
 # The Python programs of cli/tests/clients, in an environment of their own.
@@ -161,7 +178,8 @@ test_clients() {
   cp -r python/globalfs "$site"
   cp "$CARGO_TARGET_DIR/debug/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
-  GLOBALFS_BINARY=$dev_binary PYTHONPATH=$site PATH=$tools/clients/bin:$PATH python -B -m pytest cli/tests/clients "$@"
+  GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} PYTHONPATH=$site PATH=$tools/clients/bin:$PATH \
+    .config/own-mounts python -B -m pytest cli/tests/clients "$@"
 }
 
 test_package() { # systemd or kubernetes, pytest's arguments
@@ -228,12 +246,17 @@ lint_scripts() {
     "$tools/python/bin/mypy" --strict --follow-imports silent --allow-untyped-calls --cache-dir "$CARGO_TARGET_DIR/mypy" "${sources[@]}"
 }
 
-lint() {
+lint_quickly() {
   packages git
   lint_rust
-  RUSTDOCFLAGS='-D warnings' dev doc --locked --workspace --no-deps
   cargo_tool cargo-deny $deny_version conda
   "$tools/bin/cargo-deny" --locked check --config .config/deny.toml licenses sources
+  lint_scripts
+}
+
+lint() {
+  lint_quickly
+  RUSTDOCFLAGS='-D warnings' dev doc --locked --workspace --no-deps
   local manifest
   # Those two would check most of the workspace again, and only call functions that tests call too.
   for manifest in $(git ls-files '*/fuzz/Cargo.toml' ':!sim' ':!fs-client'); do
@@ -241,45 +264,102 @@ lint() {
     cp Cargo.lock "${manifest%.toml}.lock"
     CARGO_TARGET_DIR=$CARGO_TARGET_DIR-fuzz cargo check --quiet --manifest-path "$manifest"
   done
-  lint_scripts
 }
 
-test_all() {
+# Prints the filter of .config/nextest.toml that has this comment.
+tests_marked() { sed -n "s/^filter = '\(.*\)' # $1\$/\1/p" .config/nextest.toml; }
+
+# Runs a part of ./x test, and keeps its output and exit code for `totals`.
+part() { # name, command
+  local report=$CARGO_TARGET_DIR/reports/$1
+  # In a process of its own, because errexit does not hold inside a function whose exit code is tested.
+  "${@:2}" 2>&1 | tee "$report" && echo 0 >"$report.code"
+}
+
+# Prints the output of the parts that have failed, and one line of totals. A part that counts no tests counts as one.
+totals() { # names of parts
+  local name report summary passed=0 failed=0 skipped=0 good bad
+  count() { grep -oE "[0-9]+ ($1)" <<<"$summary" | awk '{ sum += $1 } END { print sum + 0 }' || true; }
+  for name in "$@"; do
+    report=$CARGO_TARGET_DIR/reports/$name
+    summary=$(grep -aE '^ +Summary \[|^=+ [0-9]+ (passed|failed|error).* in [0-9]|^test result: ' "$report" || true)
+    good=$(count passed) bad=$(count 'failed|timed out|exec failed|error')
+    # What nextest skips in one part, it runs in another or in the full tier.
+    [ "$name" != clients ] || skipped=$(count skipped)
+    if [ -e "$report.code" ]; then
+      [ -n "$summary" ] || good=1
+    else
+      tail -n 200 "$report" >&2
+      say "the $name have failed: see $report"
+      bad=$((bad > 0 ? bad : 1))
+    fi
+    passed=$((passed + good)) failed=$((failed + bad))
+  done
+  say "$((SECONDS / 60)) min $((SECONDS % 60)) s"
+  echo "tests: $passed passed, $failed failed, $skipped skipped"
+  [ $failed -eq 0 ]
+}
+
+test_all() { # ./x's command for the lints, options of nextest
   cargo fmt --all --check
   say "building"
   # All at once, so that no processor waits for the last crate of a step.
   dev build --locked --workspace --lib --bins --tests --examples
-  say "alerting rules, and the examples in documentation comments, which nextest leaves out"
-  promtool test rules packaging/prometheus/alerts_test.yml
-  dev test --locked --workspace --doc
   # With this list nextest does not wait for the build directory, which the lints lock.
-  local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports failed=0 name
-  local -A running
+  local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports alone computing
   dev nextest list --locked --workspace --list-type binaries-only --message-format json >"$programs"
-  mkdir -p "$reports"
   setup_clients
-  local nextest=(cargo nextest run --binaries-metadata "$programs" --profile)
+  rm -rf "$reports"
+  mkdir -p "$reports"
+  local nextest=(cargo nextest run --binaries-metadata "$programs" --color never "${@:2}" -E)
+  alone=$(tests_marked alone) computing=$(tests_marked computing)
   say "lints, simulations and searches, in the idle time of the other tests"
-  chrt --idle 0 ./x lint >"$reports/lints" 2>&1 &
-  running[lints]=$!
-  chrt --idle 0 "${nextest[@]}" computing --test-threads 2 >"$reports/simulations" 2>&1 &
-  running[simulations]=$!
-  say "tests that need a quiet machine"
-  "${nextest[@]}" quiet || failed=1
-  say "tests that mostly wait for clusters"
-  test_clients >"$reports/clients" 2>&1 &
-  running[clients]=$!
-  "${nextest[@]}" waiting || failed=1
-  for name in "${!running[@]}"; do
-    if wait "${running[$name]}"; then
-      say "$name: $(tail -1 "$reports/$name")"
-    else
-      cat "$reports/$name" >&2
-      say "the $name have failed"
-      failed=1
-    fi
-  done
-  return $failed
+  {
+    part alerts promtool test rules packaging/prometheus/alerts_test.yml || true
+    # nextest leaves out the examples in documentation comments.
+    part examples chrt --idle 0 ./x cargo test --locked --workspace --doc || true
+    part lints chrt --idle 0 ./x "$1"
+  } >/dev/null &
+  part simulations chrt --idle 0 "${nextest[@]}" "$computing" --test-threads 2 >/dev/null &
+  say "tests that need the machine for themselves"
+  part timed-tests "${nextest[@]}" "$alone" || true
+  say "all other tests"
+  part clients ./x pytest >/dev/null &
+  part tests "${nextest[@]}" "not ($alone) and not ($computing)" || true
+  wait
+  totals alerts examples lints simulations timed-tests clients tests
+}
+
+is_crate() { git grep -qFx "name = \"$1\"" -- Cargo.toml '*/Cargo.toml'; }
+
+run_tests() {
+  local tier=() crates=(--workspace)
+  setup_tests
+  case ${1:-} in
+    --full)
+      shift
+      setup_full_tier
+      use_packaged_binary
+      [ $# -gt 0 ] || { test_all lint --ignore-default-filter; return; }
+      tier=(--ignore-default-filter)
+      build_dev
+      ;;
+    --slice)
+      [[ $# -eq 2 && $2 =~ ^[0-9]{1,9}$ ]] || { say "./x test --slice takes one number, which is taken modulo 16"; exit 2; }
+      setup_full_tier
+      # The package cannot be built from a binary with conda-forge's RocksDB.
+      set -- --ignore-default-filter --partition "hash:$((10#$2 % 16 + 1))/16" -E 'not test(_empty_debian_tree)'
+      ;;
+    "") test_all lint-quickly; return ;;
+  esac
+  if [ "$1" = e2e ]; then
+    crates+=(--test e2e)
+    shift
+  elif is_crate "$1"; then
+    crates=(-p "$1")
+    shift
+  fi
+  dev nextest run --locked "${crates[@]}" "${tier[@]}" "$@"
 }
 
 soak() {
@@ -362,7 +442,11 @@ case $command in
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
   conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
-  test) setup_tests; if [ $# -eq 0 ]; then test_all; else dev nextest run --locked --workspace "$@"; fi ;;
+  test) run_tests "$@" ;;
+  sim) setup_build; dev build --locked --workspace --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;
+  # Parts of ./x test.
+  lint-quickly) lint_quickly ;;
+  pytest) test_clients ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;
 esac

@@ -216,7 +216,7 @@ fn tell(arguments: &Arguments, failed: &FailedRun) -> anyhow::Result<()> {
     let outcome = run(failed.seed, arguments.bug, true);
     let path = write_trace(&arguments.traces, failed.seed, &outcome.lines)?;
     eprintln!(
-        "cargo run --release -p sim -- --seed {}{bug}  # {}: {} (trace: {})",
+        "./x sim --seed {}{bug}  # {}: {} (trace: {})",
         failed.seed,
         failed.kind,
         shortened(&failed.what),

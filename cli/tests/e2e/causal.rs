@@ -8,6 +8,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use test_tier::{pick, scaled};
+
 use crate::common::cluster::{Cluster, Options, REGIONS, is_reference};
 use crate::common::files::{StopAtEnd, create, exists, names, text};
 
@@ -29,7 +31,6 @@ fn picture(number: u64) -> Vec<u8> {
 
 #[test]
 fn threads_of_a_mount_read_each_others_writes() {
-    const ROUNDS: u64 = 40;
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for (region, home) in [("us", "us"), ("us", "eu"), ("ap", ""), ("eu", "us")] {
         let directory = cluster.path(region, format!("{home}/own-{region}"));
@@ -42,7 +43,7 @@ fn threads_of_a_mount_read_each_others_writes() {
                 let file = move |directory: &Path, round: u64| directory.join(format!("{pair}-{round}"));
                 let (writer, reader) = (directory.clone(), directory.clone());
                 scope.spawn(move || {
-                    for round in 0..ROUNDS {
+                    for round in 0..scaled(40) {
                         create(&file(&writer, round), &picture(round)).unwrap();
                         let overwritten = File::options().write(true).open(file(&writer, round)).unwrap();
                         overwritten.write_all_at(b"PICTURE", 0).unwrap();
@@ -113,7 +114,7 @@ fn threads_of_a_mount_never_read_backwards() {
             let opened = File::options().write(true).open(cluster.path(writer, &overwritten)).unwrap();
             let started = Instant::now();
             let mut number = 0;
-            while started.elapsed() < Duration::from_secs(4) {
+            while started.elapsed() < Duration::from_secs(scaled(4)) {
                 number += 1;
                 publish(&cluster.path(writer, &replaced), number);
                 opened.write_all_at(format!("{number:020}").as_bytes(), 0).unwrap();
@@ -186,15 +187,15 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
 fn effects_are_never_seen_before_their_causes() {
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for (writer, pictures, pages) in [("us", "us", "eu"), ("us", "eu", "us"), ("us", "", "ap"), ("eu", "us", "")] {
-        pictures_and_pages(&cluster, writer, pictures, pages, 3);
+        pictures_and_pages(&cluster, writer, pictures, pages, pick(1, 3));
     }
     // Far replicas that trail behind: what is replicated everywhere arrives late, its effects early.
     if !is_reference() {
         cluster.globalfs_ok(&["wan", "delay", "us", "ap", "200ms"]);
         cluster.globalfs_ok(&["wan", "delay", "us", "eu", "2ms"]);
         cluster.globalfs_ok(&["wan", "delay", "eu", "ap", "2ms"]);
-        pictures_and_pages(&cluster, "us", "", "eu", 4);
-        pictures_and_pages(&cluster, "eu", "", "eu", 4);
+        pictures_and_pages(&cluster, "us", "", "eu", pick(2, 4));
+        pictures_and_pages(&cluster, "eu", "", "eu", pick(2, 4));
     }
 }
 
@@ -212,12 +213,12 @@ fn causality_passes_through_other_mounts() {
             fs::create_dir(cluster.path("us", name(step))).unwrap();
         }
         cluster.sync_all();
-        const ROUNDS: usize = 10;
+        let rounds: usize = pick(4, 10);
         thread::scope(|scope| {
             for (step, (region, _)) in chain.into_iter().enumerate() {
                 let directories: Vec<_> = (0..3).map(|step| cluster.path(region, name(step))).collect();
                 scope.spawn(move || {
-                    for round in 0..ROUNDS {
+                    for round in 0..rounds {
                         let file = |step: usize| directories[step].join(round.to_string());
                         let started = Instant::now();
                         // Each waits for the one before it in the round; the first for the last of the round before.
@@ -230,7 +231,7 @@ fn causality_passes_through_other_mounts() {
                             );
                         }
                         // Everything before what it has seen is there, and has its content.
-                        for before in round.saturating_sub(if round + 1 == ROUNDS { ROUNDS } else { 2 })..=round {
+                        for before in round.saturating_sub(if round + 1 == rounds { rounds } else { 2 })..=round {
                             for (earlier, directory) in directories.iter().enumerate() {
                                 if (before, earlier) < (round, step) {
                                     let path = directory.join(before.to_string());

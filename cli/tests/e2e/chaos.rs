@@ -4,7 +4,7 @@
 //! `globalfs fsck` finds nothing. Two further mounts have `durability=fsync`, and must keep what they have synced and a
 //! prefix of the rest.
 //!
-//! `GLOBALFS_CHAOS_SECONDS` says for how long (120), `GLOBALFS_TEST_SEED` repeats a run's choices.
+//! `GLOBALFS_CHAOS_SECONDS` says for how long (40, in the full tier 120), `GLOBALFS_TEST_SEED` repeats a run's choices.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use std::{fs, thread};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use test_tier::pick;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, binary, eventually};
 use crate::common::files::Random;
@@ -352,7 +353,8 @@ fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens() {
-    let seconds = std::env::var("GLOBALFS_CHAOS_SECONDS").map_or(120, |text| text.parse().unwrap());
+    let seconds =
+        std::env::var("GLOBALFS_CHAOS_SECONDS").map_or(pick(ROUND.as_secs(), 120), |text| text.parse().unwrap());
     let mut random = Random::fresh();
     let options = Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().limit(seconds * 2 + 300);
     let mut cluster = Cluster::up(options);

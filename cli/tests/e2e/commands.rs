@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-const GLOBALFS: &str = env!("CARGO_BIN_EXE_globalfs");
+use crate::common::cluster::binary;
 
 fn globalfs<S: AsRef<OsStr>>(args: &[S]) -> Output {
     let folder = std::env::temp_dir();
-    Command::new(GLOBALFS)
+    Command::new(binary())
         .args(args)
         .env_remove("GLOBALFS_CONFIG")
         .current_dir(folder)
@@ -188,7 +188,7 @@ fn up_refuses_what_cannot_work_before_it_starts_anything() {
 #[test]
 fn nobody_reading_and_a_full_disk_end_nothing_by_a_panic() {
     // `globalfs completion bash | head -1`
-    let mut gone = Command::new(GLOBALFS)
+    let mut gone = Command::new(binary())
         .args(["completion", "bash"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -199,10 +199,10 @@ fn nobody_reading_and_a_full_disk_end_nothing_by_a_panic() {
     assert_eq!((output.status.code(), stderr(&output)), (Some(0), String::new()));
     // A full disk behind stdout is an error, one behind stderr is not.
     let full = || Stdio::from(fs::File::options().write(true).open("/dev/full").unwrap());
-    let output = Command::new(GLOBALFS).args(["version"]).stdout(full()).stderr(Stdio::piped()).output().unwrap();
+    let output = Command::new(binary()).args(["version"]).stdout(full()).stderr(Stdio::piped()).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("No space left"), "{}", stderr(&output));
-    let output = Command::new(GLOBALFS).args(["status", "--config", "/none"]).stderr(full()).output().unwrap();
+    let output = Command::new(binary()).args(["status", "--config", "/none"]).stderr(full()).output().unwrap();
     assert_eq!(output.status.code(), Some(3));
     // The log of a node.
     let folder = tempfile::tempdir().unwrap();
@@ -211,7 +211,7 @@ fn nobody_reading_and_a_full_disk_end_nothing_by_a_panic() {
     let text = fs::read_to_string(&config).unwrap();
     let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     fs::write(&config, text.replace(":4400", &format!(":{port}"))).unwrap();
-    let mut node = Command::new(GLOBALFS);
+    let mut node = Command::new(binary());
     node.args(["node", "--found", "--name", "here-1", "--config"]).arg(&config).env("RUST_LOG", "debug");
     let mut node = node.stdout(Stdio::piped()).stderr(full()).spawn().unwrap();
     let mut line = String::new();
@@ -257,7 +257,7 @@ fn without_nodes_tools_end_with_4_and_one_line() {
 fn mount_helper_has_mounts_exit_codes() {
     let folder = tempfile::tempdir().unwrap();
     let helper = folder.path().join("mount.globalfs");
-    std::os::unix::fs::symlink(GLOBALFS, &helper).unwrap();
+    std::os::unix::fs::symlink(binary(), &helper).unwrap();
     let run = |args: &[&str]| Command::new(&helper).args(args).output().unwrap();
     assert_eq!(run(&["only-one"]).status.code(), Some(1));
     assert_eq!(run(&["eu@/no/such.toml", "/mnt", "-o", "wild=1"]).status.code(), Some(1));
@@ -343,7 +343,7 @@ fn version_and_completion_write_to_stdout() {
 fn interrupted_sweep_keeps_what_is_done() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().to_str().unwrap();
-    let mut sweep = Command::new(GLOBALFS)
+    let mut sweep = Command::new(binary())
         .args(["bench", "geo", "--experiment", "small,c", "--out", out, "--quiet"])
         .stdout(Stdio::null())
         .spawn()

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, Options, is_reference, run};
+use test_tier::{is_full, pick, scaled};
+
+use crate::common::cluster::{Cluster, Options, REGIONS, is_reference, run};
 use crate::common::files::StopAtEnd;
 
 /// Test cases of pjdfstest that fail on GlobalFS, each with its reason. There are none; keep it so.
@@ -54,6 +56,11 @@ fn short_cluster(name: &str, options: Options) -> Cluster {
     Cluster::up_in(options, folder)
 }
 
+/// The quick tier starts only the regions that a test needs: each further one has a learner that executes every update.
+fn regions(needed: &[&str]) -> Options {
+    Options::default().regions(if is_full() || is_reference() { &REGIONS } else { needed })
+}
+
 fn pjdfstest(cluster: &Cluster, parent: &Path) {
     let directory = parent.join("pjdfstest");
     check_length(&directory);
@@ -86,8 +93,10 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
 
 #[test]
 fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
-    let cluster = short_cluster("p", Options::default().limit(500));
-    pjdfstest(&cluster, &cluster.path("us", "us"));
+    let cluster = short_cluster("p", regions(&["us"]).limit(500));
+    if is_full() || is_reference() {
+        pjdfstest(&cluster, &cluster.path("us", "us"));
+    }
     if !is_reference() {
         cluster.globalfs_ok(&["subvolume", "create", "/us/team", "--encrypt", "--key-saved"]);
         pjdfstest(&cluster, &cluster.second_mount("us", &["--subvolume", "/us/team"]));
@@ -96,15 +105,17 @@ fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
 
 #[test]
 fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
-    let cluster = short_cluster("r", Options::default().limit(800));
+    let cluster = short_cluster("r", regions(&["us", "eu"]).limit(800));
     pjdfstest(&cluster, &cluster.path("eu", ""));
-    pjdfstest(&cluster, &cluster.path("us", "ap"));
+    if is_full() {
+        pjdfstest(&cluster, &cluster.path("us", "ap"));
+    }
 }
 
 #[test]
 fn pjdfstest_and_fsx_pass_with_journals() {
     let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
-    let cluster = short_cluster("j", Options { extra, ..Options::default().limit(600) });
+    let cluster = short_cluster("j", Options { extra, ..regions(&["us", "eu"]).limit(600) });
     pjdfstest(&cluster, &cluster.path("us", "eu"));
     fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
     fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
@@ -143,6 +154,7 @@ copy_file_range = 5
 }
 
 fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, lens: (u64, u64)) {
+    let operations = scaled(operations);
     let config = cluster.folder().join(format!("fsx-{}-{}.toml", lens.0, lens.1));
     fs::write(&config, fsx_config(lens.0, lens.1)).unwrap();
     let artifacts = cluster.folder().join(format!("fsx-{region}-{seed}"));
@@ -161,14 +173,14 @@ fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, 
     eprintln!("{operations} operations, seed {seed}, {lens:?} in /{home} on {region}: {:?}", started.elapsed());
     // What is left is the same for everybody.
     let here = fs::read(&file).unwrap();
-    let there = fs::read(cluster.seen(if region == "us" { "ap" } else { "us" }, &file)).unwrap();
+    let there = fs::read(cluster.seen(if region == "us" { pick("eu", "ap") } else { "us" }, &file)).unwrap();
     assert!(here == there, "seed {seed}: another mount reads {} bytes instead of {}", there.len(), here.len());
 }
 
 #[test]
 fn fsx_finds_no_difference() {
-    let cluster = short_cluster("x", Options::default().limit(600));
-    for seed in [1, 2, 3] {
+    let cluster = short_cluster("x", regions(&["us", "eu"]).limit(600));
+    for seed in 1..=pick(1, 3) {
         fsx(&cluster, "us", "us", seed, 3000, (262_144, 65_536));
     }
     // All inline; across the limit of inline files; long files of several blobs.
@@ -177,12 +189,12 @@ fn fsx_finds_no_difference() {
     fsx(&cluster, "us", "us", 6, 600, (12 << 20, 6 << 20));
     // In another region's group, and in the root's.
     fsx(&cluster, "eu", "us", 7, 1500, (262_144, 65_536));
-    fsx(&cluster, "ap", "", 8, 1500, (262_144, 65_536));
+    fsx(&cluster, pick("eu", "ap"), "", 8, 1500, (262_144, 65_536));
 }
 
 #[test]
 fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
-    let (cluster, stop) = (short_cluster("c", Options::default().limit(400)), AtomicBool::new(false));
+    let (cluster, stop) = (short_cluster("c", regions(&["us", "eu"]).limit(400)), AtomicBool::new(false));
     let compact = || {
         let mut blobs = 0;
         while !stop.load(Ordering::Relaxed) {

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use test_tier::pick;
+
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::{Random, StopAtEnd, create, exists};
 use crate::common::journal::{OF_DEAD_MOUNTS, check_all, work_while, workers};
@@ -16,7 +18,7 @@ fn killed_nodes_lose_nothing_and_their_clients_wait() {
     let cluster = Cluster::up(Options::wan("geo3-fast").limit(400));
     let mut workers = workers(&cluster, &[], &[]);
     let mut random = Random::new(30);
-    for round in 0..3 {
+    for round in 0..pick(1, 3) {
         work_while(&mut workers, |_| {
             for region in REGIONS {
                 thread::sleep(Duration::from_millis(200 + random.below(1200)));
@@ -39,7 +41,7 @@ fn killed_mounts_lose_nothing_acknowledged() {
     let cluster = Cluster::up(Options::default().limit(400));
     let mut workers = workers(&cluster, &["us", "ap"], OF_DEAD_MOUNTS);
     let mut random = Random::new(31);
-    for round in 0..3 {
+    for round in 0..pick(1, 3) {
         work_while(&mut workers, |_| {
             for region in ["us", "ap"] {
                 thread::sleep(Duration::from_millis(300 + random.below(1000)));
@@ -57,7 +59,7 @@ fn killing_everything_at_once_loses_nothing_acknowledged() {
     let mut cluster = Cluster::up(Options::default().limit(400));
     let mut workers = workers(&cluster, &REGIONS, OF_DEAD_MOUNTS);
     let mut random = Random::new(32);
-    for round in 0..4 {
+    for round in 0..pick(2, 4) {
         let work = Duration::from_millis(1000 + random.below(1500));
         let again = Mutex::new(&mut cluster);
         work_while(&mut workers, |_| {
@@ -71,7 +73,7 @@ fn killing_everything_at_once_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn killed_followers_hold_up_nobody_and_three_nodes_survive_two_rounds_of_kills() {
+fn killed_followers_hold_up_nobody_and_three_nodes_survive_kills() {
     let cluster = Cluster::up(Options::default().nodes_per_region(3).limit(400));
     let mut workers = workers(&cluster, &[], &[]);
     // The preferred primary is a group's first voter: the other two go, one after the other.
@@ -96,7 +98,7 @@ fn killed_followers_hold_up_nobody_and_three_nodes_survive_two_rounds_of_kills()
         assert!(slowest < Duration::from_secs(3), "a create waited {slowest:?} for a follower");
     }
     let mut random = Random::new(33);
-    for _ in 0..2 {
+    for _ in 0..pick(1, 2) {
         work_while(&mut workers, |_| {
             for _ in 0..3 {
                 let victim = format!("{}-{}", REGIONS[random.below(3) as usize], 1 + random.below(3));

@@ -12,6 +12,7 @@ use std::{io, thread};
 
 use rustix::fs::RenameFlags;
 use serde_json::Value;
+use test_tier::scaled;
 
 use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually, is_reference};
 use crate::common::files::{Random, StopAtEnd, create, exists, names, open_append, rename_with, text};
@@ -587,9 +588,9 @@ fn placing_a_tree_in_use_disturbs_nobody() {
 /// Far more entries than one step takes: they are copied ahead while the directory goes on being used where it is.
 #[test]
 fn placing_a_big_directory_in_use_loses_no_name() {
-    const ENTRIES: usize = 20_000;
     const FILES: usize = 100;
     const MAKERS: usize = 8;
+    let entries: usize = scaled(20_000);
     let cluster = Cluster::up(Options::default());
     let [big, origin] = ["big", "us/origin"].map(|path| cluster.path("us", path));
     fs::create_dir(&big).unwrap();
@@ -605,20 +606,20 @@ fn placing_a_big_directory_in_use_loses_no_name() {
         for maker in 0..MAKERS {
             let (big, origin) = (&big, &origin);
             scope.spawn(move || {
-                for n in (maker..ENTRIES).step_by(MAKERS) {
+                for n in (maker..entries).step_by(MAKERS) {
                     fs::hard_link(origin, big.join(format!("link-{n}"))).unwrap();
                 }
             });
         }
     });
-    eprintln!("{ENTRIES} entries made after {:?}", started.elapsed());
+    eprintln!("{entries} entries made after {:?}", started.elapsed());
     if is_reference() {
         return;
     }
     cluster.sync_all();
     // What stays from the beginning to the end, and what the busy mounts add and take away.
     let mut expected: BTreeSet<String> = (0..FILES).map(|n| format!("file-{n}")).collect();
-    expected.extend((0..ENTRIES).map(|n| format!("link-{n}")));
+    expected.extend((0..entries).map(|n| format!("link-{n}")));
     for to in ["eu", "us"] {
         let stop = AtomicBool::new(false);
         let changes: Vec<_> = thread::scope(|scope| {

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_tier::pick;
 
 use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually};
 use crate::common::files::{create, exists, names, text};
@@ -80,7 +81,7 @@ fn linearizable_mounts_see_at_once_what_was_done_elsewhere() {
     for (home, other) in [("us/new", "eu/new"), ("eu/new", "us/new"), ("new", "ap/new")] {
         eprintln!("{home}");
         let started = Instant::now();
-        never_stale(&cluster.path("us", home), &reader.join(home), &cluster.path("us", other), 10);
+        never_stale(&cluster.path("us", home), &reader.join(home), &cluster.path("us", other), pick(3, 10));
         eprintln!("{:?}", started.elapsed());
     }
     // It is a mount like others: it writes, and reads what it wrote.

@@ -2,10 +2,12 @@
 
 use std::process::{Command, Output};
 
+use crate::common::cluster::binary;
+
 fn measure(script: &str, folder: &std::path::Path, options: &str) -> Output {
     Command::new("python3")
         .args(["-B", &format!("{}/../benches/peers/{script}.py", env!("CARGO_MANIFEST_DIR"))])
-        .args(["--globalfs", env!("CARGO_BIN_EXE_globalfs"), "--folder"])
+        .args(["--globalfs", binary(), "--folder"])
         .arg(folder)
         .args(options.split(' '))
         .output()

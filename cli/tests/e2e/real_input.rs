@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use test_tier::pick;
+
 use crate::common::cluster::{Cluster, Options, is_reference, run_ok};
 use crate::common::files::{StopAtEnd, exists, names};
 use crate::common::tree::summary;
 
-/// Packages that the build has downloaded: thousands of files, one of them with its own makefiles.
-const PACKAGES: [&str; 3] = ["librocksdb-sys-", "tokio-1", "lz4-sys-"];
+/// Packages that the build has downloaded: thousands of files. The first has makefiles, and is the quick tier's only one.
+const PACKAGES: [&str; 3] = ["lz4-sys-", "librocksdb-sys-", "tokio-1"];
 const RESIDENT_KIB_MAX: u64 = 1 << 20;
 
 fn package(prefix: &str) -> PathBuf {
@@ -58,14 +60,14 @@ fn sqlite(database: &Path, statements: &str) -> String {
 fn unpack(cluster: &Cluster, source: &Path) {
     let local = cluster.folder().join("local");
     fs::create_dir_all(&local).unwrap();
-    for prefix in PACKAGES {
+    for prefix in &PACKAGES[..pick(1, 3)] {
         let package = package(prefix);
         for folder in [&local, source] {
             command(folder, "tar", &["xzf", package.to_str().unwrap()]);
         }
     }
     let expected = summary(&local);
-    assert!(expected.len() > 2000, "only {} entries", expected.len());
+    assert!(expected.len() > pick(200, 2000), "only {} entries", expected.len());
     for region in ["eu", "us", "ap"] {
         let started = Instant::now();
         let path = cluster.seen(region, source);
@@ -101,7 +103,9 @@ fn version_control(cluster: &Cluster, source: &Path) {
 fn compile(cluster: &Cluster, source: &Path) {
     let lz4 = names(source).into_iter().find(|name| name.starts_with("lz4-sys-")).unwrap();
     let folder = source.join(lz4).join("liblz4");
-    command(&folder, "make", &["-s", "-j2", "lib", "lz4"]);
+    // Optimising keeps the processors busy, and asks nothing more of the file system.
+    let make = ["-s", "-j2", pick("CFLAGS=-O0", "CFLAGS=-O3"), "lib", "lz4"];
+    command(&folder, "make", &make);
     // Run what was built, from another region.
     let far = cluster.seen("ap", &folder);
     let input = far.join("lib/lz4.c");
@@ -114,7 +118,7 @@ fn compile(cluster: &Cluster, source: &Path) {
         fs::metadata(folder.join("out.lz4")).unwrap().len() < fs::metadata(folder.join("out.c")).unwrap().len() / 2
     );
     // Up to date, also for the make of another region: times are the same everywhere.
-    let again = command(&far, "make", &["-s", "-j2", "lib", "lz4"]);
+    let again = command(&far, "make", &make);
     assert!(!again.contains("compiling"), "{again}");
 }
 
@@ -154,7 +158,7 @@ fn database(cluster: &Cluster) {
 fn move_there_and_back(cluster: &Cluster, source: &Path) {
     let expected = summary(source);
     let inode = fs::metadata(source).unwrap().ino();
-    let mover = cluster.mount("eu");
+    let (mover, top_entries) = (cluster.mount("eu"), names(source).len());
     let stops = ["eu/src", "us/src", "eu/src-again", "us/src-again", "eu/src-home"];
     cluster.sync_all();
     let stop = AtomicBool::new(false);
@@ -172,7 +176,7 @@ fn move_there_and_back(cluster: &Cluster, source: &Path) {
                 assert!(found.len() <= 1, "the tree is at {found:?}");
                 if let Some(Ok(entries)) = found.first().map(fs::read_dir) {
                     let listed = entries.filter(Result::is_ok).count();
-                    assert!(listed >= 5, "{listed} entries at {found:?}");
+                    assert!(listed >= top_entries, "{listed} entries at {found:?}");
                 }
             }
             eprintln!("ap looked {rounds} times");

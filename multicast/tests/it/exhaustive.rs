@@ -6,6 +6,7 @@
 
 use multicast::planted::Planted;
 use rustix::time::{ClockId, clock_gettime};
+use test_tier::pick;
 
 use crate::explore::actor::{Flush, Identity};
 use crate::explore::patterns::{Pattern, Shape, Symmetry};
@@ -56,6 +57,11 @@ fn all(name: &str, patterns: &[Pattern], adjust: impl Fn(&mut Scope)) -> Explore
     total
 }
 
+/// All patterns in the full tier, and otherwise every fourth. Each is explored completely.
+fn sampled(patterns: Vec<Pattern>) -> Vec<Pattern> {
+    patterns.into_iter().step_by(pick(4, 1)).collect()
+}
+
 fn pattern(groups: u8, shapes: &[(u8, u8)]) -> Pattern {
     let shapes: Vec<Shape> = shapes.iter().map(|&(groups, home)| Shape { groups, home }).collect();
     let conflicts = (0..groups).map(|group| {
@@ -94,7 +100,7 @@ fn clocks_that_are_apart_or_jump_change_no_rule() {
 #[test]
 fn commands_that_need_the_order_alone_have_one_and_an_end() {
     for commands in 1..=2_usize {
-        let patterns = Pattern::all(2, commands, EQUAL_CLOCKS);
+        let patterns = sampled(Pattern::all(2, commands, EQUAL_CLOCKS));
         for ordered_only in 1..1 << commands {
             let ordered = |faults: Faults, skew: [u64; 3]| {
                 move |scope: &mut Scope| {
@@ -112,7 +118,7 @@ fn commands_that_need_the_order_alone_have_one_and_an_end() {
             all("… late session", &patterns, ordered(late_session, [0; 3]));
         }
     }
-    let patterns = Pattern::all(3, 2, BOTH);
+    let patterns = sampled(Pattern::all(3, 2, BOTH));
     let ordered_only = |scope: &mut Scope| (scope.ordered_only, scope.reduction) = (0b11, Reduction::Closings);
     assert!(all("3 groups, ordered only", &patterns, ordered_only).is_complete);
 }
@@ -202,13 +208,13 @@ fn clocks_lose_nothing(patterns: &[Pattern], adjust: impl Fn(&mut Scope)) {
 #[test]
 fn clocks_lose_no_order_and_what_comes_first_commutes() {
     for commands in 1..=3 {
-        clocks_lose_nothing(&Pattern::all(2, commands, BOTH), |_| {});
+        clocks_lose_nothing(&sampled(Pattern::all(2, commands, BOTH)), |_| {});
     }
     for commands in 1..=2 {
-        clocks_lose_nothing(&Pattern::all(3, commands, BOTH), |_| {});
+        clocks_lose_nothing(&sampled(Pattern::all(3, commands, BOTH)), |_| {});
     }
-    clocks_lose_nothing(&Pattern::all(2, 2, CLOCKS_APART), |scope| scope.skew = APART);
-    clocks_lose_nothing(&Pattern::all(2, 2, EQUAL_CLOCKS), |scope| scope.faults.jumps = 1);
+    clocks_lose_nothing(&sampled(Pattern::all(2, 2, CLOCKS_APART)), |scope| scope.skew = APART);
+    clocks_lose_nothing(&sampled(Pattern::all(2, 2, EQUAL_CLOCKS)), |scope| scope.faults.jumps = 1);
 }
 
 /// Samples of larger scopes, of three groups those in which it is no more than that.

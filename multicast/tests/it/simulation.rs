@@ -1,17 +1,17 @@
 //! Whole clusters under random faults: safety while they last, liveness after they end.
 
+use test_tier::scaled;
+
 use crate::harness::Rnd;
 use crate::harness::sim::{Options, Sim};
 
-/// How many seeds run by default; `MULTICAST_SEEDS=from..to` runs others.
-const SEEDS: std::ops::Range<u64> = 0..120;
-
 fn seeds() -> std::ops::Range<u64> {
-    seeds_or(SEEDS)
+    seeds_or(120)
 }
 
-fn seeds_or(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(text) = std::env::var("MULTICAST_SEEDS") else { return default };
+/// So many seeds in the full tier; `MULTICAST_SEEDS=from..to` runs others.
+fn seeds_or(count: u64) -> std::ops::Range<u64> {
+    let Ok(text) = std::env::var("MULTICAST_SEEDS") else { return 0..scaled(count) };
     let (from, to) = text.split_once("..").expect("MULTICAST_SEEDS=from..to");
     from.parse().unwrap()..to.parse().unwrap()
 }
@@ -80,7 +80,7 @@ fn cluster_commands_that_need_the_order_alone_keep_it() {
 /// Primaries that crash, and primaries that stand still and wake up as if they still were it.
 #[test]
 fn cluster_struck_primaries_lose_nothing() {
-    for seed in seeds_or(0..240) {
+    for seed in seeds_or(240) {
         run(seed, |options| {
             let voters = if seed % 3 == 0 { 5 } else { 3 };
             options.voters = vec![voters; options.voters.len().max(2)];
@@ -99,13 +99,16 @@ fn cluster_members_that_change_lose_nothing() {
     let (mut changes, mut copies) = (0, 0);
     // Seed 567: a log that was cut while the primary looked for where a learner's parts from it.
     let regressions = std::env::var("MULTICAST_SEEDS").is_err().then_some(567);
-    for seed in seeds_or(0..90).chain(regressions) {
+    for seed in seeds_or(90).chain(regressions) {
         let (ran, _) = run_sim(seed, |options| members_change(options, seed));
         changes += ran.changes;
         copies += ran.copies;
     }
     println!("{changes} changes, {copies} copies");
-    assert!(std::env::var("MULTICAST_SEEDS").is_ok() || (changes > 500 && copies > 100), "{changes}, {copies}");
+    assert!(
+        std::env::var("MULTICAST_SEEDS").is_ok() || (changes > scaled(500) && copies > scaled(100)),
+        "{changes}, {copies}"
+    );
 }
 
 fn members_change(options: &mut Options, seed: u64) {

@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -660,9 +660,10 @@ pub fn is_reference() -> bool {
     std::env::var_os("GLOBALFS_TEST_REFERENCE").is_some()
 }
 
-/// The command under test.
+/// The command under test: `GLOBALFS_BINARY`, or the one that was built with the tests.
 pub fn binary() -> &'static str {
-    env!("CARGO_BIN_EXE_globalfs")
+    static GIVEN: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("GLOBALFS_BINARY").ok());
+    GIVEN.as_deref().unwrap_or(env!("CARGO_BIN_EXE_globalfs"))
 }
 
 /// Runs a command to its end, or kills it at the limit and says so.

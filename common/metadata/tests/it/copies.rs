@@ -238,6 +238,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_tier::scaled(256)))]
+
     #[test]
     fn a_region_has_what_is_not_pending_and_in_the_end_everything(steps in prop::collection::vec(step(), 1..90)) {
         let mut world = World::new();

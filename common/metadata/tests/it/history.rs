@@ -126,7 +126,7 @@ fn dice() -> impl Strategy<Value = (Dice, u8)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(test_tier::scaled(48)))]
 
     #[test]
     fn kept_moments_stay_as_they_were_and_the_others_leave_nothing(

@@ -428,7 +428,7 @@ fn dice(steps: usize) -> impl Strategy<Value = Vec<Dice>> {
 }
 
 fn cases() -> u32 {
-    std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(96)
+    std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(test_tier::scaled(96))
 }
 
 proptest! {

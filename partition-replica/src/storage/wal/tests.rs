@@ -169,7 +169,7 @@ fn check_crash(disk: &SimDisk, history: &[(usize, Models)], count: usize, random
 
 #[test]
 fn log_crashed_behind_any_write_keeps_what_was_acknowledged() {
-    for seed in 1..=12 {
+    for seed in 1..=test_tier::scaled(12) {
         let mut random = Random(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed));
         let disk = SimDisk::default();
         let history = work(&disk, empty(), 60, &mut random);

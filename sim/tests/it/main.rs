@@ -1,0 +1,8 @@
+//! The four simulations under fresh seeds and with planted bugs. They are one program, so that it is linked once.
+#![allow(clippy::unwrap_used)]
+
+mod buckets;
+mod journals;
+mod seeds;
+mod support;
+mod tenants;
