@@ -1,23 +1,25 @@
 //! The command line, and the dispatch to one module of `commands` for each subcommand.
 
-use clap::{CommandFactory, Parser, Subcommand};
+use std::ffi::OsString;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::error::Result;
 
 use crate::args::Globals;
 use crate::exit::{EXIT_CODES, Exit};
-use crate::{commands, telemetry};
+use crate::{commands, help, telemetry};
 
 /// One POSIX file system over many regions.
 #[derive(Debug, Parser)]
 #[command(
     name = "globalfs",
     version,
-    about,
     long_about = "One POSIX file system over many regions: every region mounts the same tree, updates are strongly \
                   consistent, and a subtree is fast where it is placed.",
     after_help = format!("Start here:\n  globalfs up                       an embedded cluster of three regions, \
                           mounted\n  globalfs up --wan geo3-fast       the same with emulated latency between \
-                          the regions\n\n{EXIT_CODES}"),
+                          the regions\n  globalfs help COMMAND             a command's options and examples\n\n\
+                          {EXIT_CODES}"),
     max_term_width = 110,
     subcommand_required = true,
     arg_required_else_help = true
@@ -31,7 +33,7 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// The subcommands.
+/// The subcommands. Each needs a place in the groups of [`help`].
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Start an embedded cluster on this machine and mount it
@@ -94,7 +96,7 @@ pub enum Command {
     Cache(commands::cache::CacheArgs),
     /// Serve directories as S3 buckets, or manage the keys for that
     Gateway(commands::gateway::GatewayArgs),
-    /// Copy a tree between a local directory, a foreign bucket and the file system, without a mount
+    /// Copy a tree between a local directory, a foreign bucket and the volume, without a mount
     Copy(commands::copy::CopyArgs),
     /// Load files into the cache before they are read
     Warmup(commands::warmup::WarmupArgs),
@@ -130,6 +132,13 @@ pub enum Command {
 /// Default log levels: services log their activity, tools print their own messages.
 const LOG_SERVICE: &str = "info";
 const LOG_TOOL: &str = "error";
+
+/// Parses the program's arguments. A request for help or for the version is an error too.
+pub fn parse(arguments: &[OsString]) -> std::result::Result<Cli, clap::Error> {
+    let mut command = help::with_groups(Cli::command());
+    let mut matches = command.try_get_matches_from_mut(arguments)?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+}
 
 /// Runs a command. An error has a code of its own; a command that worked may still have found problems.
 pub fn run(cli: Cli) -> Result<Exit> {
@@ -194,12 +203,25 @@ pub fn run(cli: Cli) -> Result<Exit> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use clap::CommandFactory;
+    use clap::{Arg, CommandFactory};
 
-    use super::Cli;
+    use super::{Cli, parse};
 
-    /// Lines such as `group list COMMAND`, `mount --region VALUE`, `status --json`, `mount --on-cut = block`.
+    /// `tests/released/record.py` explains the lines.
     const RELEASED: &str = include_str!("../tests/released/options.txt");
+
+    #[test]
+    fn help_lists_every_command_in_one_group() {
+        let help = parse(&["globalfs".into(), "--help".into()]).unwrap_err().to_string();
+        let groups = &help[help.find("\nStart:\n").unwrap()..help.find("\nOptions:\n").unwrap()];
+        let rows = groups.lines().filter_map(|line| line.strip_prefix("  ")?.split_once(' '));
+        let mut listed: Vec<_> = rows.map(|(name, about)| format!("{name}: {}", about.trim())).collect();
+        let row = |command: &clap::Command| format!("{}: {}", command.get_name(), command.get_about().unwrap());
+        let mut all: Vec<_> = Cli::command().get_subcommands().map(row).collect();
+        listed.sort();
+        all.sort();
+        assert_eq!(listed, all);
+    }
 
     #[test]
     fn released_commands_and_options_are_still_understood() {
@@ -208,30 +230,53 @@ mod tests {
         cli.build();
         for line in RELEASED.lines() {
             let words: Vec<&str> = line.split(' ').collect();
-            let option = words.iter().position(|word| word.starts_with('-'));
-            let path = &words[..option.unwrap_or(words.len() - 1)];
+            let is_name = |word: &&str| word.starts_with(|first: char| first.is_ascii_lowercase());
+            let (path, fact) = words.split_at(words.iter().copied().take_while(is_name).count());
             let command = path.iter().try_fold(&cli, |command, name| command.find_subcommand(name));
             let command = command.unwrap_or_else(|| panic!("there is no command for {line:?}"));
-            let Some(name) = option.map(|at| words[at]) else { continue };
-            let is_it = |arg: &&clap::Arg| match name.strip_prefix("--") {
-                Some(long) => {
-                    arg.get_long() == Some(long) || arg.get_all_aliases().is_some_and(|names| names.contains(&long))
+            match fact {
+                ["COMMAND"] => check_required_options(command, &path.join(" ")),
+                ["ARGUMENTS", least, most] => {
+                    let required = command.get_positionals().filter(|arg| arg.is_required_set()).count();
+                    assert!(required <= least.parse().unwrap(), "{line:?} needs {required} now");
+                    let takes_many = command.get_positionals().any(|arg| arg.get_num_args().unwrap().max_values() > 1);
+                    let has_room = most.parse().is_ok_and(|most: usize| command.get_positionals().count() >= most);
+                    assert!(takes_many || has_room, "{line:?} takes fewer now");
                 }
-                None => arg.get_short() == name.chars().nth(1),
-            };
-            let arg = command.get_arguments().find(is_it).unwrap_or_else(|| panic!("there is no option for {line:?}"));
-            match words[option.unwrap() + 1..] {
-                [] => assert!(!arg.get_action().takes_values(), "{line:?} wants a value now"),
-                ["VALUE"] => assert!(arg.get_action().takes_values(), "{line:?} takes none any more"),
-                ["=", value] => {
-                    let possible = arg.get_possible_values();
-                    assert!(
-                        possible.iter().any(|known| known.matches(value, false)),
-                        "{line:?} is not possible any more"
-                    );
+                [name, fact @ ..] => {
+                    let option = command.get_arguments().find(|arg| is_spelled(arg, name));
+                    assert!(option.is_some_and(|option| holds(option, fact)), "{line:?} is no longer true");
                 }
-                _ => panic!("{line:?}"),
+                [] => panic!("{line:?}"),
             }
+        }
+    }
+
+    fn check_required_options(command: &clap::Command, path: &str) {
+        for long in command.get_arguments().filter(|arg| arg.is_required_set()).filter_map(Arg::get_long) {
+            let line = format!("{path} --{long} REQUIRED");
+            assert!(RELEASED.lines().any(|known| known == line), "`{path}` has worked without --{long}");
+        }
+    }
+
+    fn is_spelled(option: &Arg, name: &str) -> bool {
+        match name.strip_prefix("--") {
+            Some(long) => {
+                option.get_long() == Some(long) || option.get_all_aliases().is_some_and(|names| names.contains(&long))
+            }
+            None => option.get_short() == name.chars().nth(1),
+        }
+    }
+
+    fn holds(option: &Arg, fact: &[&str]) -> bool {
+        match *fact {
+            [] => !option.get_action().takes_values(),
+            ["VALUE"] => option.get_action().takes_values(),
+            ["=", value] => option.get_possible_values().iter().any(|known| known.matches(value, false)),
+            ["ENV", variable] => option.get_env().is_some_and(|known| known == variable),
+            // It may become optional.
+            ["REQUIRED"] => true,
+            _ => false,
         }
     }
 }

@@ -6,6 +6,7 @@ mod command_line;
 mod commands;
 mod exit;
 mod find;
+mod help;
 mod output;
 mod progress;
 mod target;
@@ -16,11 +17,9 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Parser;
 use cluster::error::Failure;
 
 use crate::output::tell;
-use command_line::Cli;
 use exit::Exit;
 
 #[global_allocator]
@@ -45,7 +44,7 @@ fn main() -> ExitCode {
     if called_as.is_some_and(|name| name == UMOUNT_HELPER) {
         return commands::umount::helper(&arguments);
     }
-    let cli = match Cli::try_parse_from(&arguments) {
+    let cli = match command_line::parse(&arguments) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version come this way too, on stdout.

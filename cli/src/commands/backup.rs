@@ -82,7 +82,9 @@ It needs only the buckets and the key file. Exit code 5 if an object or a blob i
   globalfs backup restore --config cluster.toml --keys /safe/content.keys --yes
 
 This gives the buckets to a new cluster with new certificates, and edits cluster.toml. Then found its nodes on empty \
-disks. Without --yes it only verifies. After an interruption, run it again. Exit code 9 if the old cluster still runs.")]
+disks. Without --yes it only verifies. After an interruption, run it again. Exit code 9 if the old cluster still runs.
+
+To bring back a file or directory in a running cluster, see `globalfs restore`.")]
     Restore {
         #[command(flatten)]
         source: Source,

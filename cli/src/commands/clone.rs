@@ -45,7 +45,9 @@ pub struct CloneArgs {
   globalfs restore /mnt/globalfs/eu/app/src --from v1 --replace
 
 The path gets a copy of what it had then, with new inode numbers. What it replaces stays in the history window. After \
-an interruption, run the command again. Exit code 9 if the path exists and --replace is not given.")]
+an interruption, run the command again. Exit code 9 if the path exists and --replace is not given.
+
+To replace a lost cluster, see `globalfs backup restore`.")]
 pub struct RestoreArgs {
     /// A file or directory in a mount, or with --config a path in the volume
     path: PathBuf,

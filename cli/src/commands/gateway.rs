@@ -100,7 +100,13 @@ enum Consistency {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add, list and remove access keys
-    #[command(subcommand, after_help = "Examples:\n  globalfs gateway key add ci --keys gateway.keys")]
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  globalfs gateway key add ci --keys gateway.keys
+
+For the master key of encrypted files, see `globalfs key`."
+    )]
     Key(KeyAction),
 }
 

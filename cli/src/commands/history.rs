@@ -1,12 +1,13 @@
 //! `globalfs history`.
 
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin::history::{self, Report};
 use clap::{Args, Subcommand};
 use cluster::config::Cluster;
-use cluster::error::{Failure, Result};
+use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::TimeSpan;
 use fs_client::connect::ClientOptions;
@@ -25,7 +26,9 @@ use crate::tool;
 #[command(after_help = "Examples:
   globalfs history on /mnt/globalfs --window 1d
   globalfs restore /mnt/globalfs/eu/app --at 2027-01-05T11:59:00Z      undo a removal
-  globalfs history status /mnt/globalfs")]
+  globalfs history status /mnt/globalfs
+
+History covers the whole volume: the path only says which volume is meant.")]
 pub struct HistoryArgs {
     #[command(subcommand)]
     action: Action,
@@ -54,25 +57,32 @@ enum Action {
 All that is overwritten or deleted stays in the nodes and buckets for the length of the window.")]
     On {
         /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
         path: PathBuf,
         /// For how long each second is kept, from 1m to 90d
         #[arg(long, value_name = "TIME", default_value = "1d")]
         window: TimeSpan,
     },
-    /// Stop keeping the past, and free its space
+    /// Stop keeping the past of the whole volume, and free its space
     #[command(after_help = "Examples:
   globalfs history off /mnt/globalfs
 
-Snapshots and their schedule must be deleted first.")]
+This deletes the past of all directories, whichever path is given. On a terminal it asks first. Snapshots, their \
+schedule and the backup must be deleted before.")]
     Off {
         /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
         path: PathBuf,
+        /// Do not ask on a terminal
+        #[arg(long)]
+        yes: bool,
     },
     /// Show the window, and the space that the past takes
     #[command(after_help = "Examples:
   globalfs history status /mnt/globalfs --json | jq -r .oldest")]
     Status {
         /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
         path: PathBuf,
     },
 }
@@ -110,8 +120,13 @@ pub fn commit_mount(path: &Path) -> Result<Option<ClockToken>> {
 
 /// Changes the settings if asked to, and shows them.
 pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
-    let (Action::On { path, .. } | Action::Off { path } | Action::Status { path }) = &args.action;
-    args.common.with_client(globals, path, async |client, cluster| {
+    let (Action::On { path, .. } | Action::Off { path, .. } | Action::Status { path }) = &args.action;
+    let target = Target::find(globals, path)?;
+    fs_client::connect::refuse_tenant(&target.cluster)?;
+    if matches!(args.action, Action::Off { yes: false, .. }) {
+        confirm_off(&target.cluster)?;
+    }
+    args.common.with_target(&target, async |client, cluster| {
         match args.action {
             Action::On { window, .. } => history::switch_on(client, cluster, window.0).await?,
             Action::Off { .. } => history::switch_off(client).await?,
@@ -127,6 +142,20 @@ pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
         }
         Ok(())
     })
+}
+
+/// Asks only where somebody can read the question and answer it: scripts have never needed `--yes`.
+fn confirm_off(cluster: &Cluster) -> Result {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(());
+    }
+    let mut answer = String::new();
+    write!(io::stderr(), "Delete the history of the whole volume {}, in all directories? [y/N] ", cluster.name)?;
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),
+    }
 }
 
 fn show(report: &Report, with_groups: bool) {

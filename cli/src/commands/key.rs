@@ -20,7 +20,8 @@ use crate::output::{say, tell};
   globalfs key add
   globalfs key activate --key-saved
 
-Existing files keep their keys, so never remove a line from content.keys.")]
+Existing files keep their keys, so never remove a line from content.keys. For the access keys of S3 clients, see \
+`globalfs gateway key`.")]
 pub struct KeyArgs {
     #[command(subcommand)]
     action: Action,

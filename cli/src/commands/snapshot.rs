@@ -61,6 +61,7 @@ The first snapshot switches history on. Exit code 9 if the name is taken.")]
   globalfs snapshot list /mnt/globalfs --json | jq -r '.snapshots[].name'")]
     List {
         /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
         path: PathBuf,
     },
     /// List what has changed below a path between two states

@@ -74,6 +74,7 @@ Running mounts follow within 30 s. `globalfs key` rotates the master key.")]
   globalfs subvolume list /mnt/globalfs --json | jq -r '.subvolumes[].path'")]
     List {
         /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
         path: PathBuf,
     },
     /// Delete a subvolume

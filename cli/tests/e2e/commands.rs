@@ -46,7 +46,9 @@ fn every_command_has_help_with_examples() {
         assert!(examples.trim_start().starts_with("globalfs"), "{command:?}: {examples}");
         assert!(examples.contains(&command.join(" ")) || command == ["place", "apply"], "{command:?}: {examples}");
         seen += 1;
-        let below = help.split("Commands:\n").nth(1).unwrap_or_default().lines().take_while(|line| !line.is_empty());
+        // At the top the commands are in groups.
+        let (first, end) = if command.is_empty() { ("Start:\n", "Options:") } else { ("Commands:\n", "") };
+        let below = help.split(first).nth(1).unwrap_or_default().lines().take_while(|line| *line != end);
         let names = below.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
         for name in names.filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help") {
             commands.push([&command[..], &[name.to_owned()]].concat());

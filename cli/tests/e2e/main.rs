@@ -16,6 +16,7 @@ mod cut;
 mod damage;
 mod failover;
 mod fsck;
+mod help;
 mod history;
 mod journal;
 mod library;
