@@ -460,7 +460,7 @@ mod tests {
         assert!(parse("prefetch=no").unwrap_err().contains("on and off"));
     }
 
-    /// Lines of fstab that were written for the first release.
+    /// Lines of fstab that were written for a release.
     #[test]
     fn released_options_are_still_understood() {
         let valued =
@@ -470,9 +470,13 @@ mod tests {
         let ignored = "auto,noauto,user,nouser,users,owner,group,_netdev,nofail,async,sync,dirsync,atime,noatime,\
                        relatime,norelatime,strictatime,lazytime,nolazytime,silent,loud,diratime,nodiratime,\
                        x-systemd.automount";
-        for option in [valued, more, flags, ignored].into_iter().flat_map(|list| list.split(',')) {
+        let later = "durability=fsync,prefetch=off,replicate=1MiB,metrics=9400,metrics=0.0.0.0:9400,access_log=/a,\
+                     snapshots=off,snapshot=/eu/app@v1,snapshot=/eu/app@2027-01-05T11:59:00Z,subvolume=/eu/team,\
+                     subdir=/app,tenant=acme,as_user=7:8,only_me,symfollow,nosymfollow,remount,comment=any";
+        for option in [valued, more, flags, ignored, later].into_iter().flat_map(|list| list.split(',')) {
             parse(option).unwrap_or_else(|problem| panic!("{option}: {problem}"));
         }
+        parse("remount,user_id=0,group_id=0,default_permissions,max_read=1,seclabel").unwrap();
     }
 
     #[test]

@@ -212,6 +212,11 @@ impl OpenHandle {
     }
 }
 
+const _: () = assert!(
+    OpenHandle::MAY_WRITE == 1 && OpenHandle::IS_DIRECT == 2 && OpenHandle::MAY_MAP == 4,
+    "after a reload the kernel still has the handles of a released worker"
+);
+
 /// The open file of this handle, if programs can write to memory that they have mapped through it.
 fn mapped(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
     if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table().file(ino) }

@@ -1,161 +1,24 @@
-//! What released versions have stored, and what was written for them, works on. `released/` has it, as those versions
-//! left it: volumes by release, and the options, fields and metrics of all releases in one list each.
+//! The `--json` fields and the metrics of all releases. With `GLOBALFS_RECORD` set to a directory, the test also saves
+//! there what each command has printed, for `released/record.py`.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::common::cluster::{Cluster, Options, REGIONS, Service, run_ok};
+use super::{PATIENCE, join, ready_line, s3};
+use crate::common::cluster::{Cluster, Options, Service, binary, run_ok, succeeded};
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
-const PATIENCE: Duration = Duration::from_secs(60);
+/// What a recording gives background work, whose results it does not know yet.
+const SETTLING: Duration = Duration::from_secs(10);
 
-/// A release, and how its `globalfs up` made a cluster.
-struct Release {
-    commit: &'static str,
-    level: u64,
-    /// The members of a region's group: its voter, and the other regions' learners if they follow.
-    members: usize,
-}
-
-const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1 };
-const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3 };
-
-/// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length;
-/// then what is in it. Sorted, as names are any bytes.
-fn listing(root: &Path) -> Vec<Vec<u8>> {
-    let (mut left, mut paths) = (vec![root.to_owned()], Vec::new());
-    while let Some(folder) = left.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
-            let entry = entry.unwrap();
-            if entry.file_type().unwrap().is_dir() {
-                left.push(entry.path());
-            }
-            paths.push(entry.path());
-        }
-    }
-    let regular: Vec<&PathBuf> = paths.iter().filter(|path| path.symlink_metadata().unwrap().is_file()).collect();
-    let mut sums = BTreeMap::new();
-    for some in regular.chunks(500) {
-        let said = Command::new("sha256sum").arg("--zero").arg("--").args(some).output().unwrap();
-        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-        for line in said.stdout.split(|byte| *byte == 0).filter(|line| !line.is_empty()) {
-            sums.insert(line[66..].to_vec(), String::from_utf8(line[..64].to_vec()).unwrap());
-        }
-    }
-    let lines: Vec<Vec<u8>> = paths.iter().map(|path| line(root, path, &sums)).collect();
-    sorted(&lines.join(&b'\n'))
-}
-
-fn sorted(listing: &[u8]) -> Vec<Vec<u8>> {
-    let mut lines: Vec<Vec<u8>> = listing.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-    lines.retain(|line| !line.is_empty());
-    lines.sort();
-    lines
-}
-
-fn line(root: &Path, path: &Path, sums: &BTreeMap<Vec<u8>, String>) -> Vec<u8> {
-    let metadata = path.symlink_metadata().unwrap();
-    let mut line = path.strip_prefix(root).unwrap().as_os_str().as_bytes().to_vec();
-    let modified_ns = i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());
-    let (mode, uid, gid) = (metadata.mode(), metadata.uid(), metadata.gid());
-    line.extend(format!("\t0o{mode:o}\t{uid}\t{gid}\t{modified_ns}").bytes());
-    if !metadata.is_dir() {
-        line.extend(format!("\t{}\t{}", metadata.nlink(), metadata.size()).bytes());
-    }
-    if metadata.is_file() {
-        line.extend(format!("\t{}", sums[path.as_os_str().as_bytes()]).bytes());
-    } else if metadata.is_symlink() {
-        line.push(b'\t');
-        line.extend(fs::read_link(path).unwrap().as_os_str().as_bytes());
-    }
-    let mut names = [0; 4096];
-    let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap();
-    let mut names: Vec<&[u8]> = names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
-    names.sort_unstable();
-    for name in names {
-        let mut value = [0; 4096];
-        let len = rustix::fs::lgetxattr(path, name, &mut value[..]).unwrap();
-        let hex: String = value[..len].iter().map(|byte| format!("{byte:02x}")).collect();
-        line.extend([b"\t", name, b"=", hex.as_bytes()].concat());
-    }
-    line
-}
-
-/// The volume opens whole on every mount, takes something new, can be upgraded, and is the same after another start.
-fn volume_opens(release: &Release, state: &str) {
-    let archive = format!("{}-{state}.tar.xz", release.commit);
-    let folder = tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep();
-    let unpacked =
-        Command::new("tar").arg("-C").arg(&folder).arg("-xJf").arg(Path::new(RELEASED).join(archive)).status();
-    assert!(unpacked.unwrap().success());
-    let expected = sorted(&fs::read(folder.join("expected.txt")).unwrap());
-    let check = |cluster: &Cluster, when: &str| {
-        for region in REGIONS {
-            let found = listing(&cluster.mount(region));
-            let differs = expected.iter().zip(&found).find(|(expected, found)| expected != found);
-            let differs = differs.map(|(expected, found)| [expected, found].map(|line| String::from_utf8_lossy(line)));
-            assert!(found == expected, "{when}, {region}: {differs:?}");
-        }
-    };
-    let mut cluster = Cluster::up_in(Options::default(), folder);
-    check(&cluster, "opened");
-    let level = |cluster: &Cluster| cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64().unwrap();
-    assert_eq!(level(&cluster), release.level, "the program alone changes nothing: the old one could still go on");
-    assert_eq!(
-        cluster.status()["groups"][1]["members"].as_array().unwrap().len(),
-        release.members,
-        "nor does it add learners"
-    );
-    let changed = cluster.path("us", "us");
-    fs::write(changed.join("new"), "new").unwrap();
-    assert_eq!(fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(), "new");
-    fs::remove_file(changed.join("new")).unwrap();
-    for region in ["eu", "ap"] {
-        cluster.sync("us", region);
-    }
-    let told: Value = serde_json::from_str(&cluster.globalfs_ok(&["upgrade", "status", "--json"])).unwrap();
-    assert_eq!((&told["finished"], &told["can_finish"]), (&Value::Bool(false), &Value::Bool(true)), "{told}");
-    cluster.globalfs_ok(&["upgrade", "finish"]);
-    assert!(level(&cluster) > release.level);
-    cluster.globalfs_ok(&["upgrade", "finish"]);
-    for region in REGIONS {
-        // What came and went has left its trace in the folder's time.
-        let trace = expected.iter().find(|line| line.starts_with(format!("{region}\t").as_bytes())).unwrap();
-        let ns: u64 = String::from_utf8_lossy(trace).split('\t').nth(4).unwrap().parse().unwrap();
-        let times = fs::FileTimes::new().set_modified(UNIX_EPOCH + Duration::from_nanos(ns));
-        fs::File::open(cluster.path("us", region)).unwrap().set_times(times).unwrap();
-    }
-    cluster.stop();
-    cluster.start();
-    check(&cluster, "upgraded and started again");
-}
-
-#[test]
-fn volume_that_was_stopped_opens_whole_and_can_be_upgraded() {
-    volume_opens(&FIRST, "stopped");
-}
-
-#[test]
-fn volume_whose_processes_were_killed_opens_whole_and_can_be_upgraded() {
-    volume_opens(&FIRST, "killed");
-}
-
-#[test]
-fn stopped_volume_of_the_second_release_opens_whole_and_can_be_upgraded() {
-    volume_opens(&SECOND, "stopped");
-}
-
-#[test]
-fn killed_volume_of_the_second_release_opens_whole_and_can_be_upgraded() {
-    volume_opens(&SECOND, "killed");
+fn recording() -> Option<PathBuf> {
+    std::env::var_os("GLOBALFS_RECORD").map(PathBuf::from)
 }
 
 fn kind(value: &Value) -> &'static str {
@@ -186,20 +49,25 @@ fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
 
 /// The lines of `output.txt` that have not been checked yet. By command, they are the paths of its JSON fields with
 /// their types, or the names of its metrics with their labels.
-struct Recorded(BTreeMap<&'static str, Vec<(&'static str, &'static str)>>);
+struct Recorded(BTreeMap<String, Vec<(&'static str, &'static str)>>);
 
 impl Recorded {
     fn load() -> Recorded {
         let mut commands: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for line in include_str!("../released/output.txt").lines() {
+        for line in include_str!("../../released/output.txt").lines() {
             let [command, name, kinds] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
-            commands.entry(command).or_default().push((name, kinds));
+            commands.entry(command.to_owned()).or_default().push((name, kinds));
         }
         Recorded(commands)
     }
 
     /// Checks the output of a command that runs once.
     fn check(&mut self, command: &str, output: &str) {
+        if let Some(folder) = recording() {
+            fs::create_dir_all(&folder).unwrap();
+            fs::write(folder.join(command), output).unwrap();
+            self.0.entry(command.to_owned()).or_default();
+        }
         let differences = self.differences(command, output);
         assert!(differences.is_empty(), "`globalfs {command}`: {differences:#?}\n{output}");
         self.0.remove(command);
@@ -207,6 +75,10 @@ impl Recorded {
 
     /// Checks a report, parts of which appear only after the first round of some background work.
     fn check_report(&mut self, command: &str, report: impl Fn() -> String) {
+        if recording().is_some() {
+            std::thread::sleep(SETTLING);
+            self.0.entry(command.to_owned()).or_default();
+        }
         let (started, mut output) = (Instant::now(), report());
         while !self.differences(command, &output).is_empty() && started.elapsed() < PATIENCE {
             std::thread::sleep(Duration::from_millis(200));
@@ -315,10 +187,106 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
     ] {
         recorded.run(cluster, command, arguments);
     }
+    check_history(cluster, recorded);
+    check_access(cluster, recorded);
     recorded.check_report("status", || cluster.status().to_string());
     recorded.check_report("status --metrics", || cluster.globalfs_ok(&["status", "--metrics"]));
     recorded.check_report("mount --metrics", || scrape(&metrics));
+    for (command, arguments) in [
+        ("reload", "@/second-us"),
+        ("tenant revoke", "acme --all"),
+        ("tenant delete", "acme"),
+        ("subvolume delete", "/us/team --recursive"),
+        ("backup off", "/ --yes"),
+        ("snapshot delete", "/ v1"),
+        ("history off", "/"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
     cluster.globalfs_ok(&["umount", mount.to_str().unwrap()]);
+}
+
+fn check_history(cluster: &Cluster, recorded: &mut Recorded) {
+    let directory = cluster.path("us", "us/app");
+    fs::create_dir(&directory).unwrap();
+    for name in ["removed", "old"] {
+        fs::write(directory.join(name), name).unwrap();
+    }
+    recorded.run(cluster, "history on", "/");
+    recorded.run(cluster, "snapshot create", "@/mnt/us v1 --expires 1d");
+    let feed = watched(cluster, "/us/app", || fs::rename(directory.join("old"), directory.join("new")).unwrap());
+    recorded.check("watch", &json!({ "lines": feed }).to_string());
+    fs::remove_file(directory.join("removed")).unwrap();
+    for (command, arguments) in [
+        ("backup on", "/ --key-saved"),
+        ("snapshot list", "/"),
+        ("snapshot diff", "@/mnt/us/us/app v1"),
+        ("snapshot schedule", "/ --off"),
+        ("trash list", "@/mnt/us/us/app"),
+        ("restore", "@/mnt/us/us/app/removed --from v1"),
+        ("clone", "/us/app /us/clone --from v1"),
+        ("history status", "/"),
+        ("backup status", "/"),
+        ("backup verify", ""),
+        ("backup restore", ""),
+        ("clock get", "@/mnt/us"),
+        ("compact", "/us/app"),
+        ("copy", "--region us globalfs://us/app @/copied"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+}
+
+/// What `globalfs watch` prints, up to the end of the batch that has a rename.
+fn watched(cluster: &Cluster, path: &str, rename: impl FnOnce()) -> Vec<Value> {
+    let mut watch = Command::new(binary());
+    watch.args(["watch", path, "--json-lines", "--config"]).arg(cluster.data().join("cluster.toml"));
+    let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut messages = BufReader::new(watch.stderr.take().unwrap()).lines();
+    assert_eq!(messages.next().unwrap().unwrap(), format!("watching {path}"));
+    rename();
+    let mut lines: Vec<Value> = Vec::new();
+    for line in BufReader::new(watch.stdout.take().unwrap()).lines() {
+        lines.push(serde_json::from_str(&line.unwrap()).unwrap());
+        if lines.iter().any(|line| line["change"] == "renamed") && lines[lines.len() - 1]["change"] == "batch" {
+            break;
+        }
+    }
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    lines
+}
+
+fn check_access(cluster: &Cluster, recorded: &mut Recorded) {
+    for (command, arguments) in [
+        ("subvolume create", "/us/team --bytes 1GiB --inodes 1000 --encrypt --key-saved"),
+        ("subvolume rekey", "/us/team"),
+        ("quota set", "/us/team --bytes 2GiB"),
+        ("quota repair", "/us/team"),
+        ("subvolume list", "/"),
+        ("key add", ""),
+        ("key activate", "--key-saved"),
+        ("tenant create", "acme --write /us/team --owner 7:8"),
+        ("tenant set", "acme --sessions 10"),
+        ("tenant token", "acme"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+    fs::write(cluster.folder().join("token"), cluster.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
+    recorded.check("join", &succeeded(&["join"], &join(cluster)));
+    recorded.run(cluster, "tenant list", "");
+
+    recorded.run(cluster, "gateway key add", "ci --keys @/gateway.keys --buckets app");
+    recorded.run(cluster, "gateway key list", "--keys @/gateway.keys");
+    let keys = cluster.folder().join("gateway.keys");
+    let options =
+        ["--region=us", "--bucket=app=/us/app", "--listen=0", "--metrics=0", "--keys", keys.to_str().unwrap()];
+    let _gateway = Service::start(cluster, "gateway", &[&["gateway"], &options[..]].concat());
+    let ready = ready_line(cluster, "gateway");
+    recorded.check("gateway", &ready.to_string());
+    s3(cluster, "ci", "app/new", &[]);
+    let metrics = ready["metrics"].as_str().unwrap().trim_start_matches("http://").trim_end_matches("/metrics");
+    recorded.check("gateway --metrics", &scrape(metrics));
 }
 
 fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
@@ -338,6 +306,7 @@ fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
         ("region set", "sa --access write"),
         ("region failover", "sa --yes --list @/lost.json"),
         ("region return", "sa --yes"),
+        ("region remove", "sa"),
     ] {
         recorded.run(cluster, command, arguments);
     }
