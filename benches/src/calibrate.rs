@@ -12,10 +12,10 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use metadata::codec;
-use metadata::op::{FsOp, NewNode};
-use metadata::protocol::{Request, ToNode};
-use metadata::read::ReadOp;
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::protocol::{Request, ToNode};
+use metadata::wire::read::ReadOp;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
 use multicast::{Config, Time};

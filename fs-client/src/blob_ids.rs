@@ -1,8 +1,8 @@
 //! Converts between the blob types of `metadata` and `datastore`, which do not know each other.
 
 use datastore::{BlobRef, Region};
-use metadata::copies::StoredBlob;
-use metadata::types::BlobId;
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::types::BlobId;
 
 /// A blob of the metadata, as buckets name it.
 pub fn object_id(blob: BlobId) -> datastore::BlobId {

@@ -264,7 +264,7 @@ impl ClientConfig {
         if self.durability == Durability::Fsync && self.consistency == Consistency::Linearizable {
             return fail("a linearizable client cannot answer updates before they are committed".into());
         }
-        if self.limits.dirty_bytes_max < 2 * metadata::types::BLOB_BYTES_MAX as usize {
+        if self.limits.dirty_bytes_max < 2 * metadata::wire::types::BLOB_BYTES_MAX as usize {
             return fail("the write buffer must hold at least two blobs (8 MiB)".into());
         }
         Ok(())

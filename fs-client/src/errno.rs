@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use metadata::outcome::{self, OpError};
+use metadata::wire::outcome::{self, OpError};
 
 use crate::error::Error;
 

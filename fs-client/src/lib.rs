@@ -74,9 +74,9 @@ pub use bytes::Bytes;
 #[doc(hidden)]
 pub use client_core::changes::Removal;
 pub use client_core::changes::{Change, ChangeKind};
-pub use metadata::copies::InodePolicy;
-pub use metadata::read::ListEntry;
-pub use metadata::types::{Attr, FileKind};
+pub use metadata::wire::copies::InodePolicy;
+pub use metadata::wire::read::ListEntry;
+pub use metadata::wire::types::{Attr, FileKind};
 pub use multicast::ids::{GroupId, VectorClock};
 
 /// Compiles the examples of the manual.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use metadata::access::{Denial, Introduction, Voucher, Welcome};
-use metadata::codec::{decode_to_client, encode_to_node};
-use metadata::protocol::{Reply, Request, ToClient, ToNode};
-use metadata::types::BlobId;
+use metadata::wire::access::{Denial, Introduction, Voucher, Welcome};
+use metadata::wire::codec::{decode_to_client, encode_to_node};
+use metadata::wire::protocol::{Reply, Request, ToClient, ToNode};
+use metadata::wire::types::BlobId;
 use net::{FrameReceiver, FrameSender};
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use metadata::keys::FOREIGN_KIND_MIN;
-use metadata::store::{BatchStore, DigestCheck, Row, Store, WriteSet};
+use metadata::rows::keys::FOREIGN_KIND_MIN;
+use metadata::rows::store::{BatchStore, DigestCheck, Row, Store, WriteSet};
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::{Core, Moment, OrderState};
 
@@ -50,7 +50,7 @@ impl LogPosition {
         Some(LogPosition {
             applied: order.applied(),
             closed: order.closed_moment(),
-            digest: metadata::store::stored_digest(state).ok()?,
+            digest: metadata::rows::store::stored_digest(state).ok()?,
             times_forced: order.membership().map_or(0, |members| members.times_forced()),
             voters: core.membership().voters().map(|voter| voter.replica).collect(),
             ballot: core.transfer_header()?.entry.ballot,

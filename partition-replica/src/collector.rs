@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
-use metadata::codec;
-use metadata::op::FsOp;
-use metadata::protocol::Reply;
-use metadata::types::BlobId;
+use metadata::wire::codec;
+use metadata::wire::op::FsOp;
+use metadata::wire::protocol::Reply;
+use metadata::wire::types::BlobId;
 use multicast::command::Command;
 use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};

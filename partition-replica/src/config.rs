@@ -44,7 +44,7 @@ pub struct NodeConfig {
     /// All groups of the cluster, those without a replica here included.
     pub groups: Vec<GroupInfo>,
     /// The volume's initial settings. Used only on a group's first start, and must then be equal on all nodes.
-    pub genesis: metadata::namespace::Genesis,
+    pub genesis: metadata::rows::genesis::Genesis,
     /// In a restored cluster, the rows with which its groups are founded instead.
     pub seed: Option<crate::backup::Seed>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use metadata::codec::decode_op;
-use metadata::op::FsOp;
-use metadata::types::InodeId;
+use metadata::wire::codec::decode_op;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::InodeId;
 use multicast::command::Command;
 use net::PeerName;
 use parking_lot::{Mutex, RwLock};

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use metadata::operate::Refusal;
+use metadata::wire::operate::Refusal;
 use multicast::Membership;
 use multicast::ids::{GroupId, Incarnation};
 use parking_lot::{Mutex, RwLock};

@@ -6,7 +6,7 @@
 //!
 //! Fields are computed inside the macros, so a disabled event costs only the level check.
 
-use metadata::protocol::{Reply, Request};
+use metadata::wire::protocol::{Reply, Request};
 use multicast::Change;
 use multicast::ids::{CommandId, GroupId, LogIndex};
 use replica::AppliedBatch;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use metadata::Store;
-use metadata::copies::{self, Queue};
-use metadata::types::BlobId;
+use metadata::wire::copies::{self, Queue};
+use metadata::wire::types::BlobId;
 use multicast::Level;
 use multicast::core::{RoleName, Unfinished, Wait};
 use multicast::membership::MemberRole;
@@ -177,9 +177,9 @@ pub struct BackupAge {
 
 impl BackupAge {
     pub(crate) fn of(store: &impl metadata::Store, now: multicast::Time) -> Option<BackupAge> {
-        let backup = metadata::backup::status(store).ok()??;
-        let now = metadata::types::TimeNs(i64::try_from(now.0).ok()?);
-        let seconds = metadata::backup::age_seconds(store, &backup, now).ok()?;
+        let backup = metadata::rows::backup::status(store).ok()??;
+        let now = metadata::wire::types::TimeNs(i64::try_from(now.0).ok()?);
+        let seconds = metadata::rows::backup::age_seconds(store, &backup, now).ok()?;
         Some(BackupAge { is_restorable: backup.time.is_some(), seconds })
     }
 }

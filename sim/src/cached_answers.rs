@@ -1,7 +1,7 @@
 //! Answers a simulated application's reads from the shipped cache, as a mount's file system layer does.
 
 use client_core::cache::Cache;
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 
 use crate::planted::Bug;

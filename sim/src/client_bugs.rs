@@ -1,9 +1,9 @@
 //! Plants bugs in a client by altering the messages of its session, so that the shipped core needs no switches.
 
 use client_core::session::{ConnectionId, Expect, Session};
-use metadata::outcome::{Errno, OpError};
-use metadata::protocol::{Reply, Request};
-use metadata::read::ReadAnswer;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::read::ReadAnswer;
 use multicast::ids::{SessionId, VectorClock};
 
 use crate::planted::Bug;
@@ -92,9 +92,9 @@ impl ClientBugs {
 #[cfg(test)]
 mod tests {
     use client_core::session::SessionConfig;
-    use metadata::protocol::Position;
-    use metadata::read::ReadOp;
-    use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+    use metadata::wire::protocol::Position;
+    use metadata::wire::read::ReadOp;
+    use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
     use multicast::Elsewhere;
     use multicast::ids::{GroupId, LogIndex, ReplicaId};
 

@@ -2,8 +2,8 @@
 
 use client_core::route::Member;
 use client_core::session::{ConnectionId, Expect};
-use metadata::codec;
-use metadata::protocol::{Holding, Request, ToClient, ToNode};
+use metadata::wire::codec;
+use metadata::wire::protocol::{Holding, Request, ToClient, ToNode};
 use multicast::ids::{GroupId, ReplicaId};
 
 use crate::client::{Connection, InFlight};

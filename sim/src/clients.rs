@@ -6,10 +6,10 @@ use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, NoReply, Retry, Step};
 use client_core::pending::Update;
 use client_core::session::Expect;
-use metadata::op::FsOp;
-use metadata::protocol::Reply;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, BlobId};
+use metadata::wire::op::FsOp;
+use metadata::wire::protocol::Reply;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, BlobId};
 use multicast::ids::{CommandId, GroupId, LogIndex, ReplicaId};
 
 use crate::cached_answers;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use metadata::MemStore;
-use metadata::store::stored_digest;
+use metadata::rows::store::stored_digest;
 use multicast::ids::{Incarnation, LogIndex, ReplicaId};
 use multicast::{OrderState, Time, TransferHeader};
 

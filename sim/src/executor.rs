@@ -2,9 +2,10 @@
 
 use ::replica::Apply;
 use bytes::Bytes;
-use metadata::op::{FsOp, LockKind};
-use metadata::subvolume::Quota;
-use metadata::{Namespace, Overlay, Store, StoreMut, codec};
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, LockKind};
+use metadata::wire::subvolume::Quota;
+use metadata::{Namespace, Overlay, Store, StoreMut};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId};
 use multicast::{Applied, Context, Contributions, Core, LockedKeys, Machine, Moment, Time};
@@ -194,9 +195,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use metadata::MemStore;
-    use metadata::namespace::{Genesis, genesis};
-    use metadata::op::NewNode;
-    use metadata::types::TimeNs;
+    use metadata::rows::genesis::{Genesis, genesis};
+    use metadata::wire::op::NewNode;
+    use metadata::wire::types::TimeNs;
     use multicast::ids::{Level, LogIndex, Timestamp, VectorClock};
 
     use super::*;

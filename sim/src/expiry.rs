@@ -1,7 +1,7 @@
 //! Sessions that end without their clients' knowledge. A lease takes seconds to run out, which few runs last, so the
 //! primary is made to log the record that it would log then.
 
-use metadata::protocol::Request;
+use metadata::wire::protocol::Request;
 use multicast::ids::{GroupId, SessionId};
 use multicast::{Record, Writes};
 

@@ -1,7 +1,7 @@
 //! Node events: turns, flushes, starts and crashes.
 
-use metadata::codec;
-use metadata::protocol::{Reply, Request, ToClient};
+use metadata::wire::codec;
+use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Message;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 

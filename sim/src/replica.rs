@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use ::replica::{ClientMessage, Leases, LogEvent, Output, PendingRead, ReplicaConfig, ReplicaCore};
 use bytes::Bytes;
-use metadata::keys;
-use metadata::namespace::{Genesis, genesis};
-use metadata::protocol::{Holding, Position, Reply, Request, ToClient};
-use metadata::store::stored_digest;
-use metadata::types::TimeNs;
-use metadata::{Namespace, Overlay, WriteSet, codec};
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::rows::keys;
+use metadata::rows::store::stored_digest;
+use metadata::wire::codec;
+use metadata::wire::protocol::{Holding, Position, Reply, Request, ToClient};
+use metadata::wire::types::TimeNs;
+use metadata::{Namespace, Overlay, WriteSet};
 use multicast::command::{Command, Key};
 use multicast::core::{Core, Durable, SessionChange};
 use multicast::ids::{CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId};
@@ -209,7 +210,7 @@ impl Replica {
             store.apply(first);
             self.saved.store = store.clone();
         }
-        if let Err(error) = metadata::namespace::volume(&store) {
+        if let Err(error) = metadata::execute::namespace::volume(&store) {
             let damaged = store.is_bad().then(|| StartError::Damaged(error.to_string()));
             return Err(damaged.unwrap_or_else(|| senseless(&error)));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::store::Row;
+use metadata::rows::store::Row;
 use metadata::{Error, MemStore, Store, WriteSet};
 
 /// Rows, some of them bad.

@@ -7,10 +7,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use metadata::op::FsOp;
-use metadata::outcome::Outcome;
-use metadata::read::{ListEntry, ReadOp, ReadResult};
-use metadata::types::{BlobId, InodeId};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Outcome;
+use metadata::wire::read::{ListEntry, ReadOp, ReadResult};
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::Moment;
 use multicast::ids::GroupId;
 

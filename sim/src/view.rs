@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use ::replica::{ClientMessage, Connection, ParkedReads, PendingRead, StateHeader, Subscriptions, Verdict};
-use metadata::protocol::{Reply, ToClient};
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::wire::protocol::{Reply, ToClient};
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::{GroupId, LogIndex, SessionId};
 use multicast::{OrderState, Time};
 
@@ -123,7 +123,7 @@ impl View {
             return Some(read);
         }
         let from = self.beginning(store, &read.op);
-        let result = match metadata::answer::read(store, self.group, &from) {
+        let result = match metadata::read::answer::read(store, self.group, &from) {
             Ok(result) => result,
             Err(error) => {
                 let why = format!("{}: a read failed: {error}", self.group);
@@ -146,7 +146,7 @@ impl View {
         let mut op = op.clone();
         if let (Some(Bug::ListAnew), ReadOp::ReadDir { dir, after, .. }) = (self.bug, &mut op) {
             let all = ReadOp::ReadDir { dir: *dir, after: 0, limit: 1000, plus: false };
-            if let Ok(Ok(ReadAnswer::Entries { entries, .. })) = metadata::answer::read(store, self.group, &all)
+            if let Ok(Ok(ReadAnswer::Entries { entries, .. })) = metadata::read::answer::read(store, self.group, &all)
                 && !entries.iter().any(|entry| entry.cookie == *after)
             {
                 *after = 0;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use metadata::namespace::Genesis;
-use metadata::types::TimeNs;
+use metadata::rows::genesis::Genesis;
+use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::Identity;
 use net::wan::{Matrix, Wan};

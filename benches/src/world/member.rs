@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use metadata::codec::decode_op;
-use metadata::namespace::{Genesis, Namespace, genesis};
-use metadata::op::{FsOp, NewNode};
-use metadata::protocol::{Event, Reply, Request, ToClient};
-use metadata::read::ReadOp;
-use metadata::types::TimeNs;
+use metadata::execute::namespace::Namespace;
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::wire::codec::decode_op;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::protocol::{Event, Reply, Request, ToClient};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::TimeNs;
 use metadata::{MemStore, Overlay, Store};
 use multicast::command::Command;
 use multicast::core::{Core, DeferrableInputs, Durable, SessionChange};
@@ -486,7 +487,7 @@ impl Member {
         let verdict = if self.header.holds_back(&read, &keys) {
             Verdict::Wait
         } else {
-            let result = metadata::answer::read(&self.store, self.group, &read.op);
+            let result = metadata::read::answer::read(&self.store, self.group, &read.op);
             let result = result.map_err(|error| Error::Broken(error.to_string()))?;
             read.conclude(self.group, &self.header, &self.header, |_| false, keys, result)
         };

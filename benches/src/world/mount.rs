@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use metadata::op::{Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
-use metadata::outcome::Done;
-use metadata::read::ReadOp;
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::op::{Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
 
@@ -123,7 +123,7 @@ impl Mount {
             acknowledged_below: self.open.first().copied().unwrap_or(sequence),
             clock,
             destinations: op.destinations(),
-            payload: metadata::codec::encode_op(op),
+            payload: metadata::wire::codec::encode_op(op),
         }
     }
 
@@ -552,7 +552,7 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
 /// The root directory.
 #[must_use]
 pub fn root() -> NodeRef {
-    NodeRef { ino: metadata::types::InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
+    NodeRef { ino: metadata::wire::types::InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
 }
 
 #[cfg(test)]

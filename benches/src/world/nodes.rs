@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use metadata::codec;
-use metadata::protocol::{Request, ToClient};
+use metadata::wire::codec;
+use metadata::wire::protocol::{Request, ToClient};
 use multicast::Message;
 use multicast::ids::{GroupId, ReplicaId};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use metadata::op::{FsOp, NewNode};
-use metadata::types::NodeRef;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::types::NodeRef;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, Config, MemberChange, Timing};
 use sim_engine::{EventQueue, FifoLinks};

@@ -1,11 +1,11 @@
 //! The mounts' side: choosing operations, routing requests, handling replies.
 
-use metadata::codec;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, OpError};
-use metadata::protocol::{Position, Reply, Request, ToNode};
-use metadata::types::InodeId;
-use metadata::validate::BATCH_MAX;
+use metadata::wire::codec;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, OpError};
+use metadata::wire::protocol::{Position, Reply, Request, ToNode};
+use metadata::wire::types::InodeId;
+use metadata::wire::validate::BATCH_MAX;
 use multicast::ids::{GroupId, ReplicaId};
 
 use super::mount::{Lock, OpStep, Operation, PendingRequest, inode_of, write};
@@ -376,7 +376,7 @@ impl World<'_> {
         &mut self,
         at: usize,
         pending: &PendingRequest,
-        outcome: metadata::outcome::Outcome,
+        outcome: metadata::wire::outcome::Outcome,
         position: &Position,
     ) {
         let mount = self.clients[at].mount;
@@ -407,7 +407,7 @@ impl World<'_> {
         self.next_step(at);
     }
 
-    fn was_read(&mut self, at: usize, result: metadata::read::ReadResult, position: &Position) {
+    fn was_read(&mut self, at: usize, result: metadata::wire::read::ReadResult, position: &Position) {
         let mount = self.clients[at].mount;
         let far = self.clients[at].far_reader;
         let Some(operation) = &mut self.clients[at].operation else { return };

@@ -13,7 +13,7 @@ use cluster::text::plain;
 use fs_client::Client;
 use fs_client::connect::{client_failure, refuse_tenant};
 use indicatif::HumanBytes;
-use metadata::subvolume::Quota;
+use metadata::wire::subvolume::Quota;
 use serde_json::{Value, json};
 
 use super::history::{Common, commit_mount};

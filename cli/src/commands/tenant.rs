@@ -8,7 +8,7 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
 use cluster::units::TimeSpan;
-use metadata::access::{Owners, Right};
+use metadata::wire::access::{Owners, Right};
 use serde_json::json;
 
 use super::history::Common;

@@ -19,7 +19,7 @@ pub struct VersionArgs {
 /// Prints versions.
 pub fn run(args: &VersionArgs) -> Result<Exit> {
     let version = env!("CARGO_PKG_VERSION");
-    let client_protocol = metadata::protocol::CLIENT_PROTOCOL_VERSION;
+    let client_protocol = metadata::wire::protocol::CLIENT_PROTOCOL_VERSION;
     if args.json {
         let wire = net::WIRE_VERSION;
         say!("{}", json!({ "version": version, "wire": wire, "client_protocol": client_protocol }));

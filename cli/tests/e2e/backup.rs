@@ -9,8 +9,8 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant, SystemTime};
 
 use fs_client::{Client, ConnectOptions};
-use metadata::history::CatalogChange;
-use metadata::op::FsOp;
+use metadata::rows::history::CatalogChange;
+use metadata::wire::op::FsOp;
 use rustix::io::Errno;
 use rustix::process::Signal;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use metadata::store::row_hash;
+use metadata::rows::store::row_hash;
 
 use crate::common::cluster::{Cluster, Options, eventually, objects_with};
 use crate::common::disk;

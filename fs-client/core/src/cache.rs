@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use metadata::footprint::{key_dirent, key_home, key_inode};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, Dirent, InodeId};
+use metadata::wire::footprint::{key_dirent, key_home, key_inode};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, Dirent, InodeId};
 use multicast::Elsewhere;
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex};

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::protocol::{Reply, Request, STALE, STILL_PENDING};
-use metadata::read::ReadOp;
+use metadata::wire::protocol::{Reply, Request, STALE, STILL_PENDING};
+use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId, VectorClock};
 
 use crate::group::RegistrationStart;

@@ -1,15 +1,15 @@
-//! Decides when a file is [compacted](metadata::compaction), which of its pieces go into which new blob, and where
+//! Decides when a file is [compacted](metadata::wire::compaction), which of its pieces go into which new blob, and where
 //! that is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use metadata::compaction::{
+use metadata::rows::Source;
+use metadata::wire::compaction::{
     Found, Layout, Listed, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
 };
-use metadata::copies::StoredBlob;
-use metadata::rows::Source;
-use metadata::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
 
 /// Pieces that are planned together. A blob whose pieces lie further apart is judged by those that are known.
 pub const PIECES_MAX: usize = 32_768;
@@ -194,8 +194,8 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
 
 #[cfg(test)]
 mod tests {
-    use metadata::compaction::Candidate;
-    use metadata::types::{BlobRange, InodeId};
+    use metadata::wire::compaction::Candidate;
+    use metadata::wire::types::{BlobRange, InodeId};
 
     use super::*;
 

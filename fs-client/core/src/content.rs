@@ -1,7 +1,7 @@
 //! A file's content as the metadata describe it: sorted pieces that readers iterate over.
 
 use bytes::Bytes;
-use metadata::types::{Attr, BlobRange, Content, Extent};
+use metadata::wire::types::{Attr, BlobRange, Content, Extent};
 
 /// Where a piece's bytes are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,7 +152,7 @@ fn from_extents(extents: &[Extent]) -> Vec<Piece> {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::{BlobId, Extent, FileKind, InodeId, NodeRef};
+    use metadata::wire::types::{BlobId, Extent, FileKind, InodeId, NodeRef};
     use multicast::ids::GroupId;
 
     use super::*;

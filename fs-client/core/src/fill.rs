@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use metadata::op::{FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, OpError, Outcome};
-use metadata::publish::Publish;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, Dirent, FileKind, NodeRef};
+use metadata::wire::op::{FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, OpError, Outcome};
+use metadata::wire::publish::Publish;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, Dirent, FileKind, NodeRef};
 use multicast::Elsewhere;
 use multicast::command::{Destination, Key};
 use multicast::ids::{GroupId, LogIndex, VectorClock};
@@ -60,7 +60,7 @@ pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &R
         }
         (ReadOp::ReadLink { ino }, Ok(ReadAnswer::Target(target))) => fill.target(*ino, target),
         (ReadOp::GetXattr { ino, name }, Ok(ReadAnswer::Xattr(value))) => fill.xattr(*ino, name, Some(value)),
-        (ReadOp::GetXattr { ino, name }, Err(OpError::Errno(metadata::outcome::Errno::NoXattr))) => {
+        (ReadOp::GetXattr { ino, name }, Err(OpError::Errno(metadata::wire::outcome::Errno::NoXattr))) => {
             fill.xattr(*ino, name, None);
         }
         _ => {}
@@ -306,9 +306,9 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::footprint::key_inode;
-    use metadata::read::ListEntry;
-    use metadata::types::InodeId;
+    use metadata::wire::footprint::key_inode;
+    use metadata::wire::read::ListEntry;
+    use metadata::wire::types::InodeId;
     use multicast::ids::SessionId;
 
     use super::*;

@@ -1,5 +1,5 @@
 //! A mount's journals (`durability=fsync`): updates of leased inodes are executed on a local copy, answered at once,
-//! and committed in batches. `metadata::journal` has the group's side.
+//! and committed in batches. `metadata::wire::journal` has the group's side.
 //!
 //! The driver's duties:
 //!
@@ -24,12 +24,12 @@ mod running;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use metadata::footprint::key_inode;
-use metadata::journal::Batch;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, BlobId, InodeId};
+use metadata::wire::footprint::key_inode;
+use metadata::wire::journal::Batch;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, BlobId, InodeId};
 use multicast::command::Key;
 use multicast::ids::{GroupId, SessionId};
 

@@ -1,6 +1,6 @@
 //! Complete listings of small directories, for negative lookups: a name that is not listed does not exist.
 //!
-//! A listing describes one version of a directory ([`metadata::types::Attr::data_version`] counts added and removed
+//! A listing describes one version of a directory ([`metadata::wire::types::Attr::data_version`] counts added and removed
 //! names), so it needs no invalidation: it is used while the directory's cached attributes have that version. This
 //! client's updates carry it forward: if the version grew by exactly the number of names that this client added or
 //! removed, no other client has added or removed any.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::Mutex;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::op::FsOp;
-use metadata::protocol::Executed;
+use metadata::wire::op::FsOp;
+use metadata::wire::protocol::Executed;
 use multicast::command::Destination;
 use multicast::ids::{GroupId, LogIndex};
 

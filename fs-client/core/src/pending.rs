@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use metadata::codec::encode_op;
-use metadata::op::FsOp;
+use metadata::wire::codec::encode_op;
+use metadata::wire::op::FsOp;
 use multicast::command::Destination;
 use multicast::ids::{GroupId, SessionId, VectorClock};
 use multicast::{command::Command, ids::CommandId};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use metadata::read::ListEntry;
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::read::ListEntry;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 /// Directories that are followed at once. The least recently used one makes room.
 const SCANS_MAX: usize = 16;
@@ -270,7 +270,7 @@ impl Scan {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::Attr;
+    use metadata::wire::types::Attr;
     use multicast::ids::GroupId;
 
     use super::*;

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::op::FsOp;
-use metadata::protocol::{Event, Position, Reply, Request};
-use metadata::read::ReadOp;
+use metadata::wire::op::FsOp;
+use metadata::wire::protocol::{Event, Position, Reply, Request};
+use metadata::wire::read::ReadOp;
 use multicast::Membership;
 use multicast::command::Destination;
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -192,7 +192,7 @@ impl Session {
         self.groups.get(&group).is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
     }
 
-    /// The positions for a [`metadata::protocol::Holding`]. Read them before listing the open inodes.
+    /// The positions for a [`metadata::wire::protocol::Holding`]. Read them before listing the open inodes.
     pub fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
         let registered = self.groups.iter().filter(|(_, group)| group.is_registered());
         registered.filter_map(|(&id, _)| Some((id, self.progress.stream(id)?.1))).collect()

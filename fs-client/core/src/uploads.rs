@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 
 /// The blobs that were uploaded for one open file, and that the metadata certainly do not refer to.
 #[derive(Debug, Default)]

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use metadata::footprint::{key_dirent, key_inode};
-use metadata::read::ListEntry;
-use metadata::types::{Dirent, InodeId, NodeRef};
+use metadata::wire::footprint::{key_dirent, key_inode};
+use metadata::wire::read::ListEntry;
+use metadata::wire::types::{Dirent, InodeId, NodeRef};
 use multicast::command::Key;
 
 /// Entries that are prefetched together. More would save round trips, and waste more if the program stops early.
@@ -170,7 +170,7 @@ impl WalkDetector {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::FileKind;
+    use metadata::wire::types::FileKind;
     use multicast::ids::GroupId;
 
     use super::*;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fs_client::Errno;
 use fs_client::fs::{Fs, FsResult, Thread, asked_by};
 use fuser::{FileAttr, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
-use metadata::types::{Attr, Dirent, FileKind};
+use metadata::wire::types::{Attr, Dirent, FileKind};
 use tracing::Instrument as _;
 
 use crate::convert::{file_attr, nothing};

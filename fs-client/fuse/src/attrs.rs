@@ -11,8 +11,8 @@ use fs_client::{Errno, Warmed};
 use fuser::{
     FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
 };
-use metadata::op::{SetAttr, XattrCondition};
-use metadata::types::{FileKind, NAME_BYTES_MAX};
+use metadata::wire::op::{SetAttr, XattrCondition};
+use metadata::wire::types::{FileKind, NAME_BYTES_MAX};
 
 use crate::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
 use crate::control::Control;

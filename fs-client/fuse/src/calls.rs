@@ -14,8 +14,8 @@ use fuser::{
     ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
     TimeOrNow, WriteFlags,
 };
-use metadata::op::{LockRange, NewNode, SetAttr};
-use metadata::types::InodeId;
+use metadata::wire::op::{LockRange, NewNode, SetAttr};
+use metadata::wire::types::InodeId;
 
 use crate::answers::{reply_data, reply_empty, reply_xattr};
 use crate::attrs::{reply_attr, reply_statfs, reply_statx};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use fs_client::fs::{Fs, asked_by};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 
 use crate::FuseFilesystem;
 use crate::answers::reply_empty;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fs_client::Errno;
 use fs_client::fs::Uncommitted;
 use fuser::{ReplyXattr, Request};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use fs_client::Errno;
 use fs_client::fs::{Fs, NewEntry};
 use fuser::{FileAttr, FileType, INodeNo, Owner, RenameFlags, TimeOrNow};
-use metadata::op::{LockKind, NewNode, RenameMode, SetTime, XattrCondition};
-use metadata::types::{Attr, FileKind, TimeNs};
+use metadata::wire::op::{LockKind, NewNode, RenameMode, SetTime, XattrCondition};
+use metadata::wire::types::{Attr, FileKind, TimeNs};
 
 const BLOCK_BYTES: u64 = 512;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;

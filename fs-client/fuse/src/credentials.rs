@@ -5,7 +5,7 @@
 
 use std::fs::read_to_string;
 
-use metadata::types::{Attr, FileKind};
+use metadata::wire::types::{Attr, FileKind};
 use rustix::thread::CapabilitySet;
 
 /// True if the thread is in the inode's group or has `CAP_FSETID` over it. If that is unknown, only a directory keeps
@@ -65,7 +65,7 @@ fn maps(line: &str, gid: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::{InodeId, NodeRef};
+    use metadata::wire::types::{InodeId, NodeRef};
     use multicast::ids::GroupId;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use rustix::io::{Errno, Result};
 
 /// `FUSE_NOTIFY_INVAL_INODE`, `FUSE_NOTIFY_INVAL_ENTRY` and `FUSE_NOTIFY_INC_EPOCH` (protocol 7.44, Linux 6.16).

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use fs_client::handover::{Counter, Handover, Record, Recorded, Series};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 
 /// Aliases use the inode numbers of group 65535, which no cluster reaches.

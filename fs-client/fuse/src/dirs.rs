@@ -7,7 +7,7 @@ use fs_client::Errno;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
 };
-use metadata::types::{Dirent, FileKind};
+use metadata::wire::types::{Dirent, FileKind};
 
 use crate::answers::{GENERATION, NO_TTL, attr_ttl, reply_empty};
 use crate::convert::{file_attr, file_type};

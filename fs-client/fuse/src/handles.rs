@@ -5,7 +5,7 @@
 
 use fs_client::Errno;
 use fuser::{INodeNo, ReplyEntry, Request};
-use metadata::types::{FileKind, InodeId};
+use metadata::wire::types::{FileKind, InodeId};
 
 use crate::answers::{GENERATION, NO_TTL};
 use crate::convert::file_attr;

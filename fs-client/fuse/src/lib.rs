@@ -49,7 +49,7 @@ use fs_client::Errno;
 use fs_client::fs::Fs;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
 use fuser::{FileHandle, INodeNo, InitFlags, Request};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tracing::span::EnteredSpan;

@@ -12,7 +12,7 @@ use fs_client::Client;
 use fs_client::activity::{AccessLog, MountReport};
 use fs_client::connect::client_failure;
 use fs_client::fs::{Fs, Uncommitted};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;

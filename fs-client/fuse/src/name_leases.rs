@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use fs_client::fs::Thread;
 use fs_client::fs::table::InoHasher;
-use metadata::footprint::{key_dirent, key_home, key_inode};
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::footprint::{key_dirent, key_home, key_inode};
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::command::Key;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;

@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use fs_client::Errno;
 use fs_client::fs::{CreateOutcome, NewEntry};
 use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
-use metadata::op::RenameMode;
-use metadata::types::InodeId;
+use metadata::wire::op::RenameMode;
+use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
 use crate::convert::name as to_name;

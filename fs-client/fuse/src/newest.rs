@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fs_client::Errno;
 use fuser::{FileHandle, FopenFlags, ReplyOpen, ReplyXattr, Request};
-use metadata::types::NodeRef;
+use metadata::wire::types::NodeRef;
 
 use crate::answers::reply_xattr;
 use crate::opening::OpenGuard;

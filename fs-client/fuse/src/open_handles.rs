@@ -7,7 +7,7 @@ use fs_client::Errno;
 use fs_client::fs::{Directory, Fs, FsResult};
 use fs_client::handover::{Handover, Record, Recorded};
 use fuser::FileHandle;
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 
 use crate::opening::{OpenHandle, note_opened};

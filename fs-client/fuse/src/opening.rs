@@ -8,8 +8,8 @@ use fs_client::fs::file::OpenFile;
 use fs_client::fs::{CreateOutcome, Fs, FsResult, NewEntry};
 use fs_client::{Errno, is_past};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyCreate, ReplyOpen, Request};
-use metadata::op::SetAttr;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::SetAttr;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 
 use crate::answers::{GENERATION, NO_TTL};
 use crate::convert::{file_attr, name as to_name};

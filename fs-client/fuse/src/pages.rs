@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use fs_client::fs::Fs;
 use fs_client::fs::file::OpenFile;
 use fuser::{INodeNo, Notifier};
-use metadata::types::{Attr, InodeId, NodeRef};
+use metadata::wire::types::{Attr, InodeId, NodeRef};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;

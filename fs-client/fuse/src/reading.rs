@@ -2,7 +2,7 @@
 
 use fs_client::Errno;
 use fuser::{INodeNo, ReplyData, ReplyLseek, Request};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 
 use crate::answers::reply_data;
 use crate::{FuseFilesystem, REQUEST_BYTES_MAX, errno};

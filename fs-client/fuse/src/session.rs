@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use fs_client::fs::Fs;
 use fuser::{InitFlags, KernelConfig, MountOption, Session, SessionACL};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use tokio::runtime::Handle;
 
 use crate::device::Device;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use fs_client::fs::Fs;
 use fs_client::handover::{Handover, Record};
 use fuser::{Config, Filesystem, INodeNo, Notifier, Session};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::REQUEST_BYTES_MAX;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use fs_client::fs::Fs;
 use fs_client::testing::MemCluster;
 use fs_client::{Consistency, Creation};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use rustix::fs::{Mode, OFlags, XattrFlags};
 
 use crate::counts::RequestKind;
@@ -497,7 +497,7 @@ fn mount_survives_being_in_use_when_it_is_unmounted(mode: Variant) {
     assert!(started.elapsed() < Duration::from_secs(8));
     drop(file);
     let other = fixture.runtime.block_on(fixture.cluster.fs(fixture.folder.path()));
-    let root = other.table().directory(metadata::types::InodeId::ROOT);
+    let root = other.table().directory(metadata::wire::types::InodeId::ROOT);
     let attr = fixture.runtime.block_on(other.names().lookup(root, &bytes::Bytes::from_static(b"f"))).unwrap();
     assert_eq!(attr.size, 13);
 }

@@ -13,7 +13,7 @@ use fs_client::Errno;
 use fs_client::activity::{ACCESSES_ATTRIBUTE, Access, AccessLog, MountReport, REPORT_ATTRIBUTE};
 use fs_client::fs::Fs;
 use fuser::{ReplyXattr, Request};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use net::latency::Meter;
 
 use crate::FuseFilesystem;

@@ -6,7 +6,7 @@
 
 use fs_client::Errno;
 use fuser::{FileAttr, INodeNo};
-use metadata::types::{Attr, FileKind};
+use metadata::wire::types::{Attr, FileKind};
 
 use crate::answers::EntryReplier;
 use crate::convert::file_attr;

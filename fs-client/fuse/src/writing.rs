@@ -6,7 +6,7 @@ use fs_client::Errno;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
 use fs_client::fs::{Fs, FsResult, Write, WriteOutcome};
 use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, WriteFlags};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
 use crate::interrupts::{InterruptWatch, signalled};

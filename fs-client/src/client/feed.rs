@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client_core::changes::{self, Change, Failure, Removal, Source};
 use cluster::config::topology::Topology;
 use futures::future::BoxFuture;
-use metadata::read::{ReadOp, ReadResult};
+use metadata::wire::read::{ReadOp, ReadResult};
 use multicast::Moment;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};

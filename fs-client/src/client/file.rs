@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use metadata::op::{NewNode, SetAttr};
-use metadata::types::{Attr, FILE_BYTES_MAX, FileKind, NodeRef};
+use metadata::wire::op::{NewNode, SetAttr};
+use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, NodeRef};
 use tokio::runtime::Handle;
 
 use super::Client;

@@ -14,7 +14,7 @@ mod whole_files;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use metadata::access::Owners;
+use metadata::wire::access::Owners;
 use multicast::ids::{GroupId, VectorClock};
 
 use crate::config::{ClientConfig, SessionResume};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::op::{NewNode, RenameMode};
-use metadata::read::ListEntry;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::{NewNode, RenameMode};
+use metadata::wire::read::ListEntry;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::user::{READ, SEARCH, WRITE};

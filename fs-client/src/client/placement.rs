@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use metadata::copies::InodePolicy;
-use metadata::op::{FsOp, NewNode};
-use metadata::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::paths::{names_of, root};

@@ -1,11 +1,11 @@
-//! The [data policies](metadata::copies::InodePolicy) of whole trees.
+//! The [data policies](metadata::wire::copies::InodePolicy) of whole trees.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
-use metadata::copies::InodePolicy;
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult};

@@ -8,9 +8,9 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::op::FsOp;
-use metadata::read::ListEntry;
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::op::FsOp;
+use metadata::wire::read::ListEntry;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use tokio::task::JoinSet;
 

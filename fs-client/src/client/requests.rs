@@ -1,19 +1,19 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
 
 use bytes::Bytes;
-use metadata::access::{ACCESS_LEVEL, Access};
-use metadata::compaction::COMPACTION_LEVEL;
-use metadata::copies::{COPIES_LEVEL, CopyStatus, Places};
-use metadata::history::{HISTORY_LEVEL, HistoryStatus};
-use metadata::op::{FsOp, TOPOLOGY_LEVEL};
-use metadata::operate::{Directory, Operation};
-use metadata::outcome::Outcome;
-use metadata::protocol::Reply;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
-use metadata::subvolume::{Amount, Label, Room};
-use metadata::types::{BlobId, InodeId, NodeRef};
-use metadata::validate::BATCH_MAX;
+use metadata::rows::history::{HISTORY_LEVEL, HistoryStatus};
+use metadata::wire::access::{ACCESS_LEVEL, Access};
+use metadata::wire::compaction::COMPACTION_LEVEL;
+use metadata::wire::copies::{COPIES_LEVEL, CopyStatus, Places};
+use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
+use metadata::wire::operate::{Directory, Operation};
+use metadata::wire::outcome::Outcome;
+use metadata::wire::protocol::Reply;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::subvolume::{Amount, Label, Room};
+use metadata::wire::types::{BlobId, InodeId, NodeRef};
+use metadata::wire::validate::BATCH_MAX;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
 

@@ -1,9 +1,9 @@
 //! The user for whom a client acts, and the permission checks that the kernel would make on a mount.
 
 use bytes::Bytes;
-use metadata::acl;
-use metadata::op::NewNode;
-use metadata::types::Attr;
+use metadata::wire::acl;
+use metadata::wire::op::NewNode;
+use metadata::wire::types::Attr;
 
 use super::Client;
 use crate::errno::Errno;

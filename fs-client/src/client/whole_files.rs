@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::op::NewNode;
-use metadata::publish::{FinalAttributes, PUBLISH_LEVEL};
-use metadata::types::{Attr, InodeId};
+use metadata::wire::op::NewNode;
+use metadata::wire::publish::{FinalAttributes, PUBLISH_LEVEL};
+use metadata::wire::types::{Attr, InodeId};
 use multicast::ids::GroupId;
 
 use super::file::{check_is_file, gone_as_stale};

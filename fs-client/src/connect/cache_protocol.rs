@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
-use metadata::access::{Access, Introduction, Voucher};
-use metadata::types::{BlobId, TimeNs};
+use metadata::wire::access::{Access, Introduction, Voucher};
+use metadata::wire::types::{BlobId, TimeNs};
 use net::ChannelKind;
 use serde::{Deserialize, Serialize};
 

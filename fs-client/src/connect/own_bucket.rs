@@ -10,7 +10,7 @@ use datastore::{BlobStore, Bucket, BucketConfig, ErrorClass, Region};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use metadata::copies::CopyStatus;
+use metadata::wire::copies::CopyStatus;
 use tokio::time::timeout;
 
 use super::ClientOptions;

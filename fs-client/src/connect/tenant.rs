@@ -9,7 +9,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use metadata::access::{Denial, Introduction, Secret};
+use metadata::wire::access::{Denial, Introduction, Secret};
 use net::Endpoint;
 use tokio::time::{Instant, sleep, timeout_at};
 

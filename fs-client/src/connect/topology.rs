@@ -12,9 +12,9 @@ use cluster::process;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use metadata::op::{FsOp, TOPOLOGY_LEVEL};
-use metadata::outcome::{Errno, OpError};
 use metadata::rows;
+use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
+use metadata::wire::outcome::{Errno, OpError};
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 use net::Trust;
@@ -202,7 +202,7 @@ pub async fn change(
             Ok(_) => return Ok(next),
             Err(OpError::Errno(Errno::Exists)) => {}
             Err(OpError::Errno(Errno::NotPermitted)) => {
-                return Err(Failure::new(ErrorKind::NotPermitted, metadata::operate::Refusal::NotPermitted));
+                return Err(Failure::new(ErrorKind::NotPermitted, metadata::wire::operate::Refusal::NotPermitted));
             }
             Err(error) => {
                 return Err(Failure::new(

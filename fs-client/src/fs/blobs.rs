@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig};
-use metadata::copies::StoredBlob;
-use metadata::types::{BlobId, BlobRange};
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::types::{BlobId, BlobRange};
 use multicast::ids::SessionId;
 
 use super::encryption::Encoding;

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use datastore::{BlobRef, ContentKey, Frames, KeyId};
-use metadata::access::KeyVersion;
-use metadata::subvolume::Label;
-use metadata::types::NodeRef;
+use metadata::wire::access::KeyVersion;
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::NodeRef;
 use quick_cache::sync::Cache;
 
 use super::Fs;
 use crate::blob_ids::blob_id;
 use crate::error::Result;
 
-const _: () = assert!(matches!(datastore::FRAME_BYTES, metadata::types::FRAME_BYTES));
+const _: () = assert!(matches!(datastore::FRAME_BYTES, metadata::wire::types::FRAME_BYTES));
 
 /// A key for new blobs is confirmed in the background at this age, and is not used at twice this age.
 const CONFIRM_AFTER: Duration = Duration::from_secs(15);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use client_core::streams::Streams;
-use metadata::types::{Attr, InodeId};
+use metadata::wire::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use super::kernel_view::KernelView;

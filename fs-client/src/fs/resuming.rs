@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::types::{InodeId, NodeRef};
 
 use super::Fs;
 use crate::errno::Errno;

@@ -1,9 +1,9 @@
 //! A tenant's own use of its grant. The nodes enforce it; these checks keep a call from succeeding early and failing at
 //! its commit.
 
-use metadata::access::{Owners, Right, is_privileged};
-use metadata::op::SetAttr;
-use metadata::types::{FileKind, NodeRef};
+use metadata::wire::access::{Owners, Right, is_privileged};
+use metadata::wire::op::SetAttr;
+use metadata::wire::types::{FileKind, NodeRef};
 
 use super::{Fs, FsResult, NewEntry};
 use crate::errno::Errno;

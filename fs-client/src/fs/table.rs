@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
-use metadata::footprint::key_inode;
-use metadata::subvolume::Label;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::footprint::key_inode;
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::command::Key;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;

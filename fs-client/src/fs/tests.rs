@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use metadata::op::{NewNode, RenameMode, SetAttr};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::{NewNode, RenameMode, SetAttr};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use proptest::prelude::*;
 
@@ -496,7 +496,7 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
 #[test]
 fn lock_does_not_stay_with_what_cannot_be_written() {
     use datastore::faulty::{Fault, Operation};
-    use metadata::op::{LockKind, LockRange};
+    use metadata::wire::op::{LockKind, LockRange};
     run(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
@@ -921,7 +921,7 @@ fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
             quiet().await;
             assert!(!opening.is_finished(), "nobody knows yet");
             // A removal that was asked for when the file was open or not, as said.
-            let op = metadata::op::FsOp::Unlink {
+            let op = metadata::wire::op::FsOp::Unlink {
                 parent: ROOT,
                 name: bytes(name),
                 target: node,
@@ -1090,7 +1090,7 @@ fn listing_goes_on_behind_a_page_of_which_all_names_have_gone() {
         let cluster = MemCluster::new(2);
         let fs = cluster.fs(folder.path()).await;
         let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: None }).await);
-        let placing = metadata::op::FsOp::SetPlacement { dir, placement: GroupId(1) };
+        let placing = metadata::wire::op::FsOp::SetPlacement { dir, placement: GroupId(1) };
         fs.volume.update(placing).await.unwrap().unwrap();
         fs.table.remember(&fs.attrs().attr(dir).await.unwrap());
         for number in 0..1200 {
@@ -1154,13 +1154,13 @@ fn copy_shares_blobs_within_a_group_and_copies_across() {
 
 #[test]
 fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once() {
-    use metadata::op::FsOp;
+    use metadata::wire::op::FsOp;
     run(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
         let writer = fs.volume.session().0;
-        let blob = |sequence| metadata::types::BlobId { origin: 0, writer, sequence };
+        let blob = |sequence| metadata::wire::types::BlobId { origin: 0, writer, sequence };
         for is_append in [false, true] {
             let (node, file) = make_file(&fs, ROOT, if is_append { "a" } else { "b" }).await;
             let content = vec![7; 100_000];

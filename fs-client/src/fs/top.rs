@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::read::ReadOp;
-use metadata::types::{Attr, FileKind, InodeId};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{Attr, FileKind, InodeId};
 
 use super::{Fs, FsResult, log_errno};
 use crate::client::names_of;

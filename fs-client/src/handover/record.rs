@@ -1,7 +1,7 @@
 //! What a mount's process records for its successor.
 
-use metadata::subvolume::Label;
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
@@ -75,7 +75,7 @@ pub enum Series {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::types::FileKind;
+    use metadata::wire::types::FileKind;
 
     use super::*;
     use crate::handover::SLOT_BYTES;

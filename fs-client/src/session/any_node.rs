@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use client_core::session::Expect;
-use metadata::protocol::{Reply, Request};
+use metadata::wire::protocol::{Reply, Request};
 use multicast::ids::GroupId;
 
 use super::Engine;

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, Hints, NoReply, Step};
 use client_core::pending::Update;
-use metadata::op::FsOp;
-use metadata::outcome::Outcome;
-use metadata::protocol::Reply;
-use metadata::read::{ReadOp, ReadResult};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Outcome;
+use metadata::wire::protocol::Reply;
+use metadata::wire::read::{ReadOp, ReadResult};
 use multicast::ids::{GroupId, ReplicaId, VectorClock};
 
 use super::keep_alive::now_ms;

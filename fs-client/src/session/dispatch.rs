@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use client_core::session::{ConnectionId, Expect, Session};
-use metadata::protocol::{Event, Reply, Request};
-use metadata::read::ReadOp;
+use metadata::wire::protocol::{Event, Reply, Request};
+use metadata::wire::read::ReadOp;
 use multicast::ids::GroupId;
 use tokio::sync::Notify;
 

@@ -1,11 +1,11 @@
 //! Tells the voters which inodes are open here, so that their groups can delete other removed inodes without an update
-//! from this session. `metadata::holders` has the protocol.
+//! from this session. `metadata::wire::holders` has the protocol.
 
 use std::collections::BTreeSet;
 
 use client_core::session::Expect;
-use metadata::protocol::{DIALECT_OF_HOLDINGS, HOLDING_INODES_MAX, Holding, Request};
-use metadata::types::InodeId;
+use metadata::wire::protocol::{DIALECT_OF_HOLDINGS, HOLDING_INODES_MAX, Holding, Request};
+use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, LogIndex};
 
 use super::Engine;

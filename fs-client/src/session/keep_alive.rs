@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use client_core::session::Expect;
-use metadata::protocol::Request;
+use metadata::wire::protocol::Request;
 use multicast::ids::GroupId;
 use rustix::time::{ClockId, clock_gettime};
 

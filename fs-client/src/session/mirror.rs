@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use metadata::op::FsOp;
-use metadata::types::InodeId;
-use metadata::validate::BATCH_MAX;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::InodeId;
+use metadata::wire::validate::BATCH_MAX;
 use multicast::ids::GroupId;
 use tokio::time::{Instant, timeout};
 

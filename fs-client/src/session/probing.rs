@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use metadata::read::ReadOp;
+use metadata::wire::read::ReadOp;
 use multicast::ids::GroupId;
 use tokio::task::JoinHandle;
 

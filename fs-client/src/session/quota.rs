@@ -1,4 +1,4 @@
-//! Fetches room for a group that has used up its share of a [quota](metadata::subvolume). The refused client does this
+//! Fetches room for a group that has used up its share of a [quota](metadata::wire::subvolume). The refused client does this
 //! itself, so `EDQUOT` reaches a program only when the whole subvolume is full.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,11 +6,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
-use metadata::op::FsOp;
-use metadata::outcome::{self, OpError, Outcome};
-use metadata::protocol::{Reply, Request};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{Account, Amount, Label, Ledger, LedgerChange, Rebalance, Room, SubvolumeStatus};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{self, OpError, Outcome};
+use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::subvolume::{Account, Amount, Label, Ledger, LedgerChange, Rebalance, Room, SubvolumeStatus};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 

@@ -8,9 +8,9 @@ use client_core::session::Expect;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
-use metadata::protocol::{DIALECT_OF_MIRRORS, Reply, Request};
-use metadata::read::ReadOp;
-use metadata::types::InodeId;
+use metadata::wire::protocol::{DIALECT_OF_MIRRORS, Reply, Request};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, VectorClock};
 
 use super::Engine;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use client_core::journal::Journals;
 use client_core::session::Session;
-use metadata::journal::JOURNAL_LEVEL;
-use metadata::op::FsOp;
+use metadata::wire::journal::JOURNAL_LEVEL;
+use metadata::wire::op::FsOp;
 use multicast::ids::{GroupId, SessionId, VectorClock};
 use parking_lot::Mutex;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use client_core::session::Expect;
-use metadata::protocol::{DIALECT_OF_TRAFFIC, Request};
+use metadata::wire::protocol::{DIALECT_OF_TRAFFIC, Request};
 
 use super::Engine;
 

@@ -2,8 +2,8 @@
 
 use datastore::{BlobId, BlobRef, ContentKey, Frames, KeyId, Region};
 use fs_client::connect::cache_protocol::{REQUEST_BYTES_MAX, Request, TenantRequest, VERSION};
-use metadata::access::{Access, Grant, Right, Secret, Tenant};
-use metadata::subvolume::Label;
+use metadata::wire::access::{Access, Grant, Right, Secret, Tenant};
+use metadata::wire::subvolume::Label;
 
 /// The tenant may write subvolume 1 and read subvolume 2.
 pub fn access() -> Access {

@@ -5,9 +5,9 @@ mod check;
 
 use datastore::{BlobId, BlobRef, Region};
 use fs_client::connect::cache_protocol::{Request, TenantRequest, VERSION};
-use metadata::access::{Introduction, Secret, Voucher};
-use metadata::subvolume::Label;
-use metadata::types::{self, TimeNs};
+use metadata::wire::access::{Introduction, Secret, Voucher};
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{self, TimeNs};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 

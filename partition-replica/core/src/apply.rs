@@ -1,6 +1,6 @@
 //! A batch of committed entries: executed in memory, written atomically by the driver, and published to clients.
 
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use metadata::{Namespace, Overlay, Store, WriteSet};
 use multicast::ids::{LogIndex, SessionId};
 use multicast::{Applied, Change, Core, Time};

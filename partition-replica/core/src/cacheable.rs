@@ -4,11 +4,11 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use metadata::codec;
-use metadata::footprint::{key_dirent, key_home, key_inode};
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::types::{Attr, FileKind};
+use metadata::wire::codec;
+use metadata::wire::footprint::{key_dirent, key_home, key_inode};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::types::{Attr, FileKind};
 use multicast::command::{Command, Key};
 use multicast::ids::GroupId;
 
@@ -105,8 +105,8 @@ impl BatchKeys {
 
 #[cfg(test)]
 mod tests {
-    use metadata::op::WriteAt;
-    use metadata::types::{InodeId, NodeRef};
+    use metadata::wire::op::WriteAt;
+    use metadata::wire::types::{InodeId, NodeRef};
 
     use super::*;
 

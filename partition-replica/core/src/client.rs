@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::access::SessionOwner;
-use metadata::protocol::{Event, Reply};
+use metadata::wire::access::SessionOwner;
+use metadata::wire::protocol::{Event, Reply};
 
 /// A client's connection.
 pub trait Connection {

@@ -7,10 +7,10 @@ mod quarantine;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use metadata::access::ACCESS_LEVEL;
-use metadata::footprint::key_inode;
-use metadata::protocol::Reply;
-use metadata::types::InodeId;
+use metadata::wire::access::ACCESS_LEVEL;
+use metadata::wire::footprint::key_inode;
+use metadata::wire::protocol::Reply;
+use metadata::wire::types::InodeId;
 use metadata::{Error, Namespace, Overlay, Store};
 use multicast::command::{Command, Key};
 use multicast::core::{Core, SessionChange};
@@ -317,7 +317,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let Some(ticket) = self.admit(ticket) else { return };
         self.beat_if_due(now);
         self.waiting.add_update(now, command.id, ticket);
-        match metadata::codec::is_tenants(&command.payload) {
+        match metadata::wire::codec::is_tenants(&command.payload) {
             true => self.ordering.handle_untrusted_submit(now, command),
             false => self.ordering.handle_submit(now, command),
         }
@@ -388,12 +388,12 @@ impl<T: Ticket> ReplicaCore<T> {
         let undecided = match &mut self.undecided {
             Some(undecided) => undecided,
             None => self.undecided.insert(Undecided::new(
-                metadata::holders::undecided(store)?,
+                metadata::wire::holders::undecided(store)?,
                 self.ordering.order().skipped().last().copied(),
             )),
         };
         if let Some(decision) = undecided.poll_decision() {
-            self.ordering.handle_instruction(now, metadata::codec::encode_decision(&decision));
+            self.ordering.handle_instruction(now, metadata::wire::codec::encode_decision(&decision));
             self.tick_soon(now);
         }
         if needs_ticks(store, self.ordering.order())? {
@@ -539,7 +539,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
-        self.needs_beats = namespace.corrects_time() || metadata::history::needs_beats(namespace.store())?;
+        self.needs_beats = namespace.corrects_time() || metadata::rows::history::needs_beats(namespace.store())?;
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
@@ -721,8 +721,8 @@ fn is_locked(order: &OrderState, ino: InodeId) -> bool {
 }
 
 fn needs_ticks(store: &impl Store, order: &OrderState) -> Result<bool, Error> {
-    let is_locked = |ino| order.level() >= metadata::holders::HOLDERS_LEVEL && is_locked(order, ino);
-    match metadata::namespace::needs_ticks(store, is_locked) {
+    let is_locked = |ino| order.level() >= metadata::wire::holders::HOLDERS_LEVEL && is_locked(order, ino);
+    match metadata::execute::namespace::needs_ticks(store, is_locked) {
         // Here the error would stop the node. The tick meets the same row, and halts only this replica.
         Err(Error::CorruptRow { .. }) => Ok(true),
         needs => needs,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 
 /// Blobs that are read from a group's list at once.
 const PAGE_BLOBS: usize = 1024;
@@ -79,7 +79,7 @@ impl GarbageAges {
     }
 }
 
-/// A request for a page of a garbage list, as `metadata::answer::numbered_garbage` reads it.
+/// A request for a page of a garbage list, as `metadata::read::answer::numbered_garbage` reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageRequest {
     /// True for the doubtful blobs, which other groups may use; false for the group's own garbage.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::protocol::{HOLDING_INODES_MAX, Holding};
+use metadata::wire::protocol::{HOLDING_INODES_MAX, Holding};
 use multicast::Time;
 use multicast::ids::SessionId;
 

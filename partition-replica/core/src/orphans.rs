@@ -1,11 +1,11 @@
-//! The primary's part in deciding who holds removed inodes; [`metadata::holders`] has the protocol.
+//! The primary's part in deciding who holds removed inodes; [`metadata::wire::holders`] has the protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use metadata::holders::Decision;
-use metadata::protocol::Holding;
-use metadata::types::InodeId;
+use metadata::wire::holders::Decision;
+use metadata::wire::protocol::Holding;
+use metadata::wire::types::InodeId;
 use multicast::Time;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 

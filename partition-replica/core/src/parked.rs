@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::protocol::Reply;
+use metadata::wire::protocol::Reply;
 use multicast::Time;
 use multicast::command::Key;
 use multicast::ids::LogIndex;
@@ -111,8 +111,8 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use metadata::read::ReadOp;
-    use metadata::types::InodeId;
+    use metadata::wire::read::ReadOp;
+    use metadata::wire::types::InodeId;
     use multicast::ids::SessionId;
 
     use super::*;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::outcome::{Errno, OpError};
-use metadata::protocol::{Position, Reply};
-use metadata::read::{ReadOp, ReadResult};
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::protocol::{Position, Reply};
+use metadata::wire::read::{ReadOp, ReadResult};
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Level, Moment, OrderState, Time};
@@ -185,7 +185,7 @@ pub(crate) fn locked_keys(order: &OrderState) -> LockedKeys {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::InodeId;
+    use metadata::wire::types::InodeId;
 
     use super::*;
 
@@ -207,7 +207,7 @@ mod tests {
             let (op, zero) = (ReadOp::Names { ino: InodeId::ROOT, moment: Moment(moment) }, LogIndex::ZERO);
             let read =
                 PendingRead { ticket: (), session: SessionId(1), index: zero, effects: zero, op, deadline: Time(0) };
-            let result = Ok(metadata::read::ReadAnswer::Names(Vec::new()));
+            let result = Ok(metadata::wire::read::ReadAnswer::Names(Vec::new()));
             matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, Vec::new(), result), Verdict::Wait)
         };
         assert_eq!([4, 5].map(|moment| waits(&header, moment)), [false, true]);
@@ -221,7 +221,7 @@ mod tests {
         header.dependencies.advance_moment(Moment(9));
         assert_eq!([8, 9].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true]);
         assert!(!waits(&header, 9, Errno::OutOfRange), "without history the moment may never end");
-        header.locked = Arc::new([(metadata::footprint::key_inode(InodeId::ROOT), LogIndex(3))].into());
+        header.locked = Arc::new([(metadata::wire::footprint::key_inode(InodeId::ROOT), LogIndex(3))].into());
         assert!(!waits(&header, 8, Errno::StaleHandle), "the command will contribute at a later moment");
         header.contributed = [(Moment(5), LogIndex(3))].into();
         assert_eq!([4, 5, 8].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true, true]);

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use metadata::codec;
-use metadata::footprint::key_inode;
-use metadata::outcome::{Done, Outcome};
-use metadata::protocol::{Event, Executed, Position, Reply, STALE, STILL_PENDING};
+use metadata::wire::codec;
+use metadata::wire::footprint::key_inode;
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::protocol::{Event, Executed, Position, Reply, STALE, STILL_PENDING};
 use multicast::command::{Command, Key};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::record::Rejection;
@@ -245,10 +245,10 @@ fn position(index: LogIndex, dependencies: &VectorClock) -> Position {
 
 #[cfg(test)]
 mod tests {
-    use metadata::footprint::{key_dirent, key_home};
-    use metadata::op::{FsOp, NewNode};
-    use metadata::outcome::{Done, Errno, OpError};
-    use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+    use metadata::wire::footprint::{key_dirent, key_home};
+    use metadata::wire::op::{FsOp, NewNode};
+    use metadata::wire::outcome::{Done, Errno, OpError};
+    use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 
     use super::*;
     use crate::client::tests::{Peer, TestTicket};

@@ -4,8 +4,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
-use metadata::protocol::{Event, Executed};
-use metadata::types::InodeId;
+use metadata::wire::protocol::{Event, Executed};
+use metadata::wire::types::InodeId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 use smallvec::SmallVec;

@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, SecondsFormat};
 use metadata::Store;
-use metadata::read::ReadOp;
+use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::Mutex;
 use replica::AppliedBatch;

@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use metadata::access::{AccessChange, owner_of};
-use metadata::history::CatalogChange;
-use metadata::op::{FsOp, NewNode, SetAttr};
-use metadata::outcome::{Done, OpError};
-use metadata::subvolume::LedgerChange;
-use metadata::{Store, codec};
+use metadata::Store;
+use metadata::rows::history::CatalogChange;
+use metadata::wire::access::{AccessChange, owner_of};
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, NewNode, SetAttr};
+use metadata::wire::outcome::{Done, OpError};
+use metadata::wire::subvolume::LedgerChange;
 use multicast::Change;
 use multicast::ids::GroupId;
 use replica::AppliedBatch;

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use metadata::store::DigestCheck;
+use metadata::rows::store::DigestCheck;
 use multicast::TransferHeader;
 use multicast::ids::{GroupId, Incarnation, LogIndex};
 use net::{Endpoint, FrameSender, codec};

@@ -6,8 +6,8 @@ mod halt;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use metadata::operate::{Operated, Refusal};
-use metadata::protocol::Reply;
+use metadata::wire::operate::{Operated, Refusal};
+use metadata::wire::protocol::Reply;
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, Event, InstallRefused, Time, Writes};
 use net::Endpoint;
@@ -571,7 +571,7 @@ impl Driver {
         status.copies = self.parts.copies.copies.status(self.parts.group.0);
         status.flushed_index = self.parts.state.flushed_index().0;
         status.first_index = self.parts.wal.state(self.parts.group).trimmed.0.0 + 1;
-        let digest = metadata::store::stored_digest(&self.parts.state).unwrap_or_default();
+        let digest = metadata::rows::store::stored_digest(&self.parts.state).unwrap_or_default();
         status.digest = format!("{digest:032x}");
         status.digests = core.digests().iter().map(|(&index, digest)| (index, format!("{digest:032x}"))).collect();
         (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.stats();
@@ -585,8 +585,8 @@ impl Driver {
         }
         let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
-        status.removals_left = metadata::namespace::left_for_later(&self.parts.state).unwrap_or_default();
-        status.used_bytes = metadata::namespace::used_bytes(&self.parts.state).ok();
+        status.removals_left = metadata::execute::namespace::left_for_later(&self.parts.state).unwrap_or_default();
+        status.used_bytes = metadata::execute::namespace::used_bytes(&self.parts.state).ok();
         status.backup = BackupAge::of(&self.parts.state, Time(corrected));
         status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status

@@ -9,9 +9,9 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use metadata::protocol::{Event, Reply, ToClient};
-use metadata::read::ReadResult;
-use metadata::store::{Row, Store};
+use metadata::rows::store::{Row, Store};
+use metadata::wire::protocol::{Event, Reply, ToClient};
+use metadata::wire::read::ReadResult;
 use multicast::command::Key;
 use multicast::ids::SessionId;
 use parking_lot::Mutex;
@@ -182,7 +182,7 @@ impl View {
             return;
         }
         if let Some(long) = self.begin_long(read) {
-            let result = metadata::answer::read_as(
+            let result = metadata::read::answer::read_as(
                 &long.read_view,
                 self.group(),
                 &long.read.op,
@@ -203,7 +203,7 @@ impl View {
         };
         let mut after = None;
         while !client.is_cut_off() {
-            match metadata::answer::orphans_held(&read_view, session, after, ORPHAN_ROWS) {
+            match metadata::read::answer::orphans_held(&read_view, session, after, ORPHAN_ROWS) {
                 Ok((orphans, more)) => {
                     if !orphans.is_empty() {
                         let event = Event { orphans, ..Event::quiet(self.group(), index) };

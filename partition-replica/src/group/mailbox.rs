@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use metadata::protocol::Reply;
+use metadata::wire::protocol::Reply;
 use multicast::command::Command;
 use multicast::core::{DeferrableInputs, SessionChange};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use metadata::Store;
-use metadata::access::Viewer;
-use metadata::answer::{garbage_last, numbered_garbage};
-use metadata::copies::{self, CopyStatus};
-use metadata::protocol::{Event, Reply, ToClient};
-use metadata::types::BlobId;
+use metadata::read::answer::{garbage_last, numbered_garbage};
+use metadata::read::viewer::Viewer;
+use metadata::wire::copies::{self, CopyStatus};
+use metadata::wire::protocol::{Event, Reply, ToClient};
+use metadata::wire::types::BlobId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 use multicast::{Moment, Time};
@@ -169,7 +169,7 @@ impl View {
             return Some(read);
         }
         let rows = RowLimitedStore::new(&self.state, self.rows_at_once);
-        match metadata::answer::read_as(&rows, self.group, &read.op, read.ticket.client().viewer()) {
+        match metadata::read::answer::read_as(&rows, self.group, &read.op, read.ticket.client().viewer()) {
             Ok(result) => {
                 let verdict = read.conclude(self.group, header, header, |_| false, keys, result);
                 self.settle(read, header, verdict)
@@ -336,11 +336,11 @@ pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
-    use metadata::namespace::{Genesis, genesis};
-    use metadata::op::{FsOp, NewNode};
-    use metadata::outcome::Done;
-    use metadata::read::{ReadAnswer, ReadOp};
-    use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
+    use metadata::rows::genesis::{Genesis, genesis};
+    use metadata::wire::op::{FsOp, NewNode};
+    use metadata::wire::outcome::Done;
+    use metadata::wire::read::{ReadAnswer, ReadOp};
+    use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
     use metadata::{Namespace, Overlay, WriteSet};
     use multicast::Contributions;
     use multicast::command::Command;
@@ -413,7 +413,7 @@ pub(super) mod tests {
             let Fixture { view, .. } = &fixture(&Limits::default());
             view.state.check().unwrap();
             let rows = metadata::Store::scan(&view.state, &[], &[], 1000).unwrap().into_iter();
-            let rows = rows.filter(|(key, _)| key[0] < metadata::keys::FOREIGN_KIND_MIN);
+            let rows = rows.filter(|(key, _)| key[0] < metadata::rows::keys::FOREIGN_KIND_MIN);
             let bad: WriteSet = rows.map(|(key, _)| (key, Some(b"?".to_vec()))).collect();
             view.state.write(bad, &[], LogIndex(3)).unwrap();
             let client = Client::test(1);
@@ -502,7 +502,7 @@ pub(super) mod tests {
                 .tell_progress(header, &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event)));
         });
         advance(view, view.header().applied.0 + 1, &[], changed);
-        let result = metadata::answer::read(&view.state, GROUP, &ReadOp::GetAttr { ino: InodeId::ROOT });
+        let result = metadata::read::answer::read(&view.state, GROUP, &ReadOp::GetAttr { ino: InodeId::ROOT });
         view.end_long(long, result);
         (taken(client), view.stats().1)
     }
@@ -554,7 +554,7 @@ pub(super) mod tests {
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: op.destinations(),
-            payload: metadata::codec::encode_op(op),
+            payload: metadata::wire::codec::encode_op(op),
         };
         namespace.session_opened(SessionId(1));
         namespace.session_opened(SessionId(2));
@@ -562,7 +562,7 @@ pub(super) mod tests {
         namespace.decide_without_holdings();
         let writes = namespace.into_store().into_writes();
         view.state.write(writes, &[], view.header().applied).unwrap();
-        metadata::codec::decode_outcome(&outcome).unwrap().unwrap()
+        metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -609,13 +609,15 @@ pub(super) mod tests {
             acknowledged_below: 1,
             clock: VectorClock::new(),
             destinations: op.destinations(),
-            payload: metadata::codec::encode_op(&op),
+            payload: metadata::wire::codec::encode_op(&op),
         };
         let mut namespace = Namespace::open(GROUP, Overlay::new(&view.state).unwrap()).unwrap();
         let outcome = namespace.execute(TimeNs(2), &command, &Contributions::new());
-        let Ok(Ok(Done::Node { attr, .. })) = metadata::codec::decode_outcome(&outcome) else { panic!("not created") };
+        let Ok(Ok(Done::Node { attr, .. })) = metadata::wire::codec::decode_outcome(&outcome) else {
+            panic!("not created")
+        };
         view.state.write(namespace.into_store().into_writes(), &[], LogIndex(4)).unwrap();
-        advance(view, 5, &[(metadata::footprint::key_inode(attr.ino), 5)], &[]);
+        advance(view, 5, &[(metadata::wire::footprint::key_inode(attr.ino), 5)], &[]);
 
         let client = Client::test(1);
         let attached = |request| {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use metadata::check::ScanFact;
-use metadata::protocol::DIALECT_OF_MIRRORS;
-use metadata::survey::Survey;
+use metadata::check::survey::Survey;
+use metadata::wire::protocol::DIALECT_OF_MIRRORS;
 use multicast::ids::GroupId;
 use net::{Connection, FrameReceiver, codec};
 
@@ -30,7 +30,7 @@ pub async fn ask(
     done
 }
 
-/// As [`ask`], for a [survey](metadata::survey).
+/// As [`ask`], for a [survey](metadata::check::survey).
 ///
 /// # Errors
 /// As for [`ask`], and if the node's program knows no surveys.

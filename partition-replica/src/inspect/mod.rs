@@ -10,7 +10,7 @@ mod stopped;
 
 use bytes::Bytes;
 use metadata::check::ScanFact;
-use metadata::survey::Survey;
+use metadata::check::survey::Survey;
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use net::ChannelKind;
 use serde::{Deserialize, Serialize};

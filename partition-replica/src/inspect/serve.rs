@@ -85,7 +85,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
     }
-    let digest = metadata::store::stored_digest(&read_view).map_err(Failed::new)?;
+    let digest = metadata::rows::store::stored_digest(&read_view).map_err(Failed::new)?;
     let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
     responder.send(&ToAsker::Begin(StatePosition {
         index,
@@ -107,7 +107,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         Ok(())
     };
     let checked = match survey {
-        Some(asked) => metadata::survey::survey(&read_view, asked, &mut see),
+        Some(asked) => metadata::check::survey::survey(&read_view, asked, &mut see),
         None => check_group(group, &read_view, &mut see),
     };
     if let Some(over) = over {

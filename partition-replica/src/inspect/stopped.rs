@@ -115,7 +115,7 @@ fn replica(
         index: applied,
         settled: order.executed_through(),
         dependencies: order.depends_on().clone(),
-        digest: metadata::store::stored_digest(&state).map_err(|error| damaged(&error))?,
+        digest: metadata::rows::store::stored_digest(&state).map_err(|error| damaged(&error))?,
         rows: state.rows_estimate(),
     };
     let mut unfinished = BTreeMap::new();

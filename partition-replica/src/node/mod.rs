@@ -12,8 +12,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use metadata::operate::Refusal;
-use metadata::types::InodeId;
+use metadata::wire::operate::Refusal;
+use metadata::wire::types::InodeId;
 use multicast::Membership;
 use multicast::ids::{GroupId, Incarnation};
 use net::{Endpoint, Identity};
@@ -308,7 +308,7 @@ impl Node {
 
     /// The copies that each hosted group lacks, and whether this node is its primary.
     #[must_use]
-    pub fn copies(&self) -> Vec<(GroupId, metadata::copies::CopyStatus, bool)> {
+    pub fn copies(&self) -> Vec<(GroupId, metadata::wire::copies::CopyStatus, bool)> {
         let own = Some(self.shared.config.number);
         let groups = self.shared.replicas.all().into_iter();
         groups.filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own))).collect()

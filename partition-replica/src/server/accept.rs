@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::codec;
-use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION};
+use metadata::wire::codec;
+use metadata::wire::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION};
 use net::{Endpoint, Incoming, Role};
 
 use super::client::Client;

@@ -1,15 +1,15 @@
-//! A node's part in [access control](metadata::access): it admits and disconnects tenants, and hands out keys.
+//! A node's part in [access control](metadata::wire::access): it admits and disconnects tenants, and hands out keys.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metadata::access::{Access, Denial, Introduction, KeyVersion, Secret, has_room_for_session};
-use metadata::codec;
-use metadata::protocol::{Reply, Request, ToClient, ToNode};
-use metadata::subvolume::{Amount, Label, Room};
-use metadata::types::TimeNs;
+use metadata::wire::access::{Access, Denial, Introduction, KeyVersion, Secret, has_room_for_session};
+use metadata::wire::codec;
+use metadata::wire::protocol::{Reply, Request, ToClient, ToNode};
+use metadata::wire::subvolume::{Amount, Label, Room};
+use metadata::wire::types::TimeNs;
 use multicast::Moment;
 use multicast::ids::GroupId;
 use net::{Incoming, Role};

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
-use metadata::access::{ACCESS_LEVEL, Admission, SessionOwner, Viewer};
-use metadata::codec;
-use metadata::operate::OPERATOR;
-use metadata::protocol::{Reply, Request, ToClient};
+use metadata::read::viewer::Viewer;
+use metadata::wire::access::{ACCESS_LEVEL, Admission, SessionOwner};
+use metadata::wire::codec;
+use metadata::wire::operate::OPERATOR;
+use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
-use metadata::protocol::Reply;
+use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
+use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
 use multicast::record::SKIP_LEVEL;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use metadata::codec;
-use metadata::footprint::{key_access, key_topology};
-use metadata::op::FsOp;
-use metadata::outcome::{Errno, OpError};
-use metadata::protocol::{Position, Reply, Request, ToClient};
-use metadata::read::ReadOp;
+use metadata::wire::codec;
+use metadata::wire::footprint::{key_access, key_topology};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::protocol::{Position, Reply, Request, ToClient};
+use metadata::wire::read::ReadOp;
 use multicast::command::{Command, Key};
 use multicast::core::SessionChange;
 use multicast::ids::GroupId;
@@ -129,16 +129,19 @@ fn weight(request: &Request, frame_bytes: usize) -> u32 {
 fn reply_bytes(request: &Request) -> usize {
     match request {
         Request::Read { op: ReadOp::ReadDir { limit, plus, .. }, .. } => {
-            let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(metadata::answer::ENTRIES_MAX);
+            let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(metadata::read::answer::ENTRIES_MAX);
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
         Request::Read { op: ReadOp::Sorted { page, .. }, .. } => {
-            let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(metadata::answer::ENTRIES_MAX);
-            entries * (ENTRY_BYTES + ATTR_BYTES + metadata::publish::PAGE_XATTR_BYTES / metadata::answer::ENTRIES_MAX)
+            let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(metadata::read::answer::ENTRIES_MAX);
+            entries
+                * (ENTRY_BYTES
+                    + ATTR_BYTES
+                    + metadata::wire::publish::PAGE_XATTR_BYTES / metadata::read::answer::ENTRIES_MAX)
         }
         Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
         Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. }, .. } => CONTENT_BYTES,
-        Request::Read { op: ReadOp::Touched { .. }, .. } => metadata::history::index::PAGE_ITEMS * ENTRY_BYTES,
+        Request::Read { op: ReadOp::Touched { .. }, .. } => metadata::rows::history::index::PAGE_ITEMS * ENTRY_BYTES,
         Request::Read { .. }
         | Request::OpenSession { .. }
         | Request::CloseSession { .. }

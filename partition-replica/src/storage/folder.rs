@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use metadata::{codec, rows};
+use metadata::rows;
+use metadata::wire::codec;
 use multicast::ids::{Incarnation, Level, ReplicaId};
 use multicast::order;
 use multicast::record::RECORD_VERSION;

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use metadata::keys::{FOREIGN_KIND_MIN, is_name};
-use metadata::store::{Row, Store, WriteSet};
+use metadata::rows::keys::{FOREIGN_KIND_MIN, is_name};
+use metadata::rows::store::{Row, Store, WriteSet};
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::{Mutex, RwLock};
 use quick_cache::Weighter;

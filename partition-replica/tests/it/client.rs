@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use metadata::access::Introduction;
-use metadata::codec;
-use metadata::op::{FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, Outcome};
-use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Position, Reply, Request, ToClient, ToNode};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Dirent, FileKind, InodeId, NodeRef};
+use metadata::wire::access::Introduction;
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::protocol::{
+    CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Position, Reply, Request, ToClient, ToNode,
+};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Dirent, FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
 use net::{ChannelKind, Connection, Endpoint, EndpointConfig, FrameSender};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use metadata::op::{FsOp, NewNode};
-use metadata::outcome::Done;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::outcome::Done;
 use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::{Limits, Timeouts};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
-use metadata::namespace::Genesis;
-use metadata::types::TimeNs;
+use metadata::rows::genesis::Genesis;
+use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::{ClusterCa, EndpointConfig, Identity, Role};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use metadata::op::{Change, FsOp, NewNode, WriteAt};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, NodeRef};
+use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};

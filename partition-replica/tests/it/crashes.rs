@@ -2,10 +2,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use metadata::op::{FsOp, NewNode, SetAttr};
-use metadata::protocol::{Reply, Request};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::NodeRef;
+use metadata::wire::op::{FsOp, NewNode, SetAttr};
+use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::NodeRef;
 use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::{Error, Limits, Node, Timeouts};
 
@@ -136,7 +136,7 @@ fn work(cluster: &Cluster, client: &mut Client, dirs: &[NodeRef], stop: &AtomicB
             let to = (from + 1) % dirs.len();
             let new = format!("{name}-r{count}");
             match client.rename(cluster, (dirs[from], &name), file, (dirs[to], &new)) {
-                Ok(metadata::outcome::Done::Renamed { attr, .. }) => file.home = attr.home,
+                Ok(metadata::wire::outcome::Done::Renamed { attr, .. }) => file.home = attr.home,
                 other => panic!("{name}: {other:?}"),
             }
             files.insert((to, new), file);

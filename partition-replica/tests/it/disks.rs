@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use metadata::op::{FsOp, NewNode};
-use metadata::protocol::{Reply, Request};
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::protocol::{Reply, Request};
 use multicast::ids::GroupId;
 use partition_replica::status::MembershipRole;
 use partition_replica::{FirstStart, GroupStatus, Limits, Timeouts};
@@ -92,9 +92,9 @@ fn new_disks_in_the_majority_form_no_quorum_and_show_nothing() {
     let group = dir.home;
     std::thread::sleep(3 * cluster.timeouts.election);
     assert_eq!(cluster.primary(group), None);
-    let read = metadata::read::ReadOp::GetAttr { ino: metadata::types::InodeId::ROOT };
+    let read = metadata::wire::read::ReadOp::GetAttr { ino: metadata::wire::types::InodeId::ROOT };
     let mut fresh = Client::connected_nowhere(&cluster, 7);
-    let request = metadata::protocol::Request::Read {
+    let request = metadata::wire::protocol::Request::Read {
         group: GroupId::GLOBAL,
         session: fresh.session,
         clock: fresh.clock.clone(),
@@ -102,7 +102,7 @@ fn new_disks_in_the_majority_form_no_quorum_and_show_nothing() {
         op: read,
     };
     let reply = fresh.ask(&cluster, multicast::ids::ReplicaId(1), request);
-    assert!(matches!(reply, Some(metadata::protocol::Reply::UnknownGroup { .. })), "{reply:?}");
+    assert!(matches!(reply, Some(metadata::wire::protocol::Reply::UnknownGroup { .. })), "{reply:?}");
 }
 
 /// A row that makes no sense is met by a reader alone: no command asks for it. The node must not go on beside it.
@@ -121,7 +121,7 @@ fn node_whose_reader_meets_a_bad_row_ends() {
     assert!(spoilt > 0, "no row of {file:?}");
     cluster.start_configured(node.0, config);
     assert_eq!(cluster.node(node.0).failure(), None);
-    let op = metadata::read::ReadOp::GetAttr { ino: file.ino };
+    let op = metadata::wire::read::ReadOp::GetAttr { ino: file.ino };
     wait_until("the node has stopped", || {
         let (group, session, clock) = (dir.home, client.session, client.clock.clone());
         let read = Request::Read { group, session, clock, linearizable: false, op: op.clone() };
@@ -136,7 +136,11 @@ fn node_whose_reader_meets_a_bad_row_ends() {
 }
 
 /// Writes something else into the rows of an inode, with right checksums. Returns into how many.
-pub fn change_rows(folder: &std::path::Path, ino: metadata::types::InodeId, change: fn(&[u8]) -> Vec<u8>) -> usize {
+pub fn change_rows(
+    folder: &std::path::Path,
+    ino: metadata::wire::types::InodeId,
+    change: fn(&[u8]) -> Vec<u8>,
+) -> usize {
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, folder).unwrap();
     let db = rocksdb::DB::open_cf(&options, folder, &families).unwrap();

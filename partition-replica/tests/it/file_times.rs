@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use metadata::op::{FsOp, NewNode};
-use metadata::types::{NodeRef, TimeNs};
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::types::{NodeRef, TimeNs};
 use multicast::ids::GroupId;
 use partition_replica::{Limits, Timeouts};
 

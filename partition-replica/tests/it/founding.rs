@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::InodeId;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{Founded, Level};
 use partition_replica::{Error, ErrorClass, FirstStart, GroupInfo, Node, NodeConfig, Timeouts};

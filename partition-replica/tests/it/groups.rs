@@ -1,8 +1,8 @@
-use metadata::op::{Change, FsOp, NewNode, WriteAt};
-use metadata::outcome::{Done, Errno, OpError};
-use metadata::protocol::{Reply, Request};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, InodeId};
+use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
+use metadata::wire::outcome::{Done, Errno, OpError};
+use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, InodeId};
 use multicast::ids::{GroupId, ReplicaId};
 
 use crate::client::{Client, ROOT};

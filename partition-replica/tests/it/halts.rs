@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use metadata::op::{FsOp, NewNode, SetAttr};
-use metadata::operate::{OPERATOR, Operated, Operation, Refusal};
-use metadata::outcome::{Errno, OpError};
-use metadata::protocol::{Reply, Request, ToClient};
-use metadata::read::ReadOp;
-use metadata::types::NodeRef;
+use metadata::wire::op::{FsOp, NewNode, SetAttr};
+use metadata::wire::operate::{OPERATOR, Operated, Operation, Refusal};
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::protocol::{Reply, Request, ToClient};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::NodeRef;
 use multicast::Level;
 use multicast::command::Command;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};

@@ -1,9 +1,9 @@
 use bytes::Bytes;
-use metadata::codec;
-use metadata::op::NewNode;
-use metadata::protocol::{Request, ToNode};
-use metadata::read::ReadOp;
-use metadata::types::InodeId;
+use metadata::wire::codec;
+use metadata::wire::op::NewNode;
+use metadata::wire::protocol::{Request, ToNode};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::InodeId;
 use multicast::command::{Command, Destination};
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
 

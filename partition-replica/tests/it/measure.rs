@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use metadata::op::{FsOp, NewNode};
-use metadata::protocol::{Reply, Request};
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::protocol::{Reply, Request};
 use multicast::ids::GroupId;
 
 use crate::client::Client;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use metadata::op::NewNode;
-use metadata::operate::{OPERATOR, Operated, Operation, Refusal};
-use metadata::protocol::{Reply, Request};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::InodeId;
+use metadata::wire::op::NewNode;
+use metadata::wire::operate::{OPERATOR, Operated, Operation, Refusal};
+use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, Membership};
 use partition_replica::status::MembershipRole;

@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use metadata::footprint::{key_dirent, key_inode};
-use metadata::op::{FsOp, NewNode, SetAttr};
-use metadata::outcome::Done;
-use metadata::protocol::{Reply, Request, ToClient};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::footprint::{key_dirent, key_inode};
+use metadata::wire::op::{FsOp, NewNode, SetAttr};
+use metadata::wire::outcome::Done;
+use metadata::wire::protocol::{Reply, Request, ToClient};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use partition_replica::Timeouts;

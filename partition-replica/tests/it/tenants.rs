@@ -1,17 +1,17 @@
 //! Requests that only a tenant's modified client would send.
 
-use metadata::access::{Access, Denial, Grant, Introduction, PathStep, Right, Secret, Tenant, Token, Voucher};
-use metadata::codec::encode_op;
-use metadata::footprint::key_dirent;
-use metadata::history::index::{SCAN, Touched};
-use metadata::history::{CatalogChange, Retention};
-use metadata::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest};
-use metadata::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
-use metadata::outcome::{Done, Errno, OpError, Outcome};
-use metadata::protocol::{Holding, Reply, Request, ToClient};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::subvolume::{Amount, Label, Quota, ShareChange, Terms, Totals};
-use metadata::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use metadata::rows::history::index::{SCAN, Touched};
+use metadata::rows::history::{CatalogChange, Retention};
+use metadata::wire::access::{Access, Denial, Grant, Introduction, PathStep, Right, Secret, Tenant, Token, Voucher};
+use metadata::wire::codec::encode_op;
+use metadata::wire::footprint::key_dirent;
+use metadata::wire::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest};
+use metadata::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
+use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
+use metadata::wire::protocol::{Holding, Reply, Request, ToClient};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::subvolume::{Amount, Label, Quota, ShareChange, Terms, Totals};
+use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
 use multicast::Moment;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use net::{EndpointConfig, Role};
@@ -381,7 +381,7 @@ fn status_rows_and_foreign_keys_are_refused() {
         assert_eq!(scene.read(op), error(Errno::Forbidden));
     }
     let blob = BlobId { origin: 1, writer: 1, sequence: BlobId::sequence_of(FOREIGN, 1) };
-    let version = Some(metadata::access::KeyVersion { master: 1, generation: 0 });
+    let version = Some(metadata::wire::access::KeyVersion { master: 1, generation: 0 });
     for voucher in [None, Some(Voucher { blob, proof: Secret::default() })] {
         assert!(scene.is_refused(Request::Key { label: FOREIGN, version, voucher }));
     }

@@ -6,9 +6,9 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
 use fs_client::{Client, blob_ids, connect};
-use metadata::copies::StoredBlob;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, BlobId, Content, FileKind};
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, BlobId, Content, FileKind};
 use serde::Serialize;
 
 use crate::names::region_name;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
-use metadata::operate::{Operated, Operation, Refusal};
-use metadata::protocol::Reply;
+use metadata::wire::operate::{Operated, Operation, Refusal};
+use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::ReplicaId;
 use partition_replica::status::NodeStatus;

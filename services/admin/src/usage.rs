@@ -9,7 +9,7 @@ use cluster::text::plain;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::spill::Spill;
 use metadata::check::{CrossCheck, ScanFact};
-use metadata::types::{BlobId, InodeId};
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 use partition_replica::inspect;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
-use metadata::types::NAME_BYTES_MAX;
+use metadata::wire::types::NAME_BYTES_MAX;
 use tokio::task::JoinSet;
 
 use crate::file::FileCopy;

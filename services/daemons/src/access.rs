@@ -9,8 +9,8 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use cluster::error::Result;
 use fs_client::Client;
-use metadata::access::{ACCESS_BYTES_MAX, Access, AccessChange};
-use metadata::op::FsOp;
+use metadata::wire::access::{ACCESS_BYTES_MAX, Access, AccessChange};
+use metadata::wire::op::FsOp;
 use net::{Trust, codec};
 use tokio::time::{sleep, timeout};
 

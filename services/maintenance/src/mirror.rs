@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::config::{Cluster, Node};
 use fs_client::OrphanHolder;
 use fs_client::connect::{self, ClientOptions};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use net::Endpoint;
 use tokio::sync::watch;

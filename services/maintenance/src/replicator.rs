@@ -1,4 +1,4 @@
-//! Makes the copies that groups lack. `metadata::copies` has the groups' side.
+//! Makes the copies that groups lack. `metadata::wire::copies` has the groups' side.
 //!
 //! One worker per group and direction claims tasks, copies them, and reports with its next claim. A worker that dies
 //! leaves nothing behind but claims, which expire.
@@ -15,10 +15,10 @@ use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, blob_ids};
 use futures::StreamExt;
-use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::types::{BLOB_BYTES_MAX, TimeNs};
+use metadata::wire::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::types::{BLOB_BYTES_MAX, TimeNs};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};

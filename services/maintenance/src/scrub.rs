@@ -16,12 +16,12 @@ use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
+use metadata::check::survey::Survey;
 use metadata::check::{ScanFact, SpillStore};
-use metadata::copies::{COPIES_LEVEL, Places, StoredBlob, TASKS_MAX};
-use metadata::op::FsOp;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::survey::Survey;
-use metadata::types::BlobId;
+use metadata::wire::copies::{COPIES_LEVEL, Places, StoredBlob, TASKS_MAX};
+use metadata::wire::op::FsOp;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Reads a [survey](metadata::survey) of a replica from its node.
+//! Reads a [survey](metadata::check::survey) of a replica from its node.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Counter;
 use metadata::check::ScanFact;
-use metadata::survey::Survey;
+use metadata::check::survey::Survey;
 use net::Endpoint;
 use partition_replica::inspect;
 

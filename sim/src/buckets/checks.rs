@@ -1,10 +1,10 @@
 //! The promises about copies.
 
 use metadata::MemStore;
-use metadata::compaction::{self, Wear};
-use metadata::copies::Places;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, InodeId};
+use metadata::wire::compaction::{self, Wear};
+use metadata::wire::copies::Places;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 
 use super::groups::{held, live};
@@ -73,7 +73,7 @@ impl World {
         }
         let usage = [self.usage(GROUPS[0])?, self.usage(GROUPS[1])?];
         for (group, (_, garbage)) in GROUPS.into_iter().zip(&usage) {
-            if metadata::history::needs_beats(self.groups.store(group)) != Ok(false) {
+            if metadata::rows::history::needs_beats(self.groups.store(group)) != Ok(false) {
                 return Err(format!("group {group} keeps past rows after history was switched off"));
             }
             let status = self.groups.status(group)?;

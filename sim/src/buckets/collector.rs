@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use maintenance_core::{Answer, ClusterView, Decision, Request, Step, Verdict};
-use metadata::answer::{garbage_last, numbered_garbage};
-use metadata::op::FsOp;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::BlobId;
+use metadata::read::answer::{garbage_last, numbered_garbage};
+use metadata::wire::op::FsOp;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use replica::garbage::{BATCH_BLOBS_MAX, CollectorTimes, Deleted, GarbageSchedule, PageRequest};
 

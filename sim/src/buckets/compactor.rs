@@ -1,13 +1,13 @@
 //! The shipped compaction planner, with uploads that fail, updates that come late, and compactors that die.
 
 use client_core::compaction::{Batch, Regions, Scope, is_due, plan};
-use metadata::compaction::{self, Layout, Rewrite};
-use metadata::copies::StoredBlob;
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
 use metadata::rows::Source;
-use metadata::types::{BlobId, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::compaction::{self, Layout, Rewrite};
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::GroupId;
 
 use super::groups::held;
@@ -87,7 +87,7 @@ impl World {
     /// `None` if the file is not in that group.
     fn layout(&self, node: NodeRef) -> Checked<Option<Layout>> {
         let op = ReadOp::Layout { ino: node.ino, offset: 0 };
-        match metadata::namespace::read(self.groups.store(node.home), node.home, &op)
+        match metadata::read::answer::read(self.groups.store(node.home), node.home, &op)
             .map_err(|error| error.to_string())?
         {
             Ok(ReadAnswer::Layout(layout)) => Ok(Some(layout)),

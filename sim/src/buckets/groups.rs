@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 
 use metadata::check::ScanFact;
-use metadata::codec::{decode_outcome, encode_op};
-use metadata::copies::{CopyStatus, Places, StoredBlob};
-use metadata::namespace::{Genesis, genesis, read};
-use metadata::op::FsOp;
-use metadata::outcome::Outcome;
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::check::survey::{Survey, survey};
+use metadata::read::answer::read;
 use metadata::rows::Source;
-use metadata::survey::{Survey, survey};
-use metadata::types::{BlobId, InodeId, TimeNs};
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::wire::codec::{decode_outcome, encode_op};
+use metadata::wire::copies::{CopyStatus, Places, StoredBlob};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Outcome;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, InodeId, TimeNs};
 use metadata::{MemStore, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
@@ -125,6 +126,6 @@ impl Groups {
     }
 
     pub fn status(&self, group: GroupId) -> Checked<CopyStatus> {
-        metadata::copies::status(self.store(group)).map_err(text)
+        metadata::wire::copies::status(self.store(group)).map_err(text)
     }
 }

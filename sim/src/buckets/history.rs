@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::MemStore;
-use metadata::backup::{self, Target};
-use metadata::history::{self, CatalogChange, Retention};
-use metadata::op::FsOp;
-use metadata::types::{BlobId, InodeId, TimeNs};
+use metadata::rows::backup::{self, Target};
+use metadata::rows::history::{self, CatalogChange, Retention};
+use metadata::wire::op::FsOp;
+use metadata::wire::types::{BlobId, InodeId, TimeNs};
 use multicast::Moment;
 use multicast::ids::GroupId;
 

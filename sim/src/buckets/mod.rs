@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 use metadata::MemStore;
-use metadata::compaction::Rewrite;
-use metadata::copies::{CopyTask, Direction, StoredBlob};
-use metadata::types::{BlobId, NodeRef};
+use metadata::wire::compaction::Rewrite;
+use metadata::wire::copies::{CopyTask, Direction, StoredBlob};
+use metadata::wire::types::{BlobId, NodeRef};
 use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 

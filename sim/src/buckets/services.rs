@@ -1,10 +1,10 @@
 //! Equivalents of replicators, scrubs and a mirror's replicas.
 
-use metadata::copies::{Claim, CopyReport, StoredBlob};
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::BlobId;
+use metadata::wire::copies::{Claim, CopyReport, StoredBlob};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 
 use super::groups::held;

@@ -1,9 +1,9 @@
 //! What users, operators and faults do.
 
-use metadata::copies::InodePolicy;
-use metadata::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
-use metadata::outcome::Done;
-use metadata::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef};
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
+use metadata::wire::outcome::Done;
+use metadata::wire::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::groups::held;

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use metadata::op::{FsOp, RenameMode};
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, FileKind};
+use metadata::wire::op::{FsOp, RenameMode};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, FileKind};
 use multicast::command::{Key, Mode};
 use multicast::ids::GroupId;
 

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use client_core::changes::{self, Change, ChangeKind, Source};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
-use metadata::{MemStore, answer};
+use metadata::MemStore;
+use metadata::read::answer;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::GroupId;
 

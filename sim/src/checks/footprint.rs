@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use metadata::op::{Change, FsOp, RenameMode, WriteAt};
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::publish::Publish;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::{Change, FsOp, RenameMode, WriteAt};
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::publish::Publish;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 
 use super::ledger::batch_entry;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use metadata::check::{ScanFact, check_group};
-use metadata::store::stored_digest;
+use metadata::rows::store::stored_digest;
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::record::Position;
 use xxhash_rust::xxh3::xxh3_64;

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::Store;
-use metadata::answer::orphans_held;
-use metadata::footprint::key_inode;
-use metadata::holders::{HOLDERS_LEVEL, undecided};
-use metadata::namespace::left_for_later;
-use metadata::op::{FsOp, LockKind, LockRange};
-use metadata::outcome::{Done, Errno, OpError};
-use metadata::publish::Publish;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::InodeId;
+use metadata::execute::namespace::left_for_later;
+use metadata::read::answer::orphans_held;
+use metadata::wire::footprint::key_inode;
+use metadata::wire::holders::{HOLDERS_LEVEL, undecided};
+use metadata::wire::op::{FsOp, LockKind, LockRange};
+use metadata::wire::outcome::{Done, Errno, OpError};
+use metadata::wire::publish::Publish;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::InodeId;
 use multicast::OrderState;
 use multicast::ids::{CommandId, SessionId};
 
@@ -221,5 +221,5 @@ fn fate(order: &OrderState, state: &impl Store, ino: InodeId) -> Option<Fate> {
 
 /// `None` if a fault has corrupted a row on the replica that is the first to apply the entry.
 fn read(order: &OrderState, state: &impl Store, op: &ReadOp) -> Option<ReadResult> {
-    metadata::answer::read(state, order.group(), op).ok()
+    metadata::read::answer::read(state, order.group(), op).ok()
 }

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};
 
-use metadata::footprint::key_inode;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, Outcome};
+use metadata::wire::footprint::key_inode;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Outcome};
 use multicast::command::{Footprint, Key, Mode};
 use multicast::ids::{CommandId, GroupId};
 

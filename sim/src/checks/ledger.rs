@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::Store;
-use metadata::codec;
-use metadata::compaction::Rewrite;
-use metadata::journal::Batch;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, Outcome};
-use metadata::read::{ReadOp, ReadResult};
-use metadata::types::{BlobId, InodeId};
+use metadata::wire::codec;
+use metadata::wire::compaction::Rewrite;
+use metadata::wire::journal::Batch;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::read::{ReadOp, ReadResult};
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::command::Command;
 use multicast::ids::{Ballot, CommandId, GroupId, LogIndex, SessionId};
 use multicast::record::Position;
@@ -179,14 +179,14 @@ pub struct Ledger {
 /// The key of a question.
 #[must_use]
 pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
-    let question = metadata::protocol::Request::Read {
+    let question = metadata::wire::protocol::Request::Read {
         group,
         session: SessionId(0),
         clock: multicast::ids::VectorClock::new(),
         linearizable: false,
         op: op.clone(),
     };
-    let bytes = codec::encode_to_node(&metadata::protocol::ToNode { request: 0, body: question });
+    let bytes = codec::encode_to_node(&metadata::wire::protocol::ToNode { request: 0, body: question });
     (group, bytes.to_vec())
 }
 
@@ -318,7 +318,7 @@ impl Ledger {
         }
         let op = entry_op.unwrap_or(op);
         for question in touched(&op, &outcome) {
-            if let Ok(answer) = metadata::answer::read(state, entry.group, &question) {
+            if let Ok(answer) = metadata::read::answer::read(state, entry.group, &question) {
                 let versions = self.versions.entry(query_key(entry.group, &question)).or_default();
                 if versions.last().is_none_or(|(_, last)| *last != answer) {
                     versions.push((entry.index, answer));

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use metadata::access::AccessChange;
-use metadata::compaction::Rewrite;
-use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::publish::Publish;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::access::AccessChange;
+use metadata::wire::compaction::Rewrite;
+use metadata::wire::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::publish::Publish;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use crate::replica::INLINE_BYTES_MAX;

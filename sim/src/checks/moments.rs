@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use metadata::history::{self, AsOf};
-use metadata::op::FsOp;
-use metadata::outcome::{Errno, OpError};
-use metadata::read::ReadResult;
-use metadata::{MemStore, answer};
+use metadata::MemStore;
+use metadata::read::answer;
+use metadata::rows::history::{self, AsOf};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::ReadResult;
 use multicast::Moment;
 use multicast::ids::{GroupId, SessionId};
 

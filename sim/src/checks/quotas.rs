@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use metadata::Store;
-use metadata::op::{FsOp, NewNode};
-use metadata::outcome::{Done, Outcome};
-use metadata::subvolume::{self, Account, Amount, Label, Ledger, LedgerChange};
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::subvolume::{self, Account, Amount, Label, Ledger, LedgerChange};
 use multicast::ids::GroupId;
 
 /// The newest rows of all subvolumes.

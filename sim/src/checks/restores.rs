@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use metadata::backup::{self, Target};
-use metadata::history::{self, AsOf};
+use metadata::rows::backup::{self, Target};
+use metadata::rows::history::{self, AsOf};
 use metadata::{MemStore, check};
 use multicast::Moment;
 use multicast::ids::GroupId;

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
-use metadata::op::{FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, Errno, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
-use metadata::{MemStore, codec};
+use metadata::MemStore;
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::{Applied, Change};

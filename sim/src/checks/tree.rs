@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, Content, FileKind, InodeId};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, Content, FileKind, InodeId};
 use metadata::{MemStore, Store};
 use multicast::ids::GroupId;
 
@@ -41,7 +41,7 @@ pub(super) fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
 
 fn read(stores: &BTreeMap<GroupId, impl Store>, home: GroupId, op: &ReadOp) -> Result<ReadAnswer, String> {
     let store = stores.get(&home).ok_or_else(|| format!("{home} has no primary"))?;
-    let answer = metadata::answer::read(store, home, op).map_err(|error| error.to_string())?;
+    let answer = metadata::read::answer::read(store, home, op).map_err(|error| error.to_string())?;
     answer.map_err(|error| format!("the final {op:?} in {home} failed: {error:?}"))
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use metadata::outcome::{Errno, OpError};
-use metadata::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
-use metadata::types::Attr;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::Attr;
 use multicast::ids::{GroupId, LogIndex};
 
 use super::ledger::{Ledger, all_names, query_key};

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client_core::journal::Loss;
-use metadata::codec::{decode_op, encode_op};
-use metadata::journal::{Batch, BatchOutcome, JournalEnd};
-use metadata::namespace::read;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, InodeId, NodeRef, TimeNs};
+use metadata::read::answer::read;
+use metadata::wire::codec::{decode_op, encode_op};
+use metadata::wire::journal::{Batch, BatchOutcome, JournalEnd};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, InodeId, NodeRef, TimeNs};
 use metadata::{MemStore, Namespace};
 use multicast::Contributions;
 use multicast::command::Command;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use client_core::journal::Position;
-use metadata::outcome::Outcome;
-use metadata::read::{ReadOp, ReadResult};
+use metadata::wire::outcome::Outcome;
+use metadata::wire::read::{ReadOp, ReadResult};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex, VectorClock};
 use sim_engine::{EventQueue, MS};

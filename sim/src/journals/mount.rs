@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use client_core::journal::{Journals, Position};
 use client_core::progress::Progress;
-use metadata::codec::encode_op;
-use metadata::op::FsOp;
-use metadata::outcome::Outcome;
-use metadata::types::{NodeRef, TimeNs};
+use metadata::wire::codec::encode_op;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Outcome;
+use metadata::wire::types::{NodeRef, TimeNs};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId};
 
@@ -148,7 +148,7 @@ impl World {
         }
         if is_batch && self.has(JournalBug::RepeatBatch) {
             self.mounts[mount].unanswered.remove(&id);
-            let op = metadata::codec::decode_op(&command.payload).map_err(|error| error.to_string())?;
+            let op = metadata::wire::codec::decode_op(&command.payload).map_err(|error| error.to_string())?;
             self.submit(mount, None, &op);
         } else {
             self.transmit(command);

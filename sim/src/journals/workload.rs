@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use client_core::journal::{Caller, Origin, Position, ReadStep, UpdateStep};
-use metadata::op::{Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
-use metadata::outcome::{Done, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::op::{Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
+use metadata::wire::outcome::{Done, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::{BUSY_NS, Checked, Event, GROUPS, JournalBug, MOUNTS, MS, World};
@@ -81,7 +81,7 @@ impl World {
                     self.handle(event)?;
                 }
             }
-            let found = metadata::namespace::read(
+            let found = metadata::read::answer::read(
                 &self.group(ROOT.home).store,
                 ROOT.home,
                 &ReadOp::Lookup { parent: ROOT.ino, name },

@@ -1,10 +1,10 @@
 //! Arbitrary values of any type that can be decoded, so that new requests are covered without a change here. Inodes
 //! and names are mostly ones that exist, or few requests would get past their first check.
 
-use metadata::codec;
-use metadata::op::FsOp;
-use metadata::read::ReadOp;
-use metadata::types::{BlobId, BlobRange};
+use metadata::wire::codec;
+use metadata::wire::op::FsOp;
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{BlobId, BlobRange};
 use multicast::Moment;
 use multicast::ids::SessionId;
 use serde::de::value::U32Deserializer;

@@ -7,17 +7,19 @@ mod arbitrary;
 mod volume;
 
 use clap::ValueEnum;
-use metadata::access::{
-    Access, Admission, Grant, Introduction, Owners, PathStep, Right, Secret, Tenant, Viewer, is_privileged,
+use metadata::Namespace;
+use metadata::read::answer::read_as;
+use metadata::read::viewer::Viewer;
+use metadata::wire::access::{
+    Access, Admission, Grant, Introduction, Owners, PathStep, Right, Secret, Tenant, is_privileged,
 };
-use metadata::answer::read_as;
-use metadata::journal::{Batch, LeaseRequest};
-use metadata::op::{FsOp, LockKind, LockRange};
-use metadata::outcome::Done;
-use metadata::protocol::{Request, ToNode};
-use metadata::read::{ReadOp, ReadResult};
-use metadata::types::{NodeRef, TimeNs};
-use metadata::{Namespace, codec};
+use metadata::wire::codec;
+use metadata::wire::journal::{Batch, LeaseRequest};
+use metadata::wire::op::{FsOp, LockKind, LockRange};
+use metadata::wire::outcome::Done;
+use metadata::wire::protocol::{Request, ToNode};
+use metadata::wire::read::{ReadOp, ReadResult};
+use metadata::wire::types::{NodeRef, TimeNs};
 use multicast::ids::VectorClock;
 use multicast::{Machine, Moment};
 use serde::{Deserialize, Serialize};

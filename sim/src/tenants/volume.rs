@@ -1,15 +1,17 @@
 //! Two groups without logs, with three subvolumes that each span both.
 
 use bytes::Bytes;
-use metadata::history::{CatalogChange, Retention};
-use metadata::journal::{Batch, LeaseRequest};
-use metadata::namespace::{Genesis, genesis, read};
-use metadata::op::{Change, FsOp, NewNode, WriteAt, XattrCondition};
-use metadata::outcome::{Done, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::subvolume::{Label, LedgerChange, Quota, ShareChange, Terms, Totals};
-use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
-use metadata::{MemStore, Namespace, Overlay, codec};
+use metadata::read::answer::read;
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::rows::history::{CatalogChange, Retention};
+use metadata::wire::codec;
+use metadata::wire::journal::{Batch, LeaseRequest};
+use metadata::wire::op::{Change, FsOp, NewNode, WriteAt, XattrCondition};
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::subvolume::{Label, LedgerChange, Quota, ShareChange, Terms, Totals};
+use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
+use metadata::{MemStore, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, SessionId, VectorClock};
 use multicast::{Contributions, Moment};

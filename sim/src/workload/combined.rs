@@ -2,13 +2,13 @@
 //! journals.
 
 use bytes::Bytes;
-use metadata::codec::encode_op;
-use metadata::journal::{Batch, Entry, LeaseRequest};
-use metadata::op::{Change, FsOp, SetAttr, WriteAt};
-use metadata::outcome::Done;
-use metadata::publish::{FinalAttributes, NewContent, Publish, Published, Replaced};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::codec::encode_op;
+use metadata::wire::journal::{Batch, Entry, LeaseRequest};
+use metadata::wire::op::{Change, FsOp, SetAttr, WriteAt};
+use metadata::wire::outcome::Done;
+use metadata::wire::publish::{FinalAttributes, NewContent, Publish, Published, Replaced};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use super::Application;
 

@@ -1,9 +1,9 @@
 //! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
 
-use metadata::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
-use metadata::op::FsOp;
-use metadata::outcome::OpError;
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::rows::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::OpError;
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 
 use super::{Application, TRIES_MAX};

@@ -2,7 +2,7 @@
 //! submits it.
 
 use clap::ValueEnum;
-use metadata::op::FsOp;
+use metadata::wire::op::FsOp;
 use serde::Serialize;
 
 use super::Application;

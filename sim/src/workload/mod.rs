@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use metadata::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition};
-use metadata::outcome::{Done, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, BlobId, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition};
+use metadata::wire::outcome::{Done, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, BlobId, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Level;
 use multicast::ids::GroupId;
 
@@ -200,7 +200,7 @@ impl Application {
             self.memory.borrow_mut().homes.insert(ino, elsewhere);
             home = elsewhere;
         }
-        Err(OpError::Errno(metadata::outcome::Errno::Busy))
+        Err(OpError::Errno(metadata::wire::outcome::Errno::Busy))
     }
 
     async fn lookup(&self, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
@@ -308,7 +308,7 @@ impl Application {
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
         let growth = op.growth();
         let Some(outcome) = self.submit(op).await else { return Attempt::Over(None) };
-        if let (Err(OpError::Errno(metadata::outcome::Errno::QuotaExceeded)), Some(growth)) = (&outcome, growth)
+        if let (Err(OpError::Errno(metadata::wire::outcome::Errno::QuotaExceeded)), Some(growth)) = (&outcome, growth)
             && self.fetch_room(growth).await
         {
             return Attempt::Again;

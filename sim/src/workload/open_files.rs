@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::op::{FsOp, LockKind, LockRange};
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::op::{FsOp, LockKind, LockRange};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::Application;

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use client_core::compaction::{Regions, Scope, plan};
-use metadata::access::AccessChange;
-use metadata::compaction::{Rewrite, Wear};
-use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
 use metadata::rows::Moves;
-use metadata::types::{BlobId, Content, FileKind};
+use metadata::wire::access::AccessChange;
+use metadata::wire::compaction::{Rewrite, Wear};
+use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, Content, FileKind};
 use multicast::ids::GroupId;
 
 use super::{Application, BLOB_BYTES, RetryHints, TRIES_MAX};

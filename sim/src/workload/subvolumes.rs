@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use metadata::op::{FsOp, NewNode};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{Amount, Label, LedgerChange, Quota, Rebalance, SUBVOLUME_LEVEL};
-use metadata::types::NodeRef;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::subvolume::{Amount, Label, LedgerChange, Quota, Rebalance, SUBVOLUME_LEVEL};
+use metadata::wire::types::NodeRef;
 use multicast::ids::GroupId;
 
 use super::Application;

@@ -16,7 +16,7 @@ use cluster::error::Result;
 use cluster::process;
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::ClientOptions;
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::UnfinishedStatus;
 

@@ -12,7 +12,7 @@ use admin::status::{
 use cluster::config::{Cluster, Region};
 use cluster::units::{ByteSize, TimeSpan};
 use indicatif::HumanBytes;
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::{MissingCopies, ReplicaRole, ScrubStatus};
 

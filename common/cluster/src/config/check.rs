@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use datastore::{BucketConfig, KeyId};
-use metadata::access::ACCESS_LEVEL;
+use metadata::wire::access::ACCESS_LEVEL;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 use toml::Spanned;

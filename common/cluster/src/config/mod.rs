@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use datastore::{BucketConfig, KeyId, Keyring, Owner};
-use metadata::subvolume::Label;
+use metadata::wire::subvolume::Label;
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::wan::Wan;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use metadata::access::Secret;
+use metadata::wire::access::Secret;
 
 use super::Cluster;
 use crate::error::{ErrorKind, Failure, OrKind, Result};

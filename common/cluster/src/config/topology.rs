@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
 use metadata::rows;
-use metadata::validate::TOPOLOGY_BYTES_MAX;
+use metadata::wire::validate::TOPOLOGY_BYTES_MAX;
 use multicast::Founded;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use net::Serial;

@@ -3,9 +3,10 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use metadata::namespace::{Genesis, genesis};
-use metadata::types::TimeNs;
-use metadata::{MemStore, Namespace, codec};
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::wire::codec;
+use metadata::wire::types::TimeNs;
+use metadata::{MemStore, Namespace};
 use multicast::Contributions;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use metadata::read::ReadOp;
-use metadata::types::{BlobId, InodeId};
-use metadata::{MemStore, Namespace, StoreMut, answer, check};
+use metadata::read::answer;
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{BlobId, InodeId};
+use metadata::{MemStore, Namespace, StoreMut, check};
 use multicast::ids::GroupId;
 
 fuzz_target!(|input: (Vec<(Vec<u8>, Vec<u8>)>, u64)| {

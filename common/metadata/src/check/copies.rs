@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 
 use super::{ROWS_AT_ONCE, ScanFact, Subject};
-use crate::copies::{self, BlobCopies, Direction, PendingCopy, Policy, RegionCopy};
 use crate::error::Error;
-use crate::rows::BlobRow;
-use crate::store::Store;
-use crate::{keys, rows};
+use crate::rows::store::Store;
+use crate::rows::{self, BlobRow, keys};
+use crate::wire::copies::{self, BlobCopies, Direction, PendingCopy, Policy, RegionCopy};
 
 /// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
 fn each<T: DeserializeOwned, S: Store + ?Sized>(

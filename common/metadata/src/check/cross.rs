@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{ScanFact, Subject, Violation};
 use crate::error::Error;
-use crate::subvolume::Label;
-use crate::types::{BlobId, Dirent, FileKind, InodeId};
+use crate::wire::subvolume::Label;
+use crate::wire::types::{BlobId, Dirent, FileKind, InodeId};
 
 /// The number of parts for facts about inodes, and again for facts about blobs.
 pub const PARTS: usize = 64;

@@ -6,19 +6,19 @@ use multicast::ids::{GroupId, SessionId};
 
 use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
-use crate::access::{Access, SessionOwner};
-use crate::compaction::Candidate;
 use crate::error::Error;
-use crate::history::past::Version;
-use crate::history::{self, Recorder};
+use crate::rows::history::past::Version;
+use crate::rows::history::{self, Recorder};
+use crate::rows::store::{Row, Store, stored_digest};
 use crate::rows::{
     self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
-    JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source,
+    JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source, keys,
 };
-use crate::store::{Row, Store, stored_digest};
-use crate::subvolume::{Account, Amount, Label, Ledger};
-use crate::types::{Attr, FileKind, InodeId};
-use crate::{copies, keys, validate};
+use crate::wire::access::{Access, SessionOwner};
+use crate::wire::compaction::Candidate;
+use crate::wire::subvolume::{Account, Amount, Label, Ledger};
+use crate::wire::types::{Attr, FileKind, InodeId};
+use crate::wire::{copies, validate};
 
 /// The decoded rows that belong to no inode.
 #[derive(Default)]
@@ -248,11 +248,11 @@ impl GroupRows {
             }
             _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
             keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
-            _ if key == keys::correction() => _ = rows::decode::<crate::file_time::Correction>(key, value)?,
+            _ if key == keys::correction() => _ = rows::decode::<crate::execute::file_time::Correction>(key, value)?,
             _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
             _ if key == keys::retention() => drop(rows::decode::<history::Retention>(key, value)?),
             _ if key == keys::catalog() => _ = rows::decode::<history::Catalog>(key, value)?,
-            _ if key == keys::backup() => drop(rows::decode::<crate::backup::Backup>(key, value)?),
+            _ if key == keys::backup() => drop(rows::decode::<crate::rows::backup::Backup>(key, value)?),
             _ if key == keys::index() => drop(rows::decode::<history::index::Index>(key, value)?),
             keys::NAME => _ = keys::fields_of_name(key)?,
             keys::TOUCHES => drop(history::index::decode_touches(key, value)?),
@@ -573,7 +573,8 @@ impl<'c> Window<'c> {
                     .filter(|lock| !self.common.closing.contains(&lock.session))
                     .copied()
                     .collect();
-                if !self.common.closing.contains(&lock.session) && crate::ops::conflict(&open, lock).is_some() {
+                if !self.common.closing.contains(&lock.session) && crate::execute::ops::conflict(&open, lock).is_some()
+                {
                     note(Subject::Inode(*ino), format!("inode {ino} has conflicting locks"));
                 }
             }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use crate::error::Error;
-use crate::keys;
-use crate::store::{Row, Store, row_hash};
+use crate::rows::keys;
+use crate::rows::store::{Row, Store, row_hash};
 
 /// The kinds whose keys continue with an inode's number.
 pub(super) const OF_INODES: [u8; 14] = [
@@ -117,8 +117,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::{MemStore, StoreMut};
-    use crate::types::InodeId;
+    use crate::rows::store::{MemStore, StoreMut};
+    use crate::wire::types::InodeId;
 
     proptest! {
         #[test]

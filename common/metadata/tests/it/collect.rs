@@ -1,12 +1,12 @@
 //! Blobs are deleted only when nothing refers to them and nothing will: the steps of a collector, and whoever comes
 //! between.
 
-use metadata::answer::garbage_after;
-use metadata::op::{Change, FsOp, RenameMode};
-use metadata::outcome::{Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::read::answer::garbage_after;
 use metadata::rows::Moves;
-use metadata::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use metadata::wire::op::{Change, FsOp, RenameMode};
+use metadata::wire::outcome::{Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::support::{Cluster, ROOT, name};
@@ -160,7 +160,7 @@ fn half_of_an_exchange_does_not_pass_for_a_whole_one() {
     };
     let execute = |cluster: &mut Cluster, group: u16| {
         let outcome = cluster.on(GroupId(group), |namespace| namespace.execute(TimeNs(5000), &command, &contributions));
-        assert!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok());
+        assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
     };
     execute(&mut cluster, 1);
     assert!(!in_use(&cluster, 0, 2).0 && !in_use(&cluster, 1, 2).0, "nothing refers to it at present");

@@ -1,13 +1,13 @@
 //! Tails, candidates and rewrites.
 
 use bytes::Bytes;
-use metadata::compaction::{self, Candidate, Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
-use metadata::copies::{Places, StoredBlob};
-use metadata::journal::{Batch, LeaseRequest};
-use metadata::op::{Change, FsOp, SetAttr};
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use metadata::wire::compaction::{self, Candidate, Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
+use metadata::wire::copies::{Places, StoredBlob};
+use metadata::wire::journal::{Batch, LeaseRequest};
+use metadata::wire::op::{Change, FsOp, SetAttr};
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, Level, SessionId};
 
 use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, name, write_op};
@@ -99,7 +99,7 @@ fn group_below_level_five_takes_no_tails_and_marks_no_files() {
             namespace.set_level(Level(4));
             namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
         });
-        assert_eq!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok(), is_taken);
+        assert_eq!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok(), is_taken);
     }
     assert_eq!(candidate(&cluster, file.home), None);
 }

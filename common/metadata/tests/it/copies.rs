@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::copies::{
+use metadata::execute::namespace::needs_ticks;
+use metadata::wire::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, Queue, StoredBlob,
 };
-use metadata::namespace::needs_ticks;
-use metadata::op::{Change, FsOp, SetAttr};
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, Content, NodeRef};
+use metadata::wire::op::{Change, FsOp, SetAttr};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, Content, NodeRef};
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
 
@@ -353,7 +353,7 @@ fn a_directory_gives_its_policy_to_new_inodes_also_in_another_group_and_no_listi
     let mut world = World::new();
     world.set_inode(ROOT, &[2]);
     world.cluster.submit(S, &FsOp::SetPlacement { dir: ROOT, placement: THERE }).unwrap();
-    let (node, home) = (metadata::op::NewNode::File, THERE);
+    let (node, home) = (metadata::wire::op::NewNode::File, THERE);
     let create = FsOp::Create { parent: ROOT, name: name("far"), node, mode: 0o644, uid: 0, gid: 0, home };
     let Ok(Done::Node { attr, .. }) = world.cluster.submit(S, &create) else { panic!() };
     world.files.push(NodeRef { ino: attr.ino, kind: attr.kind, home });
@@ -431,6 +431,6 @@ fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
     assert_eq!(reports.len(), BLOBS);
     let op = FsOp::Replicate { home: HERE, direction: EAST, reports, claim: None };
     world.cluster.submit(S, &op).unwrap();
-    let costs = [pending, state(&world) - without, metadata::codec::encode_op(&op).len()];
+    let costs = [pending, state(&world) - without, metadata::wire::codec::encode_op(&op).len()];
     assert_eq!(costs.map(|bytes| bytes / BLOBS), [79, 24, 16]);
 }

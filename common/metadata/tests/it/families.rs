@@ -1,13 +1,13 @@
 //! The edges of each family of operations, one by one.
 
 use bytes::Bytes;
-use metadata::footprint::{key_births, key_home, key_inode};
-use metadata::op::{
+use metadata::wire::footprint::{key_births, key_home, key_inode};
+use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{
     BlobId, BlobRange, Content, Extent, FILE_BYTES_MAX, FileKind, InodeId, LINKS_MAX, NodeRef, TimeNs,
 };
 use multicast::Contributions;
@@ -258,7 +258,7 @@ mod create {
             .collect();
         let now = TimeNs(5000);
         let outcome = cluster.on(GroupId(0), |namespace| namespace.execute(now, &command, &contributions));
-        let attr = node_of(&metadata::codec::decode_outcome(&outcome).unwrap());
+        let attr = node_of(&metadata::wire::codec::decode_outcome(&outcome).unwrap());
         let born = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
         // The name is there, the inode not yet: a reader that knows of the command waits for it ...
         let ask = ReadOp::GetAttr { ino: born.ino };
@@ -300,7 +300,7 @@ mod create {
             let outcome = cluster
                 .on(group, |namespace| multicast::Machine::execute(namespace, &context, &command, &contributions));
             cluster.stores = stores;
-            metadata::codec::decode_outcome(&outcome).unwrap().unwrap().directories().to_vec()
+            metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap().directories().to_vec()
         };
         let exact = told(&mut cluster, 0, false);
         assert_eq!((exact.len(), exact[0].ino, exact[0].size, exact[0].nlink), (1, dir.ino, 1, 3));
@@ -316,7 +316,7 @@ mod create {
     #[test]
     fn births_in_one_shard_conflict() {
         let op = |entry: &str| create_op(ROOT, entry, NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
-        let shard = metadata::birth::BirthShard::of_name(ROOT.ino, b"a");
+        let shard = metadata::wire::birth::BirthShard::of_name(ROOT.ino, b"a");
         let keys = op("a").destinations()[1].footprint.clone();
         assert_eq!(keys[..], [(key_births(GroupId(1), shard), multicast::command::Mode::Write)]);
     }
@@ -335,8 +335,8 @@ mod create {
 /// Access control lists: mode and list follow each other.
 mod lists {
     use crate::support::model::list;
-    use metadata::acl::{ACCESS, DEFAULT};
-    use metadata::op::UNMASKED;
+    use metadata::wire::acl::{ACCESS, DEFAULT};
+    use metadata::wire::op::UNMASKED;
     use multicast::Level;
 
     use super::*;
@@ -396,7 +396,7 @@ mod lists {
                 namespace.set_level(Level::FIRST);
                 namespace.execute(TimeNs(5000), &command, &multicast::Contributions::new())
             });
-            metadata::codec::decode_outcome(&outcome).unwrap()
+            metadata::wire::codec::decode_outcome(&outcome).unwrap()
         };
         assert_eq!(node_of(&submit(&set(file, ACCESS, &[7, 7, 7, 7, 7]))).mode, 0o644, "an attribute like others");
         assert_eq!(node_of(&submit(&set(ROOT, DEFAULT, &[7, 0, 0]))).mode, 0o755);
@@ -406,7 +406,7 @@ mod lists {
             FsOp::Accessed { home: GroupId(0), files: vec![(file.ino, TimeNs(0))] },
             FsOp::SetTopology { after: 0, document: name("{}") },
             FsOp::SetData { home: GroupId(0), regions: vec![1] },
-            FsOp::SetInodeData { node: file, policy: metadata::copies::InodePolicy::default(), from: 0 },
+            FsOp::SetInodeData { node: file, policy: metadata::wire::copies::InodePolicy::default(), from: 0 },
             FsOp::Missing { home: GroupId(0), region: 1, blobs: Vec::new() },
             FsOp::Compacted { home: GroupId(0), files: Vec::new() },
             write_op(file, vec![Change::Tail { offset: 0, bytes: name("x") }]),
@@ -822,7 +822,7 @@ mod renames {
             };
             let execute = |cluster: &mut Cluster, command: &Command, group, parts: &Contributions| {
                 let outcome = cluster.on(group, |namespace| namespace.execute(TimeNs(5000), command, parts));
-                metadata::codec::decode_outcome(&outcome).unwrap().unwrap();
+                metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap();
             };
             let first = [names, home].into_iter().map(|group| contribute(&mut cluster, &within, group)).collect();
             execute(&mut cluster, &within, names, &first);
@@ -1508,7 +1508,7 @@ mod steps {
         let blocks = cluster.attr(cut).allocated;
         cluster.on(GroupId(0), |namespace| namespace.tick());
         assert!(cluster.attr(cut).allocated < blocks);
-        let told = cluster.changes[&GroupId(0)].keys.contains(&metadata::footprint::key_inode(cut.ino));
+        let told = cluster.changes[&GroupId(0)].keys.contains(&metadata::wire::footprint::key_inode(cut.ino));
         assert!(told, "the inode's cached attributes are invalidated");
         cluster.check();
         assert_eq!(
@@ -1548,7 +1548,7 @@ mod steps {
             cluster.on(GroupId(0), |namespace| namespace.tick());
             for group in groups {
                 let outcome = cluster.on(group, |namespace| namespace.execute(TimeNs(9000), &command, &contributions));
-                assert!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok());
+                assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
             }
             cluster.check();
         }

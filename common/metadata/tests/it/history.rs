@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use metadata::backup::{self, Target};
-use metadata::history::index::Touched;
-use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
-use metadata::op::{Change, FsOp, NewNode, SetAttr};
-use metadata::outcome::{Done, Errno, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use metadata::rows::backup::{self, Target};
+use metadata::rows::history::index::Touched;
+use metadata::rows::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
+use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
+use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{BlobId, BlobRange, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
 use multicast::{Contributions, Moment, Time};
 use proptest::prelude::*;
@@ -55,7 +55,7 @@ fn prune(cluster: &mut Cluster) {
     distribute(cluster);
     beat_after(cluster, 1);
     for group in cluster.groups() {
-        while metadata::namespace::needs_ticks(&cluster.stores[&group], |_| false).unwrap() {
+        while metadata::execute::namespace::needs_ticks(&cluster.stores[&group], |_| false).unwrap() {
             cluster.on(group, |namespace| namespace.tick());
         }
     }
@@ -217,7 +217,7 @@ proptest! {
         prune(&mut cluster);
         cluster.check();
         for store in cluster.stores.values() {
-            prop_assert!(!metadata::history::needs_beats(store).unwrap());
+            prop_assert!(!metadata::rows::history::needs_beats(store).unwrap());
             prop_assert!(store.rows().all(|(key, _)| !(0x31..=0x33).contains(&key[0])), "the index is left");
         }
     }

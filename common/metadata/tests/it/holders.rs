@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use metadata::codec::{decode_outcome, encode_decision};
-use metadata::footprint::key_inode;
-use metadata::holders::{Decision, HOLDERS_LEVEL, undecided};
-use metadata::namespace::{left_for_later, needs_ticks};
-use metadata::op::{Change, FsOp, NewNode, SetAttr};
-use metadata::outcome::Outcome;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, NodeRef};
+use metadata::execute::namespace::{left_for_later, needs_ticks};
+use metadata::wire::codec::{decode_outcome, encode_decision};
+use metadata::wire::footprint::key_inode;
+use metadata::wire::holders::{Decision, HOLDERS_LEVEL, undecided};
+use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
+use metadata::wire::outcome::Outcome;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, NodeRef};
 use metadata::{Changes, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
@@ -100,7 +100,7 @@ impl Logged {
         for group in [HOME, FAR] {
             contributions.insert(group, self.cluster.clone().on(group, |namespace| namespace.contribute(command)));
         }
-        let now = metadata::types::TimeNs(20_000);
+        let now = metadata::wire::types::TimeNs(20_000);
         self.cluster.on(FAR, |namespace| namespace.execute(now, command, &contributions));
         let value = contributions.get(FAR).unwrap().clone();
         let far = Contribution { value, index: LogIndex(1), depends_on: Arc::default() };

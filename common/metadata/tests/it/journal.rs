@@ -1,12 +1,12 @@
 //! The group's side of journals: leases, batches, recalls and revocation.
 
-use metadata::codec::encode_op;
-use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
-use metadata::leased_copy::LeasedCopy;
-use metadata::op::{Change, FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, Errno, OpError, Outcome};
-use metadata::read::ReadOp;
-use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
+use metadata::execute::leased_copy::LeasedCopy;
+use metadata::wire::codec::encode_op;
+use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
+use metadata::wire::op::{Change, FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, Level, SessionId};
 
 use crate::support::{Cluster, ROOT, create_op, name, node_of, write_op};
@@ -237,5 +237,5 @@ fn a_group_below_level_three_knows_no_batches() {
         namespace.set_level(Level(2));
         namespace.execute(TimeNs(9), &command, &multicast::Contributions::new())
     });
-    assert_eq!(metadata::codec::decode_outcome(&outcome).unwrap(), Err(OpError::Errno(Errno::Malformed)));
+    assert_eq!(metadata::wire::codec::decode_outcome(&outcome).unwrap(), Err(OpError::Errno(Errno::Malformed)));
 }

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
@@ -199,8 +199,8 @@ impl World {
                         ino: node_ref.ino,
                         owner: 99,
                         flock,
-                        range: metadata::op::LockRange { start: at as u64, end },
-                        kind: metadata::op::LockKind::Write,
+                        range: metadata::wire::op::LockRange { start: at as u64, end },
+                        kind: metadata::wire::op::LockKind::Write,
                         session: SessionId(99),
                     };
                     let Ok(ReadAnswer::Lock(found)) = self.cluster.read(node_ref.home, &op) else { panic!() };
@@ -225,7 +225,7 @@ struct Pending {
     now: i64,
     expected: Expected,
     contributions: BTreeMap<GroupId, bytes::Bytes>,
-    outcomes: BTreeMap<GroupId, metadata::outcome::Outcome>,
+    outcomes: BTreeMap<GroupId, metadata::wire::outcome::Outcome>,
 }
 
 impl Concurrent {
@@ -267,10 +267,10 @@ impl Concurrent {
         if let std::collections::btree_map::Entry::Vacant(entry) = pending.contributions.entry(group) {
             entry.insert(cluster.on(group, |namespace| namespace.contribute(&pending.command)));
         } else if pending.contributions.len() == groups.len() && !pending.outcomes.contains_key(&group) {
-            let now = metadata::types::TimeNs(pending.now);
+            let now = metadata::wire::types::TimeNs(pending.now);
             let (command, contributions) = (&pending.command, &pending.contributions.clone().into_iter().collect());
             let outcome = cluster.on(group, |namespace| namespace.execute(now, command, contributions));
-            let mut outcome = metadata::codec::decode_outcome(&outcome).unwrap();
+            let mut outcome = metadata::wire::codec::decode_outcome(&outcome).unwrap();
             // Others may have changed those of other groups since they were told of.
             for attr in support::take_directories(&mut outcome).into_iter().filter(|attr| attr.home == group) {
                 let node = NodeRef { ino: attr.ino, kind: attr.kind, home: group };
@@ -405,10 +405,10 @@ fn label(debug: &str) -> String {
     debug.chars().take_while(|letter| letter.is_alphabetic()).collect()
 }
 
-fn result_label(outcome: &metadata::outcome::Outcome) -> String {
+fn result_label(outcome: &metadata::wire::outcome::Outcome) -> String {
     match outcome {
         Ok(_) => "done".to_owned(),
-        Err(metadata::outcome::OpError::Errno(errno)) => label(&format!("{errno:?}")),
+        Err(metadata::wire::outcome::OpError::Errno(errno)) => label(&format!("{errno:?}")),
         Err(error) => label(&format!("{error:?}")),
     }
 }

@@ -1,10 +1,10 @@
 //! Conditional replacement of whole files, and listings by name.
 
-use metadata::op::{Change, FsOp};
-use metadata::outcome::{Errno, Fact, OpError};
-use metadata::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, Stamp, unstamp};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::NodeRef;
+use metadata::wire::op::{Change, FsOp};
+use metadata::wire::outcome::{Errno, Fact, OpError};
+use metadata::wire::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, Stamp, unstamp};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::NodeRef;
 use multicast::ids::{GroupId, SessionId};
 
 use crate::support::{Cluster, ROOT, name, node_of};
@@ -31,7 +31,12 @@ fn publish(replaced: Option<(NodeRef, u64)>, file: Option<Published>) -> FsOp {
     FsOp::Publish(Publish { parent: ROOT, name: name("f"), replaced, file })
 }
 
-fn sorted(cluster: &Cluster, prefix: &str, from: &str, limit: u32) -> (Vec<metadata::publish::SortedEntry>, bool) {
+fn sorted(
+    cluster: &Cluster,
+    prefix: &str,
+    from: &str,
+    limit: u32,
+) -> (Vec<metadata::wire::publish::SortedEntry>, bool) {
     let op = ReadOp::Sorted {
         dir: ROOT.ino,
         page: Box::new(PageRequest { prefix: name(prefix), from: name(from), limit, xattr: name("user.a") }),

@@ -4,9 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::error::Error;
-use metadata::op::{Change, FsOp, NewNode};
-use metadata::store::{DigestCheck, Row, row_hash, stored_digest};
-use metadata::types::TimeNs;
+use metadata::rows::store::{DigestCheck, Row, row_hash, stored_digest};
+use metadata::wire::op::{Change, FsOp, NewNode};
+use metadata::wire::types::TimeNs;
 use metadata::{MemStore, Namespace, Overlay, Store, StoreMut};
 use multicast::Contributions;
 use multicast::ids::{GroupId, SessionId};
@@ -218,7 +218,7 @@ fn failing_store_is_told_and_never_answered_over() {
         match namespace.failure() {
             Some(error) => assert_eq!(*error, Error::StoreFailed("the disk is on fire".into())),
             None => {
-                assert!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok());
+                assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
                 succeeded = true;
             }
         }
@@ -262,7 +262,7 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
         let base = Noting { store: cluster.stores[&GroupId(0)].clone(), missed: RefCell::default() };
         let mut namespace = Namespace::open(GroupId(0), Overlay::new(&base).unwrap()).unwrap();
         let outcome = namespace.execute(TimeNs(9), &command, &Contributions::new());
-        assert!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok());
+        assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
         base.missed.into_inner()
     };
     let create = support::create_op(ROOT, "f", NewNode::File, GroupId(0));

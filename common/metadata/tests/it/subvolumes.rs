@@ -1,11 +1,11 @@
 //! Subvolumes: their borders, and quotas that are exact over groups.
 
-use metadata::codec::encode_op;
-use metadata::journal::{Batch, Entry, LeaseRequest};
-use metadata::op::{Change, FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, Errno, OpError, Outcome};
-use metadata::subvolume::{self, Account, Amount, Label, LedgerChange, Quota, Rebalance};
-use metadata::types::{NodeRef, TimeNs};
+use metadata::wire::codec::encode_op;
+use metadata::wire::journal::{Batch, Entry, LeaseRequest};
+use metadata::wire::op::{Change, FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
+use metadata::wire::subvolume::{self, Account, Amount, Label, LedgerChange, Quota, Rebalance};
+use metadata::wire::types::{NodeRef, TimeNs};
 use metadata::{Overlay, Store, StoreMut};
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;

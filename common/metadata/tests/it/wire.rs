@@ -3,38 +3,38 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use metadata::access::{
+use metadata::execute::namespace::left_for_later;
+use metadata::rows::Source;
+use metadata::rows::backup::Backup;
+use metadata::rows::history::index::{Touched, TouchedPage};
+use metadata::rows::history::{Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot};
+use metadata::rows::store::stored_digest;
+use metadata::wire::access::{
     Access, AccessChange, Denial, Grant, Introduction, KeyVersion, Owners, PathStep, Right, Secret, Tenant, Token,
     Voucher,
 };
-use metadata::backup::Backup;
-use metadata::codec::{
+use metadata::wire::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
 };
-use metadata::compaction::{Found, Layout, MovedRange, Rewrite, StoredPiece, Wear};
-use metadata::copies::{
+use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, StoredPiece, Wear};
+use metadata::wire::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
     QueueHead, StoredBlob,
 };
-use metadata::history::index::{Touched, TouchedPage};
-use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot};
-use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
-use metadata::namespace::left_for_later;
-use metadata::op::{
+use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
+use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
-use metadata::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::protocol::{Event, Executed, Position, Reply, Request, ToClient, ToNode};
-use metadata::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, SortedEntry};
-use metadata::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::rows::Source;
-use metadata::store::stored_digest;
-use metadata::subvolume::{
+use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::protocol::{Event, Executed, Position, Reply, Request, ToClient, ToNode};
+use metadata::wire::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, SortedEntry};
+use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::wire::subvolume::{
     Account, Amount, Label, Ledger, LedgerChange, Quota, ShareChange, SubvolumeStatus, Terms, Totals,
 };
-use metadata::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Moment;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -542,7 +542,7 @@ fn requests() -> Vec<Request> {
     requests.extend(operations().into_iter().map(Request::Operate));
     requests.push(Request::Open(vec![InodeId(300)]));
     let through = vec![(group, LogIndex(9))];
-    requests.push(Request::Holding(metadata::protocol::Holding { session, through, open: vec![InodeId(300)] }));
+    requests.push(Request::Holding(metadata::wire::protocol::Holding { session, through, open: vec![InodeId(300)] }));
     requests
 }
 
@@ -733,7 +733,10 @@ fn golden() -> String {
     line("rows", &rows_digest().to_be_bytes());
     line("rows-of-steps", &step_rows_digest().to_be_bytes());
     let (through, silent, inodes) = (LogIndex(9), vec![SessionId(7)], vec![(InodeId(300), vec![SessionId(8)])]);
-    line("decision", &metadata::codec::encode_decision(&metadata::holders::Decision { through, silent, inodes }));
+    line(
+        "decision",
+        &metadata::wire::codec::encode_decision(&metadata::wire::holders::Decision { through, silent, inodes }),
+    );
     for bytes in access_formats() {
         writeln!(text, "access {}", hex(&bytes)).unwrap();
     }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, InodeId};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, InodeId};
 use multicast::command::Key;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;

@@ -1,6 +1,6 @@
 //! Cached readdir pages: listing a directory again needs no request until one of its entries changes.
 //!
-//! Every change of an entry touches its directory's key (see [`metadata::footprint`]), and a client that has read a
+//! Every change of an entry touches its directory's key (see [`metadata::wire::footprint`]), and a client that has read a
 //! page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are cached
 //! its entries are unchanged. Only consecutive pages from the start of a directory are cached.
 //!
@@ -9,9 +9,9 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use metadata::footprint::{key_dirent, key_inode};
-use metadata::read::ListEntry;
-use metadata::types::InodeId;
+use metadata::wire::footprint::{key_dirent, key_inode};
+use metadata::wire::read::ListEntry;
+use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use metadata::types::{FileKind, NodeRef};
+use metadata::wire::types::{FileKind, NodeRef};
 use proptest::prelude::*;
 
 use super::*;
@@ -241,7 +241,7 @@ fn what_a_former_stream_brings_late_neither_fills_nor_moves_the_new_one() {
 }
 
 fn directory(version: u64) -> Attr {
-    let time = metadata::types::TimeNs(1);
+    let time = metadata::wire::types::TimeNs(1);
     Attr {
         ino: DIR,
         kind: FileKind::Directory,

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
-use metadata::op::FsOp;
-use metadata::protocol::Position;
+use metadata::wire::op::FsOp;
+use metadata::wire::protocol::Position;
 use multicast::ids::{LogIndex, SessionId};
 
 use super::*;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
-use metadata::history::index::Touched;
-use metadata::outcome::{Errno, OpError};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::rows::history::index::Touched;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::GroupId;
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use metadata::answer::ENTRIES_MAX;
-use metadata::history::index::{SCAN, Touched};
-use metadata::outcome::{Errno, OpError};
-use metadata::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::read::answer::ENTRIES_MAX;
+use metadata::rows::history::index::{SCAN, Touched};
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::GroupId;
 
@@ -251,8 +251,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use futures::FutureExt;
     use futures::future::{BoxFuture, ready};
-    use metadata::history::index::TouchedPage;
-    use metadata::read::ReadResult;
+    use metadata::rows::history::index::TouchedPage;
+    use metadata::wire::read::ReadResult;
 
     use super::*;
 

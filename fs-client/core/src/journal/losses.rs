@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use metadata::codec::decode_op;
-use metadata::op::FsOp;
-use metadata::types::{BlobId, InodeId};
+use metadata::wire::codec::decode_op;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 
 use super::running::Uncommitted;

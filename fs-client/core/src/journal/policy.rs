@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metadata::journal::LeaseRequest;
-use metadata::op::FsOp;
-use metadata::types::InodeId;
+use metadata::wire::journal::LeaseRequest;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::InodeId;
 
 /// An inode that was refused is not requested again for so long: each refusal costs a round trip.
 const AVOID: Duration = Duration::from_secs(2);

@@ -4,14 +4,14 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use metadata::codec::encode_op;
-use metadata::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest, REQUESTS_MAX};
-use metadata::leased_copy::LeasedCopy;
-use metadata::op::FsOp;
-use metadata::outcome::{Done, Outcome};
-use metadata::read::ReadOp;
-use metadata::subvolume::{ENTRY_GROWTH_MAX, JOURNAL_ROOM};
-use metadata::types::{Attr, BlobId, InodeId, TimeNs};
+use metadata::execute::leased_copy::LeasedCopy;
+use metadata::wire::codec::encode_op;
+use metadata::wire::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest, REQUESTS_MAX};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Outcome};
+use metadata::wire::read::ReadOp;
+use metadata::wire::subvolume::{ENTRY_GROWTH_MAX, JOURNAL_ROOM};
+use metadata::wire::types::{Attr, BlobId, InodeId, TimeNs};
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 

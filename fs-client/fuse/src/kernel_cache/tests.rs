@@ -4,9 +4,9 @@ use std::os::fd::OwnedFd;
 
 use fs_client::testing::{MemCluster, MemVolume};
 use fs_client::volume::Volume;
-use metadata::op::{FsOp, NewNode};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::NodeRef;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::NodeRef;
 use multicast::ids::LogIndex;
 use rustix::fs::{OFlags, fcntl_setfl};
 
@@ -34,7 +34,7 @@ impl Kernel {
         let (heard, told) = std::io::pipe().unwrap();
         fcntl_setfl(&heard, OFlags::NONBLOCK).unwrap();
         let caches = KernelCaches::new(mode, volume.cache().clone());
-        caches.start(Device::of(&told, metadata::types::InodeId::ROOT).unwrap()).unwrap();
+        caches.start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap()).unwrap();
         Kernel { caches, heard: heard.into(), volume, cluster }
     }
 
@@ -176,7 +176,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         let (heard, told) = std::io::pipe().unwrap();
         fcntl_setfl(&heard, OFlags::NONBLOCK).unwrap();
         let caches = KernelCaches::new(KernelCache::Attributes, MemCluster::new(1).client().cache().clone());
-        caches.start(Device::of(&told, metadata::types::InodeId::ROOT).unwrap()).unwrap();
+        caches.start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap()).unwrap();
         // Full, so whoever tells something waits.
         fcntl_setfl(&told, OFlags::NONBLOCK).unwrap();
         while rustix::io::write(&told, &[0; 40]).is_ok() {}

@@ -2,7 +2,7 @@
 
 use std::io::PipeReader;
 
-use metadata::types::FileKind;
+use metadata::wire::types::FileKind;
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::*;
@@ -18,7 +18,7 @@ fn place(name: &str) -> Place<'_> {
 fn start() -> (Arc<NameLeases>, PipeReader) {
     let (heard, told) = std::io::pipe().unwrap();
     fcntl_setfl(&heard, OFlags::NONBLOCK).unwrap();
-    (NameLeases::new(Device::of(&told, metadata::types::InodeId::ROOT).unwrap(), Handle::current()), heard)
+    (NameLeases::new(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap(), Handle::current()), heard)
 }
 
 /// The names, of one letter each, that were expired since this was last asked.

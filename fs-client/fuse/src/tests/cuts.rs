@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use fs_client::fs::{CreateOutcome, NewEntry};
-use metadata::op::NewNode;
-use metadata::types::{FileKind, NodeRef};
+use metadata::wire::op::NewNode;
+use metadata::wire::types::{FileKind, NodeRef};
 use multicast::ids::GroupId;
 use rustix::fs::{FlockOperation, flock};
 

@@ -66,7 +66,7 @@ fn stale_name_is_not_used_while_a_waiting_request_holds_its_directory() {
     }
     fixture.cluster.mute.store(false, Ordering::Relaxed);
     let dir = fixture.mounts[1].fs.table().directory(InodeId(fs::metadata(fixture.path(1, "d")).unwrap().ino()));
-    let (from, to, mode) = ("f".into(), "g".into(), metadata::op::RenameMode::Replace);
+    let (from, to, mode) = ("f".into(), "g".into(), metadata::wire::op::RenameMode::Replace);
     fixture.runtime.block_on(fixture.mounts[1].fs.names().rename((dir, &from), (dir, &to), mode)).unwrap();
     let is_gone = !fixture.path(0, "d/f").exists();
     waiting.kill().unwrap();

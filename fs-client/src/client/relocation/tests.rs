@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
-use metadata::op::{NewNode, RenameMode};
-use metadata::types::Attr;
+use metadata::wire::op::{NewNode, RenameMode};
+use metadata::wire::types::Attr;
 
 use super::*;
 use crate::fs::{CreateOutcome, NewEntry};

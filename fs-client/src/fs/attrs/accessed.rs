@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use metadata::op::FsOp;
-use metadata::types::{Attr, FileKind, InodeId, TimeNs};
+use metadata::wire::op::FsOp;
+use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Level;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
@@ -101,7 +101,7 @@ pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
 
 #[cfg(test)]
 mod tests {
-    use metadata::types::NodeRef;
+    use metadata::wire::types::NodeRef;
 
     use super::*;
 

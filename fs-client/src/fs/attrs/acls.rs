@@ -2,9 +2,9 @@
 //! directory has no default ACL, and clears the set-group-id bit where chmod(2) would.
 
 use bytes::Bytes;
-use metadata::acl::{self, ACL_LEVEL};
-use metadata::op::{NewNode, SetAttr, UNMASKED};
-use metadata::types::{Attr, NodeRef};
+use metadata::wire::acl::{self, ACL_LEVEL};
+use metadata::wire::op::{NewNode, SetAttr, UNMASKED};
+use metadata::wire::types::{Attr, NodeRef};
 
 use super::Attrs;
 use crate::errno::Errno;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metadata::types::{Attr, InodeId};
+use metadata::wire::types::{Attr, InodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

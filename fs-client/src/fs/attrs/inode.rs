@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use metadata::op::{FsOp, SetAttr, SetTime, XattrCondition};
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::op::{FsOp, SetAttr, SetTime, XattrCondition};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Level;
 
 use super::Attrs;

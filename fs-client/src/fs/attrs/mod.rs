@@ -10,7 +10,7 @@ pub(super) mod usage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::subvolume::{Account, Label};
+use metadata::wire::subvolume::{Account, Label};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::watch;

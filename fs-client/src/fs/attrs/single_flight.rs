@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use metadata::types::{Attr, InodeId, NodeRef};
+use metadata::wire::types::{Attr, InodeId, NodeRef};
 use multicast::ids::LogIndex;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -97,7 +97,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
-    use metadata::types::FileKind;
+    use metadata::wire::types::FileKind;
     use multicast::ids::{GroupId, VectorClock};
 
     use super::*;

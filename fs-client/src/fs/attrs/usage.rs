@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{Account, Label, Quota};
-use metadata::types::NodeRef;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::subvolume::{Account, Label, Quota};
+use metadata::wire::types::NodeRef;
 use multicast::ids::GroupId;
 
 use super::Attrs;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use metadata::op::LockRange;
-use metadata::types::InodeId;
+use metadata::wire::op::LockRange;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

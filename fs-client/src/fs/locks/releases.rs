@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

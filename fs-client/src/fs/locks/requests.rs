@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use metadata::op::{FsOp, LockKind, LockRange};
-use metadata::outcome::OpError;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::op::{FsOp, LockKind, LockRange};
+use metadata::wire::outcome::OpError;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::ids::SessionId;
 use tokio::runtime::Handle;
 
@@ -224,7 +224,7 @@ impl Locks<'_> {
                 Err(OpError::LockHeld { range, .. }) => {
                     return Err(LockError::Conflict { may_be_closed: range == WHOLE });
                 }
-                Err(OpError::Errno(metadata::outcome::Errno::Locked)) => {
+                Err(OpError::Errno(metadata::wire::outcome::Errno::Locked)) => {
                     return Err(LockError::Conflict { may_be_closed: false });
                 }
                 Err(error) => facts.learn(&self.fs.table, error).await?,
@@ -359,8 +359,8 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use bytes::Bytes;
-    use metadata::op::NewNode;
-    use metadata::types::FileKind;
+    use metadata::wire::op::NewNode;
+    use metadata::wire::types::FileKind;
     use multicast::ids::GroupId;
 
     use super::*;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use client_core::cache::pages::Page;
 use client_core::walk::Demand;
-use metadata::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef, SYMLINK_BYTES_MAX};
+use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef, SYMLINK_BYTES_MAX};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use metadata::op::{Ancestor, FsOp, NewNode, RenameMode};
-use metadata::outcome::{Done, OpError};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, Dirent, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
+use metadata::wire::op::{Ancestor, FsOp, NewNode, RenameMode};
+use metadata::wire::outcome::{Done, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
 use multicast::Level;
 use multicast::ids::GroupId;
 

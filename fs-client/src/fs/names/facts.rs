@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use metadata::outcome::{Fact, OpError};
-use metadata::types::{BlobId, Dirent, InodeId, NodeRef};
+use metadata::wire::outcome::{Fact, OpError};
+use metadata::wire::types::{BlobId, Dirent, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use crate::errno::Errno;

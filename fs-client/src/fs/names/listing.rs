@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use client_core::listings::ASKED_MAX;
-use metadata::read::ReadOp;
-use metadata::types::NodeRef;
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::NodeRef;
 
 use super::Names;
 

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::Level;
 
 use super::Names;

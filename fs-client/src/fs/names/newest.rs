@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use metadata::outcome::OpError;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
+use metadata::wire::outcome::OpError;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 

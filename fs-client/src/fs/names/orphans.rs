@@ -5,8 +5,8 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::op::FsOp;
-use metadata::types::InodeId;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use tokio::sync::watch;
 use tokio::time::Instant;

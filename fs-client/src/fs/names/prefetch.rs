@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use client_core::content::Source;
 use client_core::walk::{Chunk, Demand, WalkDetector};
-use metadata::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -176,7 +176,7 @@ mod tests {
 
     use std::sync::Arc;
 
-    use metadata::op::NewNode;
+    use metadata::wire::op::NewNode;
 
     use super::*;
     use crate::config::ClientConfig;

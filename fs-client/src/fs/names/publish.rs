@@ -1,10 +1,10 @@
 //! Replaces or removes the target of a name under a condition.
 
 use bytes::Bytes;
-use metadata::op::FsOp;
-use metadata::outcome::Done;
-use metadata::publish::{Publish, Published, Replaced};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::publish::{Publish, Published, Replaced};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 
 use super::Names;
 use super::entries::gone_or_across;

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::types::{InodeId, NodeRef};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

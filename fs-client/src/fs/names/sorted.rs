@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::publish::{PageRequest, SortedEntry};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, NodeRef};
+use metadata::wire::publish::{PageRequest, SortedEntry};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, NodeRef};
 
 use super::Names;
 use super::entries::gone;

@@ -8,8 +8,8 @@ use client_core::content::{FileMap, Piece, Source};
 use client_core::scan::{ENTRIES_MAX, Room, ScanDetector, Sibling};
 use datastore::{BlobRef, BlobStore};
 use futures::StreamExt;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{InodeId, NodeRef};
 use parking_lot::Mutex;
 
 use super::Reads;

@@ -11,9 +11,9 @@ use client_core::walk::Demand;
 use datastore::BlobRef;
 use futures::future::{BoxFuture, Either};
 use futures::{StreamExt, TryStreamExt};
-use metadata::copies::StoredBlob;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
 
 use super::Reads;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use client_core::content::Source;
 use datastore::{BlobRef, Warm};
 use futures::StreamExt;
-use metadata::types::{FILE_BYTES_MAX, NodeRef};
+use metadata::wire::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::Reads;
 use crate::Warmed;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use metadata::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
+use metadata::wire::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::Writes;
 use super::buffer::WriteBuffer;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
+use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 
 const BLOB_LEN: usize = BLOB_BYTES_MAX as usize;
 /// A segment that has grown to this length will probably fill a blob: room for one is taken at once.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use tokio::task::JoinHandle;
 
 use super::Writes;

@@ -1,4 +1,4 @@
-//! A mount's part in [data policies](metadata::copies): `close` and `fsync` of a file whose policy says `sync` wait for
+//! A mount's part in [data policies](metadata::wire::copies): `close` and `fsync` of a file whose policy says `sync` wait for
 //! other regions, and new blobs go to a region of the policy while the local bucket fails.
 //!
 //! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are
@@ -13,11 +13,13 @@ use bytes::Bytes;
 use datastore::{BlobStore, Fallback, Region};
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
-use metadata::copies::{COPIES_LEVEL, CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
-use metadata::op::{Change, FsOp};
-use metadata::outcome::Done;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, BlobId, InodeId, NodeRef};
+use metadata::wire::copies::{
+    COPIES_LEVEL, CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX,
+};
+use metadata::wire::op::{Change, FsOp};
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::Writes;

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use metadata::op::{Change, FsOp, NewNode, SetAttr};
-use metadata::outcome::{Done, OpError};
-use metadata::types::{Attr, Dirent, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, TimeNs};
+use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
+use metadata::wire::outcome::{Done, OpError};
+use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, TimeNs};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -356,7 +356,7 @@ impl Writes<'_> {
         let placed = match refusal {
             OpError::Exists(there) => self.write_there(file, draft, there).await,
             // The number is not one of this session's any more.
-            OpError::Errno(metadata::outcome::Errno::Invalid) => {
+            OpError::Errno(metadata::wire::outcome::Errno::Invalid) => {
                 self.state.drafts.numbers.lock().entry(draft.parent.home).or_default().left.clear();
                 self.create_elsewhere(file, draft).await
             }

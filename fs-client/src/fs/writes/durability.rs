@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 
 use super::Writes;
 use crate::errno::Errno;

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use client_core::journal::Position;
 use datastore::{BlobId, Uploader};
-use metadata::outcome::Outcome;
+use metadata::wire::outcome::Outcome;
 
 use super::Writes;
 use super::buffer::Data;

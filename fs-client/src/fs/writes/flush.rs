@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use datastore::{BlobRef, Fallback};
 use futures::future::BoxFuture;
-use metadata::op::{Change, FsOp, WriteAt};
-use metadata::outcome::{OpError, Outcome};
-use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
+use metadata::wire::op::{Change, FsOp, WriteAt};
+use metadata::wire::outcome::{OpError, Outcome};
+use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 use tokio::task::JoinHandle;
 
 use super::Writes;

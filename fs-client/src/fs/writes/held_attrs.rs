@@ -3,9 +3,9 @@
 
 use std::sync::atomic::Ordering;
 
-use metadata::acl;
-use metadata::op::{Change, FsOp, SetAttr, SetTime, WRITE_AND_SET_LEVEL};
-use metadata::types::{Attr, NodeRef};
+use metadata::wire::acl;
+use metadata::wire::op::{Change, FsOp, SetAttr, SetTime, WRITE_AND_SET_LEVEL};
+use metadata::wire::types::{Attr, NodeRef};
 
 use super::Writes;
 use super::state::Delivery;

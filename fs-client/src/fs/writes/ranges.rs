@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use client_core::content::Source;
-use metadata::op::Change;
-use metadata::subvolume::Label;
-use metadata::types::{FILE_BYTES_MAX, NodeRef};
+use metadata::wire::op::Change;
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::Writes;
 use crate::errno::Errno;

@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client_core::pending::Update;
 use client_core::uploads::{Claim, Uploads};
-use metadata::op::{SetAttr, WriteAt};
-use metadata::types::{Attr, BlobId};
+use metadata::wire::op::{SetAttr, WriteAt};
+use metadata::wire::types::{Attr, BlobId};
 
 use super::buffer::{Data, LOOSE, Overlay, Segment, WriteBuffer};
 use super::held_attrs::show_held;

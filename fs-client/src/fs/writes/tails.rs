@@ -1,4 +1,4 @@
-//! A small flush of a large file stays in the metadata as a [tail](metadata::compaction), so it waits for the log and
+//! A small flush of a large file stays in the metadata as a [tail](metadata::wire::compaction), so it waits for the log and
 //! not for an upload. The writer folds its tails into a blob in the background before they fill the file's room.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use client_core::compaction::Scope;
-use metadata::compaction::{COMPACTION_LEVEL, TAIL_BYTES_MAX, TAIL_ROWS_MAX};
+use metadata::wire::compaction::{COMPACTION_LEVEL, TAIL_BYTES_MAX, TAIL_ROWS_MAX};
 
 use super::Writes;
 use super::compaction::Compaction;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Writes;
@@ -132,7 +132,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use datastore::faulty::{Fault, Operation};
-    use metadata::op::NewNode;
+    use metadata::wire::op::NewNode;
 
     use std::sync::Arc;
 

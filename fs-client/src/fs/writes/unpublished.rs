@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::op::{Change, SetAttr, XattrCondition};
-use metadata::publish::{FinalAttributes, NewContent, Published};
-use metadata::subvolume::Label;
-use metadata::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
+use metadata::wire::op::{Change, SetAttr, XattrCondition};
+use metadata::wire::publish::{FinalAttributes, NewContent, Published};
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use client_core::journal::{Journals, Origin};
-use metadata::op::FsOp;
-use metadata::outcome::Done;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
 use parking_lot::Mutex;
 
 use crate::handover::{Handover, Record, RecordList};

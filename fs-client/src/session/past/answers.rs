@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::outcome::{Errno, OpError};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::Content;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::Content;
 use multicast::Moment;
 use multicast::ids::GroupId;
 use quick_cache::Weighter;

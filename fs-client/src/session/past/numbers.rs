@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
 use multicast::ids::GroupId;
 
@@ -120,7 +120,7 @@ impl Numbers {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::types::FileKind;
+    use metadata::wire::types::FileKind;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! When a primary with history logs beats: at each whole second, so that a time names the same state in all groups.
-//! A group whose timestamps are far ahead needs them too, for its [file times](metadata::file_time).
+//! A group whose timestamps are far ahead needs them too, for its [file times](metadata::execute::file_time).
 
-use metadata::file_time::LEAD_NS_MAX;
-use metadata::history::HISTORY_LEVEL;
+use metadata::execute::file_time::LEAD_NS_MAX;
+use metadata::rows::history::HISTORY_LEVEL;
 use multicast::Time;
 
 use super::ReplicaCore;

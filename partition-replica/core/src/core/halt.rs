@@ -5,9 +5,9 @@
 //! perhaps with a corrected program.
 
 use bytes::Bytes;
-use metadata::codec;
-use metadata::operate::Refusal;
-use metadata::outcome::{Errno, OpError};
+use metadata::wire::codec;
+use metadata::wire::operate::Refusal;
+use metadata::wire::outcome::{Errno, OpError};
 use multicast::command::Command;
 use multicast::ids::{LogIndex, SessionId};
 use multicast::{Context, Contributions, Core, Entry, Machine, Message, Time};
@@ -94,9 +94,9 @@ impl Machine for Refusing {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::namespace::{Genesis, genesis};
-    use metadata::store::MemStore;
-    use metadata::types::TimeNs;
+    use metadata::rows::genesis::{Genesis, genesis};
+    use metadata::rows::store::MemStore;
+    use metadata::wire::types::TimeNs;
     use multicast::core::Durable;
     use multicast::ids::{Ballot, GroupId, ReplicaId, Timestamp};
     use multicast::{Config, OrderState, Position, Record};
@@ -178,7 +178,7 @@ mod tests {
             }
         }
         assert_eq!(super::super::needs_ticks(&Junk, &OrderState::new(GROUP)), Ok(true));
-        assert_eq!(metadata::holders::undecided(&Junk), Ok(Vec::new()));
+        assert_eq!(metadata::wire::holders::undecided(&Junk), Ok(Vec::new()));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Finds out that a replica's state is not its group's, takes it out of service, and asks for a state transfer.
 
-use metadata::operate::Refusal;
-use metadata::protocol::Reply;
+use metadata::wire::operate::Refusal;
+use metadata::wire::protocol::Reply;
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{ChangeRefused, Message, Time};
 

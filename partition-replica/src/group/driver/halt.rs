@@ -4,7 +4,7 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 
-use metadata::codec;
+use metadata::wire::codec;
 use multicast::command::Command;
 use multicast::ids::LogIndex;
 use multicast::{Core, Record};

@@ -4,10 +4,12 @@
 
 use std::time::Instant;
 
-use metadata::namespace::{Genesis, Namespace, genesis};
-use metadata::op::{FsOp, NewNode};
-use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
-use metadata::{Overlay, codec};
+use metadata::Overlay;
+use metadata::execute::namespace::Namespace;
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::wire::codec;
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::command::Command;
 use multicast::ids::{CommandId, SessionId, VectorClock};
 
@@ -54,8 +56,8 @@ fn measure_memory_of_many_inodes() {
         state.write(namespace.into_store().into_writes(), &[], LogIndex(batch as u64 + 1)).unwrap();
         // Reads all over the place fill the caches.
         for inode in (1..=batch as u64 * 500).step_by(1009) {
-            let op = metadata::read::ReadOp::GetAttr { ino: InodeId(inode) };
-            metadata::answer::read(&state, group, &op).unwrap().unwrap();
+            let op = metadata::wire::read::ReadOp::GetAttr { ino: InodeId(inode) };
+            metadata::read::answer::read(&state, group, &op).unwrap().unwrap();
         }
         most = most.max(resident_bytes() - before);
         if batch % 100 == 99 {

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use metadata::store::WriteSet;
+use metadata::rows::store::WriteSet;
 use multicast::ids::LogIndex;
 
 use super::ORDER;

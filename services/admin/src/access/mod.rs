@@ -12,9 +12,9 @@ use fs_client::connect::cache_ring::Member;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
-use metadata::access::{ACCESS_LEVEL, Access, AccessChange, Secret};
-use metadata::op::FsOp;
-use metadata::outcome::{Errno, OpError};
+use metadata::wire::access::{ACCESS_LEVEL, Access, AccessChange, Secret};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
 use partition_replica::NodeStatus;
 use tokio::time::{sleep, timeout};
 

@@ -18,9 +18,9 @@ use fs_client::{Client, GroupId};
 use futures::future::try_join_all;
 use maintenance::backup::archive::bucket_failure;
 use maintenance::backup::names;
-use metadata::backup::Backup;
-use metadata::history::CatalogChange;
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::rows::backup::Backup;
+use metadata::rows::history::CatalogChange;
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 

@@ -8,7 +8,7 @@ use cluster::progress::Counter;
 use futures::{StreamExt, TryStreamExt, stream};
 use maintenance::backup::archive::Segment;
 use maintenance::backup::names::{self, Lineage, Name};
-use metadata::store::stored_digest;
+use metadata::rows::store::stored_digest;
 use multicast::ids::GroupId;
 use multicast::{OrderState, Record};
 use partition_replica::backup::ScratchState;
@@ -105,7 +105,7 @@ fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut Or
     for some in new.ok_or_else(|| failure(&"it has too few entries"))?.chunks(RECORDS_AT_ONCE) {
         let records: std::result::Result<Vec<Record>, _> = some.iter().map(|bytes| Record::decode(bytes)).collect();
         let records = records.map_err(|error| failure(&error))?;
-        metadata::backup::replay(state, order, &records).map_err(|error| match error {
+        metadata::rows::backup::replay(state, order, &records).map_err(|error| match error {
             metadata::Error::StoreFailed(_) => scratch_failure(error),
             error => failure(&error),
         })?;

@@ -7,8 +7,8 @@ pub mod status;
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{Client, connect};
-use metadata::copies::CopyStatus;
-use metadata::op::FsOp;
+use metadata::wire::copies::CopyStatus;
+use metadata::wire::op::FsOp;
 use serde::Serialize;
 
 use crate::names::region_names;

@@ -8,7 +8,7 @@ use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::collect;
 use maintenance::scrub::{Finding, Findings, Scrub};
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 
 use crate::operator::Operator;
 use crate::usage;

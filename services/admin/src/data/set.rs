@@ -7,8 +7,8 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::members::Members;
 use fs_client::{Client, connect};
-use metadata::copies::{COPIES_LEVEL, InodePolicy};
-use metadata::types::{Attr, FileKind};
+use metadata::wire::copies::{COPIES_LEVEL, InodePolicy};
+use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 

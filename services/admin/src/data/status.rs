@@ -8,9 +8,9 @@ use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::replicator::age;
-use metadata::copies::{CopyStatus, PendingCopy, Queue};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::BlobId;
+use metadata::wire::copies::{CopyStatus, PendingCopy, Queue};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
 use serde::Serialize;
 
 use super::copies;

@@ -16,7 +16,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use futures::future::join_all;
 use maintenance::collect::{self, Deleter};
 use metadata::check::Subject;
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use net::Endpoint;
 use partition_replica::inspect::{self, StatePosition};

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::config::{Group, Node};
-use metadata::operate::{Operated, Operation, Refusal};
-use metadata::protocol::Reply;
+use metadata::wire::operate::{Operated, Operation, Refusal};
+use metadata::wire::protocol::Reply;
 use multicast::ChangeRefused;
 use multicast::ids::{Incarnation, ReplicaId};
 use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};

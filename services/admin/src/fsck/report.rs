@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use metadata::check::{Orphan, Subject};
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@ use cluster::config::Cluster;
 use cluster::error::Result;
 use maintenance::spill::Spill;
 use metadata::check::{CrossCheck, ScanFact, Subject, Violation};
-use metadata::types::InodeId;
+use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::inspect::StatePosition;
 

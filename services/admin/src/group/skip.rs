@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
-use metadata::operate::{Operated, Operation, Refusal};
-use metadata::protocol::Reply;
+use metadata::wire::operate::{Operated, Operation, Refusal};
+use metadata::wire::protocol::Reply;
 use multicast::ids::{LogIndex, ReplicaId};
 use multicast::record::SKIP_LEVEL;
 use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};

@@ -10,9 +10,9 @@ use cluster::progress::Progress;
 use cluster::text::plain;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Bytes, Change, Client, Errno, Error, FileKind, GroupId, Removal};
-use metadata::history::Bookmark;
-use metadata::outcome::{self, OpError};
-use metadata::read::{ReadAnswer, ReadOp};
+use metadata::rows::history::Bookmark;
+use metadata::wire::outcome::{self, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::Moment;
 
 use super::{of_group, snapshots};

@@ -13,12 +13,12 @@ use cluster::text::plain;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
-use metadata::history::Bookmark;
-use metadata::op::{FsOp, LockKind, LockRange, RenameMode};
-use metadata::outcome::OpError;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::Quota;
-use metadata::types::{InodeId, NodeRef};
+use metadata::rows::history::Bookmark;
+use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
+use metadata::wire::outcome::OpError;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::subvolume::Quota;
+use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
 use serde::Serialize;
 
@@ -63,7 +63,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if plan.as_subvolume {
         subvolume::obstacle(client, plan.target).await?.map_or(Ok(()), Err)?;
     }
-    let hash = metadata::footprint::key_dirent(dir.ino, &name).0;
+    let hash = metadata::wire::footprint::key_dirent(dir.ino, &name).0;
     let job = Job { client, plan, progress, dir: dir.node(), is_in_subvolume: dir.label().is_subvolume(), name, hash };
     if !job.lock(Some(LockKind::Write)).await? {
         progress.notice(format!(

@@ -15,9 +15,9 @@ use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
 use maintenance::retention;
-use metadata::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
-use metadata::op::FsOp;
-use metadata::outcome::{Errno, OpError};
+use metadata::rows::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
 use serde::Serialize;
 
 /// The shortest window, which a snapshot's moment must not leave while its command runs.

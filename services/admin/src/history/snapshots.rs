@@ -9,13 +9,13 @@ use fs_client::bookmark::format_time;
 use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
-use metadata::history::{
+use metadata::rows::history::{
     Bookmark, CatalogChange, HistoryStatus, Period, SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
     is_snapshot_name,
 };
-use metadata::outcome::{Errno, OpError};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::TimeNs;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::TimeNs;
 use multicast::Moment;
 use serde::Serialize;
 

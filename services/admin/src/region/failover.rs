@@ -10,7 +10,7 @@ use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::copies::COPIES_LEVEL;
+use metadata::wire::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
 use partition_replica::status::ReplicaRole;
 use serde_json::{Value, json};

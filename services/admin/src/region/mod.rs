@@ -15,7 +15,7 @@ use std::time::Duration;
 use cluster::config::{self, Access, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::BucketConfig;
-use metadata::copies::COPIES_LEVEL;
+use metadata::wire::copies::COPIES_LEVEL;
 use multicast::Level;
 
 /// Time for mounts to notice a change of their region, and to flush.

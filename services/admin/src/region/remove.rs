@@ -4,7 +4,7 @@ use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::copies::COPIES_LEVEL;
+use metadata::wire::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
 
 use super::{GRACE, fate_of, risk};

@@ -5,8 +5,8 @@ use cluster::progress::Progress;
 use datastore::BlobStore;
 use fs_client::blob_ids::blob_ref;
 use futures::StreamExt;
-use metadata::copies::StoredBlob;
-use metadata::types::BlobId;
+use metadata::wire::copies::StoredBlob;
+use metadata::wire::types::BlobId;
 
 const COPIES_AT_ONCE: usize = 16;
 

@@ -16,7 +16,7 @@ use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{BlobStore, ContentKey, Frames};
 use fs_client::blob_ids::blob_ref;
 use metadata::rows::Source;
-use metadata::types::{Attr, BlobRange};
+use metadata::wire::types::{Attr, BlobRange};
 use tempfile::NamedTempFile;
 
 const PRIVATE: u32 = 0o700;

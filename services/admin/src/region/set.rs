@@ -13,7 +13,7 @@ use datastore::{BlobStore, Bucket, BucketConfig};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::scrub::{Findings, Scrub};
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::Level;
 use multicast::ids::GroupId;
 

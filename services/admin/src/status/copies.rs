@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster::config::Cluster;
 use maintenance::replicator;
-use metadata::types::TimeNs;
+use metadata::wire::types::TimeNs;
 use partition_replica::status::{MissingCopies, ScrubStatus};
 
 use super::{GroupView, NodeReport};

@@ -15,11 +15,11 @@ use fs_client::fs::{CreateOutcome, NewEntry};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
-use metadata::op::{FsOp, NewNode};
-use metadata::outcome::{self, OpError};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota, SUBVOLUME_LEVEL};
-use metadata::types::{InodeId, NodeRef};
+use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::outcome::{self, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota, SUBVOLUME_LEVEL};
+use metadata::wire::types::{InodeId, NodeRef};
 use serde::Serialize;
 
 /// A listing goes without a group that takes longer for one answer.

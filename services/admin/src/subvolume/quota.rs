@@ -10,8 +10,8 @@ use cluster::units::ByteSize;
 use fs_client::connect::client_failure;
 use fs_client::{Client, Errno, GroupId, Shares};
 use futures::{StreamExt, TryStreamExt};
-use metadata::op::FsOp;
-use metadata::subvolume::{Amount, Label, LedgerChange, Quota};
+use metadata::wire::op::FsOp;
+use metadata::wire::subvolume::{Amount, Label, LedgerChange, Quota};
 
 use super::{Listed, find, in_use};
 

@@ -14,9 +14,9 @@ use cluster::config::tenant::{self, SECRET_FILE, load_secret};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
-use metadata::access::{AccessChange, Denial, MACHINE_NAME_BYTES_MAX, is_machine_name};
-use metadata::op::FsOp;
-use metadata::outcome::{Errno, OpError};
+use metadata::wire::access::{AccessChange, Denial, MACHINE_NAME_BYTES_MAX, is_machine_name};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
 
 use super::token::Invitation;
 use crate::init::{FILE_NAME, write_secret};

@@ -12,9 +12,9 @@ use cluster::text::plain;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{path_failure, topology};
 use fs_client::{Bytes, Client};
-use metadata::access::{Access, Grant, Owners, PathStep, Right, Tenant};
-use metadata::subvolume::Label;
-use metadata::types::{InodeId, TimeNs};
+use metadata::wire::access::{Access, Grant, Owners, PathStep, Right, Tenant};
+use metadata::wire::subvolume::Label;
+use metadata::wire::types::{InodeId, TimeNs};
 use serde::Serialize;
 
 use crate::{access, subvolume};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use metadata::validate::XATTR_VALUE_BYTES_MAX;
+use metadata::wire::validate::XATTR_VALUE_BYTES_MAX;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use rustix::process::geteuid;

@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fs_client::fs::{CreateOutcome, Named, Names, NewEntry, PageRequest, SharedRange, Unpublished};
 use fs_client::{Attr, Client, Condition, Errno, FileKind};
-use metadata::op::{NewNode, RenameMode, SetAttr, SetTime, XattrCondition};
-use metadata::publish::FinalAttributes;
+use metadata::wire::op::{NewNode, RenameMode, SetAttr, SetTime, XattrCondition};
+use metadata::wire::publish::FinalAttributes;
 use rustix::process::{getegid, geteuid};
 
 use super::{Dir, Directory, Entry, Kind, Opened, Owner, Reader, Writer, Xattrs, dense, is_portable, temporary_name};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use datastore::{Region, RelayError};
 use fs_client::connect::cache_protocol::TenantRequest;
-use metadata::access::Access;
+use metadata::wire::access::Access;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -29,7 +29,7 @@ use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_fuse::{Mount, MountOptions, mounts};
-use metadata::access::Owners;
+use metadata::wire::access::Owners;
 use serde_json::json;
 use tokio::sync::Notify;
 

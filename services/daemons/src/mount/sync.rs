@@ -5,7 +5,7 @@ use std::path::Path;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::ClockToken;
 use fs_fuse::{CLOCK_ATTRIBUTE, SYNC_ATTRIBUTE, mounts};
-use metadata::validate::XATTR_VALUE_BYTES_MAX;
+use metadata::wire::validate::XATTR_VALUE_BYTES_MAX;
 use rustix::io::Errno;
 
 const GROUPS_SILENT: &str = "some groups did not answer, so their latest changes may not be visible yet; \

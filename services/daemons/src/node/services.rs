@@ -6,8 +6,8 @@ use cluster::config::subvolume_key;
 use datastore::KeyId;
 use fs_client::{Client, GroupId};
 use futures::future::BoxFuture;
-use metadata::access::{KeyVersion, Secret};
-use metadata::subvolume::{Amount, Label, Room};
+use metadata::wire::access::{KeyVersion, Secret};
+use metadata::wire::subvolume::{Amount, Label, Room};
 use partition_replica::NodeServices;
 
 pub struct Services {

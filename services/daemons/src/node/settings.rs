@@ -3,8 +3,8 @@
 use cluster::config::{self, Cluster};
 use cluster::error::Result;
 use cluster::units::ByteSize;
-use metadata::namespace::Genesis;
-use metadata::types::TimeNs;
+use metadata::rows::genesis::Genesis;
+use metadata::wire::types::TimeNs;
 use net::Role;
 use partition_replica::{FirstStart, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hyper::HeaderMap;
-use metadata::op::XattrCondition;
+use metadata::wire::op::XattrCondition;
 use s3s::S3Request;
 use s3s::dto::*;
 

@@ -9,7 +9,7 @@ use cluster::error::{ErrorKind, Failure};
 use fs_client::connect::client_failure;
 use fs_client::fs::{Named, Names, NewEntry, PageRequest};
 use fs_client::{Attr, Client, Errno, FileKind};
-use metadata::op::NewNode;
+use metadata::wire::op::NewNode;
 
 use super::key::ObjectKey;
 use super::object::{Object, XATTR};

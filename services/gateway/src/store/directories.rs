@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use fs_client::fs::CreateOutcome;
 use fs_client::{Attr, Errno, FileKind};
-use metadata::op::{NewNode, XattrCondition};
-use metadata::publish::stamp;
+use metadata::wire::op::{NewNode, XattrCondition};
+use metadata::wire::publish::stamp;
 
 use super::buckets::{Bucket, View};
 use super::object::{Record, XATTR};

@@ -1,7 +1,7 @@
 //! The keys that are paths. No other reaches the file system.
 
 use bytes::Bytes;
-use metadata::types::NAME_BYTES_MAX;
+use metadata::wire::types::NAME_BYTES_MAX;
 
 use crate::error::{Result, refuse};
 

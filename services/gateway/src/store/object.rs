@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use fs_client::fs::Named;
 use fs_client::{Attr, Client, FileKind};
-use metadata::publish::{FinalAttributes, Stamp, unstamp};
+use metadata::wire::publish::{FinalAttributes, Stamp, unstamp};
 use s3s::dto::{ETag, Timestamp};
 use serde::{Deserialize, Serialize};
 

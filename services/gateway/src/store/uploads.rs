@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fs_client::fs::{CreateOutcome, NewEntry};
 use fs_client::{Attr, Condition, Errno};
 use futures::{StreamExt, TryStreamExt};
-use metadata::op::{NewNode, XattrCondition};
+use metadata::wire::op::{NewNode, XattrCondition};
 use s3s::s3_error;
 
 use super::ATTEMPTS_MAX;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fs_client::fs::{Named, PageRequest};
 use fs_client::{Attr, Errno, FileKind};
 use futures::future::try_join_all;
-use metadata::types::NAME_BYTES_MAX;
+use metadata::wire::types::NAME_BYTES_MAX;
 
 use super::buckets::{Bucket, View};
 use super::key::{KEY_BYTES_MAX, ObjectKey, is_component};

@@ -2,7 +2,7 @@
 
 use fs_client::fs::{SharedRange, Unpublished};
 use fs_client::{Attr, Condition, Errno};
-use metadata::op::{NewNode, XattrCondition};
+use metadata::wire::op::{NewNode, XattrCondition};
 use s3s::dto::ETagCondition;
 
 use super::ATTEMPTS_MAX;

@@ -5,7 +5,7 @@ use std::mem::take;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metadata::rows::Moves;
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 
 /// The cluster according to the collector's configuration, which may be out of date.

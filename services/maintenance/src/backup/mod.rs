@@ -1,7 +1,7 @@
 //! The continuous backup. The node of each primary writes its group's log, and now and then a checkpoint, into the buckets
 //! of the group's voters and data policy. Each bucket has a writer of its own, so a slow one holds up no other.
 //!
-//! `metadata::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
+//! `metadata::rows::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
 
 pub mod archive;
 mod writer;
@@ -90,7 +90,7 @@ pub async fn run(
 async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup) -> Vec<&'c Region> {
     let Some(position) = group.position().await else { return Vec::new() };
     let policy =
-        group.read(|store| metadata::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
+        group.read(|store| metadata::wire::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
     let numbers: BTreeSet<u16> = voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).collect();
     let mut places = BTreeSet::new();

@@ -20,7 +20,7 @@ use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, SessionResume, blob_ids};
 use futures::future::BoxFuture;
 use maintenance_core::{Decision, Verdict};
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use net::wan::Wan;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};

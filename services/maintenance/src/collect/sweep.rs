@@ -14,7 +14,7 @@ use fs_client::blob_ids::blob_id;
 use fs_client::connect;
 use futures::StreamExt;
 use futures::future::join_all;
-use metadata::types::BlobId;
+use metadata::wire::types::BlobId;
 use partition_replica::Deleted;
 use partition_replica::status::SweptBucket;
 use tokio::sync::watch;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::op::{Change, FsOp, NewNode, WriteAt};
-use metadata::outcome::{Done, OpError, Outcome};
-use metadata::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
+use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
+use metadata::wire::outcome::{Done, OpError, Outcome};
+use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
 use multicast::ids::{CommandId, GroupId, SessionId};
 
 use super::*;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use metadata::op::{
+use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
-use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
 
 use super::model::{ACCESS, DEFAULT, Edit, Expected, Id, LOCK_POSITIONS, Model, ROOT, list};

@@ -8,12 +8,14 @@ pub mod tree;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use metadata::codec::{decode_outcome, encode_op};
-use metadata::namespace::{Genesis, STEP_ROWS_MAX, genesis, left_for_later, read};
-use metadata::op::{Change, FsOp, NewNode, WriteAt};
-use metadata::outcome::{Done, Fact, OpError, Outcome};
-use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::execute::namespace::{STEP_ROWS_MAX, left_for_later};
+use metadata::read::answer::read;
+use metadata::rows::genesis::{Genesis, genesis};
+use metadata::wire::codec::{decode_outcome, encode_op};
+use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
+use metadata::wire::outcome::{Done, Fact, OpError, Outcome};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::{Changes, MemStore, Namespace, Overlay};
 use multicast::Moment;
 use multicast::command::Command;
@@ -169,7 +171,7 @@ impl Cluster {
                 Ok(Done::Staged { end: true, .. }) => return true,
                 Ok(Done::Staged { upto, .. }) => after = upto,
                 Err(OpError::Stale(facts)) if facts.is_empty() => {}
-                Err(OpError::Errno(metadata::outcome::Errno::Busy)) if dir != ROOT => {
+                Err(OpError::Errno(metadata::wire::outcome::Errno::Busy)) if dir != ROOT => {
                     self.cancel(session, dir, to);
                     after = 0;
                 }
@@ -235,7 +237,7 @@ impl Cluster {
     pub fn read(&self, group: GroupId, op: &ReadOp) -> ReadResult {
         match self.stores.get(&group) {
             Some(store) => read(store, group, op).unwrap(),
-            None => Err(OpError::Errno(metadata::outcome::Errno::StaleHandle)),
+            None => Err(OpError::Errno(metadata::wire::outcome::Errno::StaleHandle)),
         }
     }
 

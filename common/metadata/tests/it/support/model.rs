@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::op::{LockKind, RenameMode, XattrCondition};
-use metadata::outcome::Errno;
-use metadata::types::FileKind;
+use metadata::wire::op::{LockKind, RenameMode, XattrCondition};
+use metadata::wire::outcome::Errno;
+use metadata::wire::types::FileKind;
 
 pub type Id = usize;
 pub type Session = u64;

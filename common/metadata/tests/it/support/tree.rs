@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, Content, FileKind, NodeRef, TimeNs};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, Content, FileKind, NodeRef, TimeNs};
 use multicast::ids::GroupId;
 
 use super::Cluster;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use datastore::faulty::{Fault, Faults, Operation, with_faults};
 use datastore::{BlobStore, Bucket, BucketConfig, Direct, Region, StoreLimits};
-use metadata::op::NewNode;
-use metadata::types::{FileKind, InodeId};
+use metadata::wire::op::NewNode;
+use metadata::wire::types::{FileKind, InodeId};
 use multicast::ids::GroupId;
 use tokio::task::JoinSet;
 

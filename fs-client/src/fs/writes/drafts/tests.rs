@@ -2,8 +2,8 @@
 
 use std::future::Future;
 
-use metadata::op::RenameMode;
-use metadata::types::NodeRef;
+use metadata::wire::op::RenameMode;
+use metadata::wire::types::NodeRef;
 
 use super::*;
 use crate::fs::{Write, asked_by};
@@ -134,7 +134,7 @@ fn questions_that_only_the_metadata_can_answer_bring_a_draft_home() {
         assert_eq!(fs.attrs().stat(node).await.unwrap().size, 2);
         assert_eq!(mount.read("cut").await.unwrap(), "\0e");
         let (node, _) = mount.open("marked");
-        fs.attrs().set_xattr(node, name("user.x"), name("y"), metadata::op::XattrCondition::Any).await.unwrap();
+        fs.attrs().set_xattr(node, name("user.x"), name("y"), metadata::wire::op::XattrCondition::Any).await.unwrap();
         assert_eq!(fs.attrs().xattr(node, name("user.x")).await.unwrap(), "y");
         let taken = fs.names().create(ROOT, &name("marked"), &entry()).await.unwrap();
         assert!(matches!(taken, CreateOutcome::Taken(there) if there.ino == node.ino));

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use datastore::faulty::{Fault, Faults, Operation};
-use metadata::op::{NewNode, RenameMode};
-use metadata::types::NodeRef;
+use metadata::wire::op::{NewNode, RenameMode};
+use metadata::wire::types::NodeRef;
 use multicast::ids::GroupId;
 
 use super::*;
@@ -76,7 +76,7 @@ fn fsync_of_a_clean_file_without_a_data_policy_needs_no_request_even_if_nothing_
         let (new, file) = make_file(fs, ROOT, "clean").await;
         write(fs, &file, 0, b"text").await;
         fs.writes().sync_file(&file, ErrorRecipient::mount()).await.unwrap();
-        fs.volume.cache().forget(new.home, [metadata::footprint::key_inode(new.ino)]);
+        fs.volume.cache().forget(new.home, [metadata::wire::footprint::key_inode(new.ino)]);
         pair.cluster.trips();
         assert!(!fs.writes().needs_sync(&file));
         fs.writes().sync_file(&file, ErrorRecipient::mount()).await.unwrap();
@@ -280,7 +280,7 @@ fn a_full_bucket_refuses_later_changes_and_gets_what_was_closed_when_it_has_room
         }
         assert_eq!(fs.reads().read(compressed, 49_998, 10).await.unwrap(), [7, 7][..]);
         assert_eq!(pair.committed_size("original").await, Some(50_000));
-        let release = metadata::op::FsOp::ReleaseOrphans { home: ROOT.home, inodes: Vec::new() };
+        let release = metadata::wire::op::FsOp::ReleaseOrphans { home: ROOT.home, inodes: Vec::new() };
         assert!(fs.volume.update(release).await.is_ok(), "other mounts' removals would free nothing");
 
         faults.heal();

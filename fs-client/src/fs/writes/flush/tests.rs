@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use datastore::faulty::{Fault, Faults, Operation};
 use futures::TryStreamExt;
-use metadata::op::{NewNode, SetAttr};
-use metadata::types::NodeRef;
+use metadata::wire::op::{NewNode, SetAttr};
+use metadata::wire::types::NodeRef;
 
 use super::*;
 use crate::config::Durability;

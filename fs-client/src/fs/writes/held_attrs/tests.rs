@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use metadata::op::XattrCondition;
-use metadata::types::TimeNs;
+use metadata::wire::op::XattrCondition;
+use metadata::wire::types::TimeNs;
 
 use super::*;
 use crate::errno::Errno;

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
-use metadata::op::FsOp;
-use metadata::types::BlobRange;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::BlobRange;
 use multicast::ids::GroupId;
 
 use super::*;

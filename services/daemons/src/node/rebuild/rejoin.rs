@@ -10,7 +10,7 @@ use cluster::error::Result;
 use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
-use metadata::operate::Directory;
+use metadata::wire::operate::Directory;
 use multicast::Membership;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
@@ -169,7 +169,7 @@ async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::S
 #[cfg(test)]
 pub mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::operate::GroupMembers;
+    use metadata::wire::operate::GroupMembers;
     use multicast::ids::ReplicaId;
     use partition_replica::status::{MemberStatus, MembershipRole};
 

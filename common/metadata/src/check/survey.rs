@@ -1,0 +1,129 @@
+//! Lists a group's names and file contents for operators: where each blob is, or what has changed since some time.
+//! Unlike [`crate::check`] it trusts the rows, and reads only those that it is asked for.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::check::ScanFact;
+use crate::error::Error;
+use crate::execute::ops::pieces_from;
+use crate::rows::history::past::{self, Version};
+use crate::rows::store::Store;
+use crate::rows::{self, DirentRow, InodeRow, Source, keys};
+use crate::wire::copies::{self, InodePolicy, POLICY_XATTR, StoredBlob};
+use crate::wire::types::{Attr, FileKind, InodeId, TimeNs};
+
+/// Rows that are read together.
+const PAGE: usize = 1024;
+
+/// The facts that a survey is to give.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// [`ScanFact::Name`] for every name.
+    pub names: bool,
+    /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for every policy.
+    pub blobs: bool,
+    /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces.
+    pub changed_since: Option<TimeNs>,
+}
+
+type See<'a> = &'a mut dyn FnMut(ScanFact) -> Result<(), Error>;
+
+/// Passes the facts of one group to `see`.
+///
+/// # Errors
+/// If a row cannot be read, or `see` fails.
+pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Result<(), Error> {
+    if asked.names {
+        each(store, keys::DIRENT, see, |(dir, name), row: DirentRow, see| {
+            see(ScanFact::Name { dir, name: name.to_vec().into(), node: row.node })
+        })?;
+    }
+    if !asked.blobs && asked.changed_since.is_none() {
+        return Ok(());
+    }
+    if asked.blobs {
+        past_pieces(store, see)?;
+    }
+    // The bound is a timestamp. While file times are corrected it says nothing about them, so any inode may have changed.
+    let is_corrected = store.get(&keys::correction())?.is_some();
+    each(store, keys::INODE, see, |_, InodeRow { attr, extents, .. }, see| {
+        let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| is_corrected || attr.ctime >= since);
+        if is_changed {
+            see(ScanFact::Changed(Box::new(attr.clone())))?;
+        }
+        if asked.blobs
+            && attr.xattrs > 0
+            && let Some(policy) = store.get(&keys::xattr(attr.ino, POLICY_XATTR))?
+        {
+            see(ScanFact::Policy { ino: attr.ino, regions: InodePolicy::decode(&policy)?.regions })?;
+        }
+        let has_pieces = attr.kind == FileKind::File && extents > 0;
+        if has_pieces && (asked.blobs || is_changed) {
+            pieces(store, &attr, asked.blobs, is_changed, see)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, blobs: bool, all: bool, see: See<'_>) -> Result<(), Error> {
+    let (ino, mut from) = (attr.ino, 0);
+    while from < attr.size {
+        let page = pieces_from(store, ino, from, PAGE)?;
+        from = page.last().filter(|_| page.len() == PAGE).map_or(attr.size, |last| last.end);
+        see(ScanFact::Rows(page.len() as u64))?;
+        // Pieces beyond the end await their deferred delete.
+        for piece in page.into_iter().filter(|piece| piece.start < attr.size) {
+            if let (Source::Blob(range), true) = (&piece.source, blobs) {
+                let places = copies::places(store, range.blob)?;
+                see(ScanFact::Held { ino, blob: StoredBlob::from(*range), places })?;
+            }
+            if all {
+                let len = piece.end.min(attr.size) - piece.start;
+                see(ScanFact::Piece { ino, offset: piece.start, len, source: piece.source })?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn past_pieces<S: Store + ?Sized>(store: &S, see: See<'_>) -> Result<(), Error> {
+    let (prefix, mut start) = (past::prefix(&[keys::EXTENT]), Vec::new());
+    loop {
+        let page = store.scan(&prefix, &start, PAGE)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        start = [last, &[0][..]].concat();
+        for (key, value) in &page {
+            let version = Version::decode(key, value)?;
+            if let Some((range, _)) = version.blob()? {
+                see(ScanFact::Held {
+                    ino: version.ino(),
+                    blob: range.into(),
+                    places: copies::places(store, range.blob)?,
+                })?;
+            }
+        }
+        see(ScanFact::Rows(page.len() as u64))?;
+    }
+}
+
+/// Reads each row of a kind whose key begins with an inode; `look` also gets the rest of the key.
+fn each<T: DeserializeOwned, S: Store + ?Sized>(
+    store: &S,
+    kind: u8,
+    see: See<'_>,
+    mut look: impl FnMut((InodeId, &[u8]), T, See<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut start = Vec::new();
+    loop {
+        let page = store.scan(&[kind], &start, PAGE)?;
+        for (key, value) in &page {
+            let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            look((ino, &key[9..]), rows::decode(key, value)?, see)?;
+        }
+        see(ScanFact::Rows(page.len() as u64))?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        start = [last, &[0][..]].concat();
+    }
+}

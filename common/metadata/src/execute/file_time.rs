@@ -1,0 +1,95 @@
+//! File times after a wrong clock.
+//!
+//! An update's time is normally its timestamp. Timestamps never go back, so after clocks that were a month ahead they
+//! stand still for a month. Meanwhile the primary logs beats, and updates take their time from the last one.
+
+use multicast::Context;
+use multicast::ids::LogIndex;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::rows::store::StoreMut;
+use crate::rows::{self, InodeRow, keys};
+use crate::wire::types::{Attr, TimeNs};
+
+/// A time that is further ahead of the nodes' clocks comes from a wrong clock.
+pub const LEAD_NS_MAX: u64 = 60_000_000_000;
+
+/// The last beat of a group whose timestamps are wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Correction {
+    /// Its time.
+    pub time: TimeNs,
+    /// Its place in the log.
+    pub index: LogIndex,
+}
+
+impl Correction {
+    /// Each entry adds a nanosecond, so that programs notice every change.
+    pub(crate) fn time_at(self, index: LogIndex) -> TimeNs {
+        TimeNs(self.time.0.saturating_add_unsigned(index.0.saturating_sub(self.index.0)))
+    }
+}
+
+impl<S: StoreMut> Namespace<S> {
+    /// True while file times come from beats.
+    #[must_use]
+    pub fn corrects_time(&self) -> bool {
+        self.correction.is_some()
+    }
+
+    /// Begins, continues or ends the correction at a beat.
+    pub(crate) fn correct_time(&mut self, beat: &Context, time: TimeNs) -> Result<(), Error> {
+        // Once begun, it lasts until the clocks have caught up, or times would jump ahead.
+        let tolerated = if self.corrects_time() { 0 } else { LEAD_NS_MAX };
+        if beat.timestamp.0 <= beat.time_ns.saturating_add(tolerated) {
+            return self.correction.take().map_or(Ok(()), |_| self.remove(&keys::correction()));
+        }
+        // A new primary's clock may be slightly behind the last one's.
+        let is_near = self.now.0.abs_diff(time.0) <= LEAD_NS_MAX;
+        let correction = Correction { time: if is_near { time.max(self.now) } else { time }, index: beat.index };
+        self.correction = Some(correction);
+        self.put(keys::correction(), rows::encode(&correction))
+    }
+
+    /// True for a stored time that the wrong clock has given.
+    pub(crate) fn is_wrong_time(&self, time: TimeNs) -> bool {
+        self.correction.is_some_and(|beat| time.0 > beat.time.0.saturating_add_unsigned(LEAD_NS_MAX))
+    }
+
+    /// How the executing command sets times.
+    pub(crate) fn touch(&self, now: TimeNs) -> Touch {
+        Touch { now, is_corrected: self.is_time_corrected }
+    }
+}
+
+/// Sets an inode's times. The result depends only on the row and the command, so that all destinations agree on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Touch {
+    now: TimeNs,
+    is_corrected: bool,
+}
+
+impl Touch {
+    /// Advances `ctime`.
+    pub(crate) fn changed(self, attr: &mut Attr) {
+        if self.replaces(attr.ctime) {
+            attr.ctime = self.now;
+        }
+    }
+
+    /// Advances `mtime` and `ctime`.
+    pub(crate) fn modified(self, row: &mut InodeRow) {
+        if self.replaces(row.modified) {
+            row.attr.set_modified(self.now, false);
+            row.modified = self.now;
+        }
+        self.changed(&mut row.attr);
+    }
+
+    /// Commands may execute out of the order of their times, so the later time wins, unless a wrong clock gave it.
+    fn replaces(self, stored: TimeNs) -> bool {
+        self.now >= stored || (self.is_corrected && stored.0 > self.now.0.saturating_add_unsigned(LEAD_NS_MAX))
+    }
+}

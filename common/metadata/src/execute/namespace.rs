@@ -1,0 +1,771 @@
+//! The state machine that applies a group's log to its part of the namespace.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use multicast::command::{Command, Key};
+use multicast::ids::{GroupId, LogIndex, SessionId};
+use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
+use crate::execute::file_time::Correction;
+use crate::execute::verdict::{self, Contribution, EarlyExit, OpResult, Rank};
+use crate::rows::history::index::{self, Touched};
+use crate::rows::history::{self, past};
+use crate::rows::store::{Store, StoreMut};
+use crate::rows::{self, Counters, InodeRow, Volume, keys};
+use crate::wire::access::{ACCESS_LEVEL, Scope};
+use crate::wire::footprint::key_inode;
+use crate::wire::holders::{self, Decision, HOLDERS_LEVEL};
+use crate::wire::journal::JOURNAL_LEVEL;
+use crate::wire::op::FsOp;
+use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
+use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
+use crate::wire::validate::validate;
+use crate::wire::{codec, copies};
+
+/// Most rows that one log entry creates or removes beyond those it names; the rest is deferred to later entries.
+pub const STEP_ROWS_MAX: usize = 2048;
+
+/// The changes made by executed updates, for cache invalidation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Keys whose cached answers are invalid. May repeat.
+    pub keys: Vec<Key>,
+    /// Keys of inodes that are no longer as the command's outcome shows them. They count as changed after it.
+    pub outdated: Vec<Key>,
+    /// Sessions that have become holders of inodes without a name, and must release them.
+    pub orphans: Vec<(SessionId, InodeId)>,
+    /// Inodes that await a [`Decision`] from this entry on.
+    pub undecided: Vec<InodeId>,
+    /// Files that got a name after their contents had been deleted, which operators must hear of.
+    pub emptied: Vec<InodeId>,
+    /// Sessions that have lost the leases of a journal without knowing it. Their copies must stop answering.
+    pub revoked: Vec<SessionId>,
+    /// Sessions that were opened, with their owners' identities.
+    pub opened: Vec<(SessionId, String)>,
+    /// This group's contribution refuses a tenant's command, so the tenant must not be subscribed to its keys.
+    pub refuses_tenant: bool,
+}
+
+/// The unfinished commands beside an executing one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Surroundings<'a> {
+    /// An unfinished command is about to change something that this one changes.
+    is_contended: bool,
+    /// All that unfinished commands are about to change.
+    pub(crate) locked: LockedKeys<'a>,
+}
+
+/// The original value of each key that an update has written.
+pub(crate) type Undo = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+/// One group's part of the namespace, over a store that is [`crate::Overlay`] in a replica.
+///
+/// Execution is total: whatever a payload says, there is an outcome. Only the store can fail: then
+/// [`Namespace::failure`] says so, and nothing of this batch may be written.
+#[derive(Debug)]
+pub struct Namespace<S> {
+    pub(crate) group: GroupId,
+    pub(crate) volume: Volume,
+    pub(crate) store: S,
+    pub(crate) changes: Changes,
+    pub(crate) failure: Option<Error>,
+    /// The undo log, present while an update may still be refused after it has written.
+    pub(crate) undo: Option<Undo>,
+    pub(crate) step_rows: usize,
+    /// The number of updates in the executing command, which share `step_rows` for their deletions.
+    pub(crate) updates: usize,
+    /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
+    /// updates that may have several destinations, on the level in [`verdict::Agreement`].
+    pub(crate) level: Level,
+    /// The time of the log entry that is being applied.
+    pub(crate) now: TimeNs,
+    /// Its index.
+    pub(crate) index: LogIndex,
+    /// The moment at which rows are written.
+    pub(crate) moment: Moment,
+    /// The group's moment, which is later than `moment` while a command finishes late.
+    group_moment: Moment,
+    /// History is on.
+    pub(crate) is_recording: bool,
+    /// What the executing command has changed, while history is on.
+    pub(crate) touched: Vec<Touched>,
+    /// The executing update is a journal's entry.
+    pub(crate) is_in_journal: bool,
+    /// A copy of its row.
+    pub(crate) correction: Option<Correction>,
+    /// The executing command has its time from a correction, in any of its destinations.
+    pub(crate) is_time_corrected: bool,
+    /// Present while a tenant's command executes.
+    pub(crate) scope: Option<Scope>,
+}
+
+impl<S: StoreMut> Namespace<S> {
+    /// Opens the namespace in a store that was initialised by [`genesis`](crate::rows::genesis::genesis).
+    pub fn open(group: GroupId, store: S) -> Result<Self, Error> {
+        let volume = volume(&store)?;
+        if volume.group != group {
+            return Err(Error::OtherGroup { found: volume.group, expected: group });
+        }
+        Ok(Namespace {
+            correction: rows::read(&store, &keys::correction())?,
+            is_recording: history::recorder(&store)?.is_some_and(|recorder| recorder.since.is_some()),
+            group,
+            volume,
+            store,
+            changes: Changes::default(),
+            failure: None,
+            undo: None,
+            scope: None,
+            touched: Vec::new(),
+            is_in_journal: false,
+            is_time_corrected: false,
+            step_rows: STEP_ROWS_MAX,
+            updates: 1,
+            level: Level::NEWEST,
+            now: TimeNs(0),
+            index: LogIndex::ZERO,
+            moment: Moment::ZERO,
+            group_moment: Moment::ZERO,
+        })
+    }
+
+    /// Sets the moment, for drivers without a log.
+    pub fn set_moment(&mut self, moment: Moment) {
+        (self.moment, self.group_moment) = (moment, moment);
+    }
+
+    /// Does the work of a beat at the current moment.
+    pub fn beat_at(&mut self, now: TimeNs) {
+        self.now = now;
+        let done = self.beat_catalog().and_then(|()| self.begin_pass_if_due()).and_then(|()| self.beat_index());
+        self.record_failure(done);
+    }
+
+    /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
+    pub fn set_level(&mut self, level: Level) {
+        self.level = level;
+    }
+
+    /// Smaller steps than [`STEP_ROWS_MAX`], for tests: the same on all replicas of all groups.
+    pub fn set_step_rows(&mut self, rows: usize) {
+        self.step_rows = rows;
+    }
+
+    /// Computes this group's contribution to a multi-group command: its part of the verdict, and the data that the
+    /// others need. Changes nothing. Acceptance depends only on state that the command's footprint protects.
+    pub fn contribute(&mut self, command: &Command) -> Bytes {
+        self.contribute_beside(false, command)
+    }
+
+    /// As [`Namespace::contribute`]. `is_contended`: another unfinished command is about to change something that this
+    /// one changes.
+    fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
+        let contribution = match admit(command).ok().filter(|op| level_of(command, op) <= self.level) {
+            Some(op) => self.in_scope_of(command, |this| this.contribution_unless_leased(&op)).and_then(|mut part| {
+                if part.refusals.is_empty() && !is_contended {
+                    part.facts.directories = self.changing_directories(&op)?;
+                }
+                Ok(part)
+            }),
+            // Every destination detects the invalid payload itself when it executes.
+            None => Ok(Contribution { level: self.level, ..Contribution::default() }),
+        };
+        let is_accepted =
+            self.level >= ACCESS_LEVEL && contribution.as_ref().is_ok_and(|part| part.refusals.is_empty());
+        self.changes.refuses_tenant |= !is_accepted && codec::is_tenants(&command.payload);
+        let time = self.correction.map(|_| self.now);
+        self.record_failure(contribution.map(|part| codec::encode_contribution(&Contribution { time, ..part })))
+    }
+
+    /// Executes a command and returns its encoded [`Outcome`]. `contributions` holds those of all its destinations if
+    /// there are several.
+    pub fn execute(&mut self, now: TimeNs, command: &Command, contributions: &Contributions) -> Bytes {
+        self.execute_beside(now, Surroundings::default(), command, contributions)
+    }
+
+    /// As [`Namespace::execute`], in a log.
+    fn execute_beside(
+        &mut self,
+        now: TimeNs,
+        around: Surroundings<'_>,
+        command: &Command,
+        contributions: &Contributions,
+    ) -> Bytes {
+        self.now = now;
+        // Deferred work has changed nothing that programs see.
+        self.touched.clear();
+        let outcome = self
+            .in_scope_of(command, |this| this.run(now, around, command, contributions))
+            .and_then(|done| self.record_touched().map(|()| done));
+        let own = self.changes.keys.len();
+        self.moment = self.group_moment;
+        let drained = self.drain(around.locked);
+        self.record_failure(drained);
+        let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
+            // All destinations must return the same outcome.
+            true => self.note_outdated(&outcome).map(|()| outcome),
+            false => self.refresh_allocated(outcome, own),
+        });
+        self.record_failure(outcome.map(|outcome| codec::encode_outcome(&outcome)))
+    }
+
+    /// Updates `allocated` in the outcome after the deferred deletes that followed the update: the client caches the
+    /// outcome and gets no invalidation for them. The first `own` changed keys precede those deletes.
+    fn refresh_allocated(&self, mut outcome: Outcome, own: usize) -> Result<Outcome, Error> {
+        let stepped = &self.changes.keys[own..];
+        if stepped.is_empty() {
+            return Ok(outcome);
+        }
+        for attr in outcome.iter_mut().flat_map(Done::inodes_mut) {
+            if stepped.contains(&key_inode(attr.ino))
+                && let Some(row) = self.inode(attr.ino)?
+            {
+                attr.allocated = row.attr.allocated;
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Below [`HOLDERS_LEVEL`] deferred deletes ignore locks, so they may have changed `allocated` since this group's contribution.
+    fn note_outdated(&mut self, outcome: &Outcome) -> Result<(), Error> {
+        for attr in outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File) {
+            if attr.home == self.group && self.inode(attr.ino)?.is_some_and(|row| row.attr.allocated != attr.allocated)
+            {
+                self.changes.outdated.push(key_inode(attr.ino));
+            }
+        }
+        Ok(())
+    }
+
+    /// A session was registered in this group.
+    pub fn session_opened(&mut self, session: SessionId) {
+        self.open_beside(LockedKeys::default(), session);
+    }
+
+    fn open_beside(&mut self, locked: LockedKeys<'_>, session: SessionId) {
+        let done = self.finish_closing(locked, session).and_then(|()| {
+            // A renewal keeps the owner.
+            let row = self.store.get(&keys::session(session))?;
+            self.put(keys::session(session), row.unwrap_or_default())
+        });
+        self.record_failure(done);
+    }
+
+    /// A session ended: it holds nothing any more.
+    pub fn session_closed(&mut self, session: SessionId) {
+        self.close_beside(LockedKeys::default(), session);
+    }
+
+    fn close_beside(&mut self, locked: LockedKeys<'_>, session: SessionId) {
+        let done = self.forget_session(session).and_then(|()| self.drain(locked));
+        self.record_failure(done);
+    }
+
+    /// Continues deferred work.
+    pub fn tick(&mut self) {
+        self.tick_beside(LockedKeys::default());
+    }
+
+    fn tick_beside(&mut self, locked: LockedKeys<'_>) {
+        let drained = self.drain(locked).and_then(|()| self.scan_for_copies()).and_then(|()| self.prune());
+        let indexed = drained.and_then(|()| self.step_index());
+        self.record_failure(indexed);
+    }
+
+    /// Makes every session a holder of every undecided inode, as a primary does that gets no holdings. For drivers
+    /// without a log.
+    pub fn decide_without_holdings(&mut self) {
+        let done = holders::undecided(&self.store).and_then(|undecided| {
+            let inodes = undecided.into_iter().map(|(_, ino)| (ino, Vec::new())).collect();
+            let decision = Decision { through: self.index, silent: self.sessions(usize::MAX)?, inodes };
+            self.apply_decision(LockedKeys::default(), &decision)
+        });
+        self.record_failure(done);
+    }
+
+    /// True if work without a footprint must leave the inode alone: a prepared command has based its verdict on it.
+    pub(crate) fn is_locked(&self, locked: LockedKeys<'_>, ino: InodeId) -> bool {
+        self.level >= HOLDERS_LEVEL && locked.contains(key_inode(ino))
+    }
+
+    /// Takes the changes made since the last call.
+    pub fn take_changes(&mut self) -> Changes {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Why the store failed, if it did: nothing that was written since [`Namespace::open`] may be kept.
+    #[must_use]
+    pub fn failure(&self) -> Option<&Error> {
+        self.failure.as_ref()
+    }
+
+    /// The underlying store.
+    #[must_use]
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// The store, with what was written.
+    #[must_use]
+    pub fn into_store(self) -> S {
+        self.store
+    }
+
+    fn record_failure<T: Default>(&mut self, result: Result<T, Error>) -> T {
+        result.unwrap_or_else(|error| {
+            self.failure.get_or_insert(error);
+            T::default()
+        })
+    }
+
+    fn run(
+        &mut self,
+        now: TimeNs,
+        around: Surroundings<'_>,
+        command: &Command,
+        contributions: &Contributions,
+    ) -> Result<Outcome, Error> {
+        let op = match admit(command) {
+            Ok(op) => op,
+            Err(errno) => return Ok(Err(OpError::Errno(errno))),
+        };
+        let session = command.id.session;
+        let mut far = Vec::new();
+        let is_known = level_of(command, &op) <= self.level;
+        let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
+            return Ok(Err(OpError::Errno(Errno::Malformed)));
+        } else if !command.is_multi_group()
+            && let Some(errno) = self.scope_refusal(&op)?
+        {
+            return Ok(Err(OpError::Errno(errno)));
+        } else if let FsOp::Batch(batch) = &op {
+            (self.updates, self.is_in_journal) = (batch.entries.len().max(1), true);
+            let outcome = self.run_batch(now, session, batch, around);
+            (self.updates, self.is_in_journal) = (1, false);
+            return Ok(Ok(Done::Batch(Box::new(outcome?))));
+        } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
+            return Ok(Err(OpError::Stale(Vec::new())));
+        } else if !op.outline().is_joint {
+            (self.run_alone(now, session, &op)?, false)
+        } else if command.is_multi_group() {
+            let knows = |part: &Contribution| level_of(command, &op) <= part.level;
+            let contributions = received(command, contributions).filter(|parts| parts.iter().all(knows));
+            far = contributions.iter().flatten().flat_map(|part| self.remote_directories(now, &op, part)).collect();
+            self.run_joint(now, session, &op, contributions)?
+        } else {
+            let contribution = self.contribution(&op)?;
+            self.run_joint(now, session, &op, Some(vec![contribution]))?
+        };
+        if outcome.is_err() && command.is_multi_group() && self.level >= JOURNAL_LEVEL {
+            // The contribution has refused for a lease, but could not write the recall.
+            self.recall(now, &op)?;
+        }
+        if outcome.is_ok() && !unchanged {
+            let footprint = command.footprint(self.group).unwrap_or_default();
+            self.changes.keys.extend(footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
+        }
+        match outcome {
+            Ok(done) if !around.is_contended => {
+                let mut directories = self.directories_of(&op)?;
+                if !unchanged {
+                    directories.append(&mut far);
+                }
+                Ok(Ok(done.with_directories(directories)))
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// The directories of this group whose entries an update is about to change.
+    fn changing_directories(&self, op: &FsOp) -> Result<Vec<InodeRow>, Error> {
+        let mut rows: Vec<InodeRow> = Vec::new();
+        for dir in op.outline().names_in(self.group).map(|name| name.parent) {
+            if rows.iter().all(|row| row.attr.ino != dir.ino) {
+                rows.extend(self.inode(dir.ino)?);
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Computes the attributes that another group's directories will have after the update, from its contribution.
+    fn remote_directories(&self, now: TimeNs, op: &FsOp, part: &Contribution) -> Vec<Attr> {
+        let outline = op.outline();
+        let remote = part.facts.directories.iter().filter(|row| row.attr.home != self.group);
+        let after = |row: &InodeRow| {
+            let mut changed = row.clone();
+            for name in outline.names.iter().filter(|name| name.parent.ino == row.attr.ino) {
+                name.change.make(&mut changed, name.links, self.touch(now));
+            }
+            changed.attr
+        };
+        remote.map(after).collect()
+    }
+
+    /// The directories that an update which has executed may have changed, as they are now.
+    fn directories_of(&self, op: &FsOp) -> Result<Vec<Attr>, Error> {
+        let mut found: Vec<Attr> = Vec::new();
+        for node in op.outline().directories() {
+            if node.home == self.group
+                && found.iter().all(|attr| attr.ino != node.ino)
+                && let Some(row) = self.inode(node.ino)?
+            {
+                found.push(row.attr);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Decides on an update that may have several destinations, and does this group's part of it. Also says whether it
+    /// succeeded without changing anything.
+    pub(crate) fn run_joint(
+        &mut self,
+        now: TimeNs,
+        session: SessionId,
+        op: &FsOp,
+        contributions: Option<Vec<Contribution>>,
+    ) -> Result<(Outcome, bool), Error> {
+        let verdict = match contributions {
+            Some(contributions) => verdict::join(now, contributions),
+            None => Err(OpError::Errno(Errno::Malformed)),
+        };
+        let agreement = match verdict {
+            Ok(agreement) if crate::execute::ops::crosses_border(op, &agreement.facts) => {
+                return Ok((Err(OpError::Errno(Errno::AccessDenied)), false));
+            }
+            Ok(agreement) => agreement,
+            Err(error) => return Ok((Err(error), false)),
+        };
+        let done = match op {
+            FsOp::Create { .. } => self.apply_create(op, &agreement)?,
+            FsOp::Link { node, parent, name } => self.apply_link(*node, *parent, name, &agreement)?,
+            FsOp::Unlink { parent, name, target, keep_open } | FsOp::Rmdir { parent, name, target, keep_open } => {
+                let holder = keep_open.then_some(session);
+                self.apply_remove(*parent, name, *target, session, holder, &agreement)?
+            }
+            FsOp::Publish(publish) => self.apply_publish(publish, session, &agreement)?,
+            FsOp::Rename { .. } => return self.apply_rename(op, session, &agreement),
+            FsOp::MoveInode { parent, name, node, to } => {
+                return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
+            }
+            FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
+            // `run_alone` executes all other operations.
+            _ => None,
+        };
+        // A contribution that lacks what its group owes can only come from a group that disagrees on the rules.
+        Ok((done.ok_or(OpError::Errno(Errno::Malformed)), false))
+    }
+
+    /// As [`Namespace::contribution`], for a command of several groups. Leased inodes may change at any moment, so
+    /// nothing is said about them.
+    fn contribution_unless_leased(&self, op: &FsOp) -> Result<Contribution, Error> {
+        let refusal = match self.scope_refusal(op)? {
+            // The first rank, so that no other refusal tells more.
+            Some(errno) => EarlyExit::errno(Rank::Malformed, errno),
+            None if self.level < JOURNAL_LEVEL || self.leases_against(op)?.is_empty() => return self.contribution(op),
+            None => EarlyExit::again(),
+        };
+        let mut part = Contribution { level: self.level, ..Contribution::default() };
+        verdict::note::<()>(&mut part.refusals, Err(refusal))?;
+        Ok(part)
+    }
+
+    /// This group's part of the verdict on an update that may have several destinations.
+    pub(crate) fn contribution(&self, op: &FsOp) -> Result<Contribution, Error> {
+        let mut part = Contribution { level: self.level, ..Contribution::default() };
+        match op {
+            FsOp::Create { .. } => self.check_create(op, &mut part)?,
+            FsOp::Link { node, parent, name } => self.check_link(*node, *parent, name, &mut part)?,
+            FsOp::Unlink { parent, name, target, .. } => self.check_unlink(*parent, name, *target, &mut part)?,
+            FsOp::Rmdir { parent, name, target, .. } => self.check_rmdir(*parent, name, *target, &mut part)?,
+            FsOp::Publish(publish) => self.check_publish(publish, &mut part)?,
+            FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
+            FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
+            FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
+            // `run_alone` executes all other operations.
+            _ => {}
+        }
+        if !part.refusals.is_empty() {
+            part.facts = verdict::Facts::default();
+        }
+        Ok(part)
+    }
+
+    /// Executes an update that has one destination by its nature. A refused one leaves nothing behind.
+    pub(crate) fn run_alone(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Result<Outcome, Error> {
+        self.undo = Some(Undo::new());
+        let touched = self.touched.len();
+        let step = match op {
+            FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
+            FsOp::Write { .. } => self.write(now, op),
+            FsOp::WriteAndSet { node, at, changes, set } => self.write_and_set(now, *node, *at, changes, set),
+            FsOp::SetXattr { node, name, value, condition } => self.set_xattr(now, *node, name, value, *condition),
+            FsOp::RemoveXattr { node, name } => self.remove_xattr(now, *node, name),
+            FsOp::Lock { .. } => self.lock(session, op),
+            FsOp::ReleaseOrphans { inodes, .. } => self.release_orphans(session, inodes),
+            FsOp::SetPlacement { dir, placement } => self.set_placement(now, *dir, *placement),
+            FsOp::Collected { blobs, .. } => self.collected(blobs),
+            FsOp::CancelMove { dir, .. } => self.cancel_move(*dir),
+            FsOp::ReserveNumbers { .. } => self.reserve_numbers(session),
+            FsOp::CreateWritten { .. } => self.create_written(now, session, op),
+            FsOp::CreateNameless { .. } => self.create_nameless(now, session, op),
+            FsOp::Publish(publish) => self.publish_new(now, session, publish),
+            FsOp::Accessed { files, .. } => self.accessed(now, files),
+            FsOp::SetTopology { after, document } => self.set_topology(*after, document),
+            FsOp::Access(change) => self.change_access(change),
+            FsOp::SetData { regions, .. } => self.set_data(regions),
+            FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
+            FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
+            FsOp::Compacted { files, .. } => self.compacted(files),
+            FsOp::Ledger { label, change } => self.change_ledger(*label, change),
+            FsOp::Share { label, change, .. } => self.change_share(*label, change),
+            FsOp::Unprotect { dir } => self.unprotect(*dir),
+            FsOp::Catalog(change) => self.change_catalog(change),
+            FsOp::Retain { retention, .. } => self.retain(retention).map(|()| Done::Nothing).map_err(Into::into),
+            FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
+            FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
+            FsOp::Create { .. }
+            | FsOp::Link { .. }
+            | FsOp::Unlink { .. }
+            | FsOp::Rmdir { .. }
+            | FsOp::Rename { .. }
+            | FsOp::StageMove { .. }
+            | FsOp::Batch(_)
+            | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
+        };
+        let before = self.undo.take().unwrap_or_default();
+        match step {
+            Ok(done) => Ok(Ok(done)),
+            Err(EarlyExit::Failed(error)) => Err(error),
+            Err(EarlyExit::Unfinished) => {
+                let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
+                self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
+                Ok(Err(OpError::Stale(Vec::new())))
+            }
+            Err(EarlyExit::Refused(refusal)) => {
+                self.touched.truncate(touched);
+                for (key, value) in before {
+                    match value {
+                        Some(value) => self.store.put(key, value)?,
+                        None => self.store.delete(&key)?,
+                    }
+                }
+                Ok(Err(refusal.error))
+            }
+        }
+    }
+}
+
+/// How many inodes and closed sessions have rows that await deferred deletion.
+pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+    Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
+}
+
+/// The bytes of all files, without their holes.
+pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+    Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: rows::Counters| counters.bytes))
+}
+
+/// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
+/// as long as a region is cut off.
+pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
+    let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
+    let recorder = history::recorder(store)?.unwrap_or_default();
+    let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
+    Ok(is_scanning || recorder.position.is_some() || is_indexing || crate::execute::ops::can_drain(store, is_locked)?)
+}
+
+impl<S> Namespace<S> {
+    fn enter(&mut self, context: &Context) {
+        self.level = context.level;
+        self.index = context.index;
+        (self.moment, self.group_moment) = (context.moment, context.group_moment);
+        self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
+        self.is_time_corrected = self.correction.is_some();
+    }
+}
+
+fn logged_time(context: &Context) -> TimeNs {
+    TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX))
+}
+
+impl<S: StoreMut> Machine for Namespace<S> {
+    fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
+        self.enter(context);
+        self.contribute_beside(context.is_contended, command)
+    }
+
+    fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
+        self.enter(context);
+        if command.is_multi_group() {
+            // All destinations must use one time, whichever of them correct theirs.
+            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
+            (self.now, self.is_time_corrected) = (corrected.unwrap_or(logged_time(context)), corrected.is_some());
+        }
+        let Context { is_contended, locked, .. } = *context;
+        self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
+    }
+
+    fn session_opened(&mut self, context: &Context, session: SessionId) {
+        self.enter(context);
+        self.open_beside(context.locked, session);
+    }
+
+    fn session_owned(&mut self, session: SessionId, owner: &Bytes) {
+        let done = self.set_owner(session, owner);
+        self.record_failure(done);
+    }
+
+    fn session_closed(&mut self, context: &Context, session: SessionId) {
+        self.enter(context);
+        self.close_beside(context.locked, session);
+    }
+
+    fn tick(&mut self, context: &Context) {
+        self.enter(context);
+        self.tick_beside(context.locked);
+    }
+
+    fn beat(&mut self, context: &Context) {
+        self.enter(context);
+        let corrected = self.correct_time(context, logged_time(context));
+        self.record_failure(corrected);
+        self.beat_at(logged_time(context));
+    }
+
+    fn instruct(&mut self, context: &Context, instruction: &Bytes) {
+        self.enter(context);
+        if let Ok(decision) = codec::decode_decision(instruction) {
+            let done = self.apply_decision(context.locked, &decision);
+            self.record_failure(done);
+        }
+    }
+}
+
+/// Access to rows, for the families of operations.
+impl<S: StoreMut> Namespace<S> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
+        rows::read(&self.store, key)
+    }
+
+    pub(crate) fn put(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(&key) {
+            let moment = self.save(&key, Some(&value))?;
+            value = past::stamped(&key, value, moment);
+        }
+        self.remember(&key)?;
+        self.store.put(key, value)
+    }
+
+    /// Writes a row whose key cannot exist yet, because its number was just issued.
+    pub(crate) fn put_new(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(&key) {
+            value = past::stamped(&key, value, self.moment);
+        }
+        if let Some(undo) = &mut self.undo {
+            undo.entry(key.clone()).or_insert(None);
+        }
+        self.store.put_new(key, value)
+    }
+
+    pub(crate) fn remove(&mut self, key: &[u8]) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(key) {
+            self.save(key, None)?;
+        }
+        self.remember(key)?;
+        self.store.delete(key)
+    }
+
+    /// Saves the key's value in the undo log.
+    fn remember(&mut self, key: &[u8]) -> Result<(), Error> {
+        if let Some(undo) = &mut self.undo
+            && !undo.contains_key(key)
+        {
+            undo.insert(key.to_vec(), self.store.get(key)?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn inode(&self, ino: InodeId) -> Result<Option<InodeRow>, Error> {
+        self.read(&keys::inode(ino))
+    }
+
+    /// An inode that a verdict has found here, or that a row here refers to.
+    pub(crate) fn owned_inode(&self, ino: InodeId) -> Result<InodeRow, Error> {
+        self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })
+    }
+
+    pub(crate) fn put_inode(&mut self, row: &InodeRow) -> Result<(), Error> {
+        self.note_touched(|| Touched::Inode(row.attr.ino));
+        self.put(keys::inode(row.attr.ino), rows::encode(row))
+    }
+
+    /// The inode that an update names, if it is here and of the expected kind.
+    pub(crate) fn subject(&self, node: NodeRef) -> OpResult<InodeRow> {
+        match self.inode(node.ino)? {
+            Some(row) if row.attr.kind == node.kind => Ok(row),
+            // The ancestors in a tenant's rename may be anybody's inodes.
+            Some(row) if !self.may_read(row.attr.label()) => Err(EarlyExit::errno(Rank::Malformed, Errno::Forbidden)),
+            Some(row) => Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))),
+            None => Err(self.absent(node.ino)?),
+        }
+    }
+
+    /// The directory that an update names.
+    pub(crate) fn directory(&self, dir: NodeRef) -> OpResult<InodeRow> {
+        let row = self.subject(dir)?;
+        if row.attr.kind != FileKind::Directory {
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotDirectory));
+        }
+        if row.attr.nlink == 0 {
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound));
+        }
+        Ok(row)
+    }
+
+    fn absent(&self, ino: InodeId) -> Result<EarlyExit, Error> {
+        if let Some(home) = self.read(&keys::of_inode(keys::FORWARD, ino))? {
+            let error = OpError::Moved { ino, home };
+            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Moved, error }));
+        }
+        if self.is_unborn(ino)? {
+            // Its creation may have executed elsewhere and be about to here: ask again.
+            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
+        }
+        Ok(EarlyExit::errno(Rank::Gone, Errno::StaleHandle))
+    }
+
+    pub(crate) fn counters(&self) -> Result<Counters, Error> {
+        Ok(self.read(&keys::counters())?.unwrap_or_default())
+    }
+
+    pub(crate) fn put_counters(&mut self, counters: &Counters) -> Result<(), Error> {
+        self.put(keys::counters(), rows::encode(counters))
+    }
+}
+
+/// Decodes and validates a command's operation, and checks its declared footprint.
+fn admit(command: &Command) -> Result<FsOp, Errno> {
+    let op = codec::decode_op(&command.payload).map_err(|_| Errno::Malformed)?;
+    validate(&op)?;
+    // Undeclared keys would escape ordering.
+    if op.destinations() == command.destinations { Ok(op) } else { Err(Errno::Malformed) }
+}
+
+/// The lowest level at which a command may execute.
+fn level_of(command: &Command, op: &FsOp) -> Level {
+    if codec::is_tenants(&command.payload) { op.level().max(ACCESS_LEVEL) } else { op.level() }
+}
+
+/// Decodes every destination's contribution; `None` if one is missing or makes no sense.
+fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Contribution>> {
+    let decode = |group| codec::decode_contribution(contributions.get(group)?).ok();
+    command.groups().map(decode).collect()
+}
+
+/// Reads the volume-wide settings.
+pub fn volume<S: Store + ?Sized>(store: &S) -> Result<Volume, Error> {
+    rows::read(store, &keys::volume())?.ok_or(Error::NoVolume)
+}

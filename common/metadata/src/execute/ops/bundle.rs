@@ -1,0 +1,183 @@
+//! Inodes that move to another group, with all their rows.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use multicast::ids::{GroupId, Level};
+
+use super::copies::Reference;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{Contribution, EarlyExit, InodeBundle, Rank, note};
+use crate::rows::store::{Row, StoreMut};
+use crate::rows::{self, BlobRow, ExtentRow, InodeRow, Source, keys};
+use crate::wire::compaction::TAIL_ROWS_MAX;
+use crate::wire::outcome::Errno;
+use crate::wire::subvolume::Amount;
+use crate::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
+
+/// From this level on, a group checks that it does not have an arriving inode.
+const ABSENCE_LEVEL: Level = Level(5);
+
+/// Most extents of a file that moves at once.
+pub const MOVE_EXTENTS_MAX: u64 = 1024;
+/// Most bytes of xattrs of an inode that moves at once.
+pub const MOVE_XATTR_BYTES_MAX: u32 = 64 << 10;
+
+impl<S: StoreMut> Namespace<S> {
+    /// Collects all rows of an inode for a move. `None` unless it has one name, no locks, and is small enough.
+    pub(super) fn bundle(&self, ino: InodeId, to: GroupId) -> Result<Option<InodeBundle>, Error> {
+        let row = self.owned_inode(ino)?;
+        if !self.is_movable(&row)? {
+            return Ok(None);
+        }
+        let extents = self.all_extents(ino, row.extents)?;
+        let mut bundle = InodeBundle {
+            row,
+            extents,
+            target: None,
+            xattrs: Vec::new(),
+            entries: Vec::new(),
+            copied: None,
+            corrected: Vec::new(),
+        };
+        bundle.target = self.read(&keys::of_inode(keys::SYMLINK, ino))?;
+        if bundle.row.attr.xattrs > 0 {
+            for (key, value) in self.rows_of(keys::XATTR, ino)? {
+                bundle.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
+            }
+        }
+        if bundle.row.attr.kind == FileKind::Directory && self.load_entries(&mut bundle, to)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(bundle))
+    }
+
+    fn is_movable(&self, row: &InodeRow) -> Result<bool, Error> {
+        let attr = &row.attr;
+        let bounded = if attr.kind == FileKind::Directory {
+            attr.nlink > 0
+        } else {
+            // A tail may also have cut a piece in two.
+            let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(attr.ino)?.min(TAIL_ROWS_MAX));
+            row.extents <= extents_max && attr.nlink == 1 && self.deferred(attr.ino)?.is_none()
+        };
+        // Sessions that hold locks need not be known where the inode would go.
+        let mut locked = false;
+        for flock in [false, true] {
+            locked |= self.store.get(&keys::locks(attr.ino, flock))?.is_some();
+        }
+        Ok(bounded && row.xattr_bytes <= MOVE_XATTR_BYTES_MAX && !locked)
+    }
+
+    /// Drops an inode that lives in another group from now on.
+    pub(super) fn depart(&mut self, ino: InodeId, to: GroupId, now: TimeNs) -> Result<(), Error> {
+        let row = self.owned_inode(ino)?;
+        let extents = self.all_extents(ino, row.extents)?;
+        for (end, _) in &extents {
+            self.remove(&keys::extent(ino, *end))?;
+        }
+        let blobs = blob_counts(&extents);
+        for (&blob, &references) in &blobs {
+            let key = keys::blob(blob);
+            let counted: BlobRow = self.read(&key)?.unwrap_or_default();
+            let left = counted.references.saturating_sub(references);
+            if left == 0 {
+                self.remove(&key)?;
+                self.forget_copies(blob)?;
+            } else {
+                self.put(key, rows::encode(&BlobRow { references: left, beyond: true, ..counted }))?;
+            }
+        }
+        if !blobs.is_empty() {
+            self.note_departure(ino, now)?;
+        }
+        for kind in [keys::SYMLINK, keys::XATTR] {
+            for (key, _) in self.rows_of(kind, ino)? {
+                self.remove(&key)?;
+            }
+        }
+        if row.attr.kind == FileKind::Directory {
+            self.drop_entries(ino, row.attr.size)?;
+        }
+        self.note_departed_pieces(&row)?;
+        self.remove(&keys::inode(ino))?;
+        self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
+        self.carry(row.attr.label(), -Amount::of(&row.attr))?;
+        self.account(&row.attr, -Amount::of(&row.attr))
+    }
+
+    /// Refuses to take in an inode that this group has already, which would mix the rows of both. That happens after a
+    /// forced membership has lost this group's half of the inode's departure.
+    pub(super) fn check_absent(&self, node: NodeRef, part: &mut Contribution) -> Result<(), Error> {
+        let is_foreign = node.home != self.group && self.level >= ABSENCE_LEVEL;
+        if is_foreign && self.store.get(&keys::inode(node.ino))?.is_some() {
+            // The last rank: if the inode has only moved here meanwhile, its old home says so.
+            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)))?;
+        }
+        Ok(())
+    }
+
+    /// Takes in an inode that lives here from now on.
+    pub(super) fn arrive(&mut self, bundle: &InodeBundle, attr: Attr, now: TimeNs) -> Result<(), Error> {
+        let ino = attr.ino;
+        for (end, extent) in &bundle.extents {
+            self.put(keys::extent(ino, *end), rows::encode(extent))?;
+        }
+        let blobs = blob_counts(&bundle.extents);
+        for (&blob, &references) in &blobs {
+            self.add_references(blob, i64::try_from(references).unwrap_or_default(), true)?;
+        }
+        if !blobs.is_empty() {
+            self.note_arrival(ino, now)?;
+        }
+        if let Some(target) = &bundle.target {
+            self.put(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
+        }
+        for (name, value) in &bundle.xattrs {
+            self.put(keys::xattr(ino, name), value.to_vec())?;
+        }
+        let policy = self.inode_policy(&attr)?;
+        for (_, extent) in &bundle.extents {
+            if let Source::Blob(range) = extent.source {
+                self.want_copies(range.into(), &policy, Reference::Arrived)?;
+            }
+        }
+        if attr.kind == FileKind::Directory {
+            self.unload_entries(bundle)?;
+        }
+        self.remove(&keys::of_inode(keys::FORWARD, ino))?;
+        let row = InodeRow { attr, ..bundle.row.clone() };
+        self.note_arrived_pieces(&row, &bundle.extents)?;
+        self.put_inode(&row)?;
+        self.carry(row.attr.label(), Amount::of(&row.attr))?;
+        self.account(&row.attr, Amount::of(&row.attr))
+    }
+
+    fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        let decode = |(key, value): Row| {
+            let end = keys::number_at(&key, 9).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            Ok((end, rows::decode(&key, &value)?))
+        };
+        self.rows_of(keys::EXTENT, ino)?.into_iter().map(decode).collect()
+    }
+
+    pub(super) fn rows_of(&self, kind: u8, ino: InodeId) -> Result<Vec<Row>, Error> {
+        let prefix = keys::of_inode(kind, ino);
+        self.store.scan(&prefix, &prefix, usize::MAX)
+    }
+}
+
+fn blob_counts(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, u64> {
+    let mut counts = BTreeMap::new();
+    for (_, extent) in extents {
+        match &extent.source {
+            Source::Blob(range) => *counts.entry(range.blob).or_default() += 1,
+            Source::Zero | Source::Inline(_) => {}
+        }
+    }
+    counts
+}

@@ -1,0 +1,192 @@
+//! The global group's catalog of [history](crate::rows::history): the window, the calendar, snapshots and their schedule.
+
+use chrono::DateTime;
+use multicast::Moment;
+use multicast::ids::GroupId;
+
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::rows::backup::{self, Backup};
+use crate::rows::history::{self, Beat, Catalog, CatalogChange, Period, Retention, SNAPSHOTS_MAX, Snapshot};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, keys};
+use crate::wire::outcome::{Done, Errno};
+
+/// The Unix epoch began three days after a Monday.
+const WEEK_OFFSET_S: i64 = 3 * 86_400;
+
+fn refuse<T>(errno: Errno) -> OpResult<T> {
+    Err(EarlyExit::errno(Rank::Limit, errno))
+}
+
+impl<S: StoreMut> Namespace<S> {
+    pub(crate) fn change_catalog(&mut self, change: &CatalogChange) -> OpResult<Done> {
+        let (mut catalog, mut retention) = (history::catalog(&self.store)?, history::retention(&self.store)?);
+        match change {
+            CatalogChange::SetWindow { seconds } => (catalog.window_s, retention.is_on) = (Some(*seconds), true),
+            CatalogChange::SwitchOff if !retention.snapshots.is_empty() || catalog.schedule != [0; 3] => {
+                return refuse(Errno::Busy);
+            }
+            CatalogChange::SwitchOff if backup::status(&self.store)?.is_some() => return refuse(Errno::Busy),
+            CatalogChange::SwitchOff => (catalog.window_s, catalog.is_complete, retention.is_on) = (None, false, false),
+            CatalogChange::DropSnapshot { name } => match self.read(&keys::snapshot(name))? {
+                Some(snapshot) => self.drop_snapshot(&snapshot)?,
+                None => return refuse(Errno::NotFound),
+            },
+            CatalogChange::SetBackup(false) => self.remove(&keys::backup())?,
+            _ if !retention.is_on => return refuse(Errno::StaleHandle),
+            CatalogChange::Complete if catalog.is_complete => {}
+            CatalogChange::Complete => {
+                // The client's clock has brought the moments at which the other groups began.
+                (catalog.is_complete, retention.horizon) = (true, retention.horizon.max(self.moment));
+            }
+            _ if !catalog.is_complete => return refuse(Errno::StaleHandle),
+            CatalogChange::SetBackup(true) => {
+                let backup =
+                    backup::status(&self.store)?.unwrap_or(Backup { beats: catalog.beats, ..Backup::default() });
+                self.put(keys::backup(), rows::encode(&backup))?;
+            }
+            CatalogChange::BackedUp { group, moment, groups } => {
+                let Some(mut backup) = backup::status(&self.store)? else { return refuse(Errno::StaleHandle) };
+                let known = backup.groups.entry(*group).or_default();
+                *known = (*moment).max(*known);
+                self.advance_backup(backup, groups, &catalog, retention.horizon)?;
+            }
+            CatalogChange::SetSchedule(schedule) => catalog.schedule = *schedule,
+            CatalogChange::Snapshot { name, moment, time, lifetime_s } => {
+                let expires = lifetime_s.map(|seconds| catalog.beats + u64::from(seconds));
+                let (name, time) = (name.clone(), time.unwrap_or(self.now));
+                let snapshot = Snapshot { name, moment: *moment, time, expires, period: None };
+                self.add_snapshot(&snapshot, &retention)?.or_else(refuse)?;
+                catalog.next_expiry = catalog.next_expiry.into_iter().chain(expires).min();
+            }
+        }
+        retention.snapshots = self.snapshot_moments()?;
+        self.put_catalog(&catalog, retention)?;
+        Ok(Done::Nothing)
+    }
+
+    fn advance_backup(
+        &mut self,
+        mut backup: Backup,
+        groups: &[GroupId],
+        catalog: &Catalog,
+        horizon: Moment,
+    ) -> Result<(), Error> {
+        backup.groups.retain(|group, _| groups.contains(group));
+        let point = groups.iter().map(|group| backup.groups.get(group).copied().unwrap_or_default()).min();
+        if let Some(point) = point.filter(|point| *point > backup.point.max(horizon)) {
+            backup.point = point;
+            backup.time = history::time_of(&self.store, catalog, point)?;
+            backup.beats = history::beats_through(&self.store, catalog, point)?;
+            backup.deleted.retain(|(_, deleted)| *deleted > point);
+        }
+        self.put(keys::backup(), rows::encode(&backup))
+    }
+
+    /// A restore would bring the snapshot back until the backup has its deletion, so its moment is kept until then.
+    fn drop_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
+        if let Some(mut backup) = backup::status(&self.store)? {
+            backup.deleted.push((snapshot.moment, self.moment));
+            self.put(keys::backup(), rows::encode(&backup))?;
+        }
+        self.remove(&keys::snapshot(&snapshot.name))
+    }
+
+    fn add_snapshot(&mut self, snapshot: &Snapshot, retention: &Retention) -> Result<Result<(), Errno>, Error> {
+        let key = keys::snapshot(&snapshot.name);
+        Ok(if self.store.get(&key)?.is_some() {
+            Err(Errno::Exists)
+        } else if snapshot.moment <= retention.horizon {
+            Err(Errno::StaleHandle)
+        } else if snapshot.moment >= self.moment {
+            Err(Errno::OutOfRange)
+        } else if retention.snapshots.len() >= SNAPSHOTS_MAX {
+            Err(Errno::NoSpace)
+        } else {
+            Ok(self.put(key, rows::encode(snapshot))?)
+        })
+    }
+
+    /// Notes a beat in the calendar, advances the horizon, and takes and deletes the snapshots that are due.
+    pub(crate) fn beat_catalog(&mut self) -> Result<(), Error> {
+        let mut catalog = history::catalog(&self.store)?;
+        if catalog.window_s.is_none() {
+            return Ok(());
+        }
+        let mut retention = history::retention(&self.store)?;
+        let beat = Beat { moment: self.moment, time: self.now };
+        self.put(keys::numbered(keys::CALENDAR, catalog.beats), rows::encode(&beat))?;
+        catalog.beats += 1;
+        if catalog.next_expiry.is_some_and(|expiry| expiry < catalog.beats) {
+            self.expire_snapshots(&mut catalog)?;
+            retention.snapshots = self.snapshot_moments()?;
+        }
+        for period in Period::ALL {
+            self.take_scheduled(period, &mut catalog, &mut retention)?;
+        }
+        // A restored cluster gets a whole window too.
+        let window_end = backup::status(&self.store)?.map_or(catalog.beats, |backup| backup.beats);
+        for number in (catalog.first_beat..catalog.first_kept(window_end)).take(self.step_rows) {
+            retention.horizon = retention.horizon.max(history::beat(&self.store, number)?.moment.previous());
+            self.remove(&keys::numbered(keys::CALENDAR, number))?;
+            catalog.first_beat = number + 1;
+        }
+        self.put_catalog(&catalog, retention)
+    }
+
+    fn expire_snapshots(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
+        catalog.next_expiry = None;
+        for snapshot in history::snapshots(&self.store)? {
+            match snapshot.expires {
+                Some(expiry) if expiry < catalog.beats => self.drop_snapshot(&snapshot)?,
+                expires => catalog.next_expiry = catalog.next_expiry.into_iter().chain(expires).min(),
+            }
+        }
+        Ok(())
+    }
+
+    /// A snapshot is due in a new period, once half a period of beats has passed: clocks that jump back and forth must not
+    /// push out the older ones.
+    fn take_scheduled(
+        &mut self,
+        period: Period,
+        catalog: &mut Catalog,
+        retention: &mut Retention,
+    ) -> Result<(), Error> {
+        let (keep, last) = (usize::from(catalog.schedule[period as usize]), &mut catalog.scheduled[period as usize]);
+        let number = (self.now.0 / 1_000_000_000 + WEEK_OFFSET_S) / i64::from(period.seconds());
+        let is_due =
+            |(taken, beat): (i64, u64)| taken != number && catalog.beats - beat >= u64::from(period.seconds() / 2);
+        if keep == 0 || !last.is_none_or(is_due) || self.moment.previous() <= retention.horizon {
+            return Ok(());
+        }
+        *last = Some((number, catalog.beats));
+        let name =
+            format!("{}-{}", period.name(), DateTime::from_timestamp_nanos(self.now.0).format("%Y-%m-%dT%H:%MZ"));
+        let snapshot =
+            Snapshot { name, moment: self.moment.previous(), time: self.now, expires: None, period: Some(period) };
+        // With a full catalog or a name that is taken, this period has no snapshot, and the older ones stay.
+        if self.add_snapshot(&snapshot, retention)?.is_ok() {
+            let all = history::snapshots(&self.store)?;
+            for old in all.iter().rev().filter(|snapshot| snapshot.period == Some(period)).skip(keep) {
+                self.drop_snapshot(old)?;
+            }
+            retention.snapshots = self.snapshot_moments()?;
+        }
+        Ok(())
+    }
+
+    fn snapshot_moments(&self) -> Result<Vec<Moment>, Error> {
+        let deleted = backup::status(&self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
+        let mut all: Vec<_> = history::snapshots(&self.store)?.iter().map(|live| live.moment).chain(deleted).collect();
+        all.sort_unstable();
+        Ok(all)
+    }
+
+    fn put_catalog(&mut self, catalog: &Catalog, retention: Retention) -> Result<(), Error> {
+        self.put(keys::catalog(), rows::encode(catalog))?;
+        self.retain(&Retention { version: retention.version + 1, ..retention })
+    }
+}

@@ -1,0 +1,240 @@
+//! Keeps the rows of [compaction](crate::wire::compaction), and executes rewrites.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::content::{FileEdit, Piece, pieces_from};
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::OpResult;
+use crate::read::answer::EXTENTS_MAX;
+use crate::rows::store::{Store, StoreMut};
+use crate::rows::{self, BlobRow, ExtentRow, InodeRow, LeaseBlock, Source, keys};
+use crate::wire::compaction::{
+    self, COMPACTION_LEVEL, Candidate, Found, GROUP_TAIL_BYTES_MAX, Layout, MovedRange, Rewrite, StoredPiece,
+    TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear,
+};
+use crate::wire::copies::{self, InodePolicy, POLICY_XATTR};
+use crate::wire::outcome::Done;
+use crate::wire::types::{BlobRange, InodeId};
+
+/// A range that writers have cut into more pieces than this moves only in part, which bounds the work of an entry.
+const PIECES_PER_RANGE_MAX: usize = 8;
+
+/// What one update has done to a file's pieces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct PieceChanges {
+    pub(super) wear: Wear,
+    /// The inline rows that it has added, less those that it has removed.
+    pub(super) inline_rows: i32,
+    pub(super) adds_tail: bool,
+    pub(super) removes_any: bool,
+}
+
+impl<S: StoreMut> Namespace<S> {
+    /// Brings a file's candidate row up to date. `row` is the file after the changes.
+    pub(super) fn note_pieces(&mut self, row: &InodeRow, changes: PieceChanges) -> Result<(), Error> {
+        let is_worn = changes.wear != Wear::default() || changes.adds_tail;
+        if self.level < COMPACTION_LEVEL || !(is_worn || changes.removes_any) {
+            return Ok(());
+        }
+        let before = self.candidate(row.attr.ino)?;
+        let mut candidate = before.unwrap_or(Candidate { since: self.now, ..Candidate::default() });
+        if is_worn {
+            candidate.changed = self.now;
+            candidate.wear.short_pieces = candidate.wear.short_pieces.saturating_add(changes.wear.short_pieces);
+            candidate.wear.wasted_bytes = candidate.wear.wasted_bytes.saturating_add(changes.wear.wasted_bytes);
+        }
+        let has_tails = row.inline_bytes > 0 && (candidate.tails > 0 || changes.adds_tail);
+        candidate.tails = if has_tails { candidate.tails.saturating_add_signed(changes.inline_rows).max(1) } else { 0 };
+        self.put_candidate(row.attr.ino, before, (row.extents > 0).then_some(candidate))
+    }
+
+    /// A file has moved here. Its old group's hints have not.
+    pub(super) fn note_arrived_pieces(&mut self, row: &InodeRow, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
+        let inline_rows = extents.iter().filter(|(_, extent)| matches!(extent.source, Source::Inline(_))).count();
+        let changes = PieceChanges {
+            wear: Wear { short_pieces: compaction::is_fragmented(row).into(), wasted_bytes: 0 },
+            inline_rows: i32::try_from(inline_rows).unwrap_or(i32::MAX),
+            adds_tail: row.inline_bytes > self.volume.inline_bytes_max
+                || (inline_rows > 1 && row.attr.size > self.volume.inline_bytes_max.into()),
+            removes_any: false,
+        };
+        self.count_tail_bytes(0, row.inline_bytes)?;
+        self.note_pieces(row, changes)
+    }
+
+    /// A file has moved away.
+    pub(super) fn note_departed_pieces(&mut self, row: &InodeRow) -> Result<(), Error> {
+        self.count_tail_bytes(row.inline_bytes, 0)?;
+        self.put_candidate(row.attr.ino, self.candidate(row.attr.ino)?, None)
+    }
+
+    /// Updates the group's total when a file's inline bytes have changed.
+    pub(super) fn count_tail_bytes(&mut self, before: u32, after: u32) -> Result<(), Error> {
+        let [before, after] =
+            [before, after].map(|bytes| u64::from(bytes.saturating_sub(self.volume.inline_bytes_max)));
+        if before == after {
+            return Ok(());
+        }
+        match (self.group_tail_bytes()? + after).saturating_sub(before) {
+            0 => self.remove(&keys::tail_bytes()),
+            total => self.put(keys::tail_bytes(), rows::encode(&total)),
+        }
+    }
+
+    /// False if a file that has just got a tail is beyond its bounds, or its group is.
+    pub(super) fn has_room_for_tails(&self, row: &InodeRow) -> Result<bool, Error> {
+        Ok(row.inline_bytes <= TAIL_BYTES_MAX
+            && self.tails(row.attr.ino)? <= TAIL_ROWS_MAX
+            && self.group_tail_bytes()? <= GROUP_TAIL_BYTES_MAX)
+    }
+
+    /// See [`Candidate::tails`].
+    pub(super) fn tails(&self, ino: InodeId) -> Result<u32, Error> {
+        Ok(self.candidate(ino)?.map_or(0, |candidate| candidate.tails))
+    }
+
+    fn group_tail_bytes(&self) -> Result<u64, Error> {
+        Ok(self.read(&keys::tail_bytes())?.unwrap_or(0))
+    }
+
+    fn candidate(&self, ino: InodeId) -> Result<Option<Candidate>, Error> {
+        self.read(&keys::of_inode(keys::CANDIDATE, ino))
+    }
+
+    fn put_candidate(
+        &mut self,
+        ino: InodeId,
+        before: Option<Candidate>,
+        after: Option<Candidate>,
+    ) -> Result<(), Error> {
+        let key = keys::of_inode(keys::CANDIDATE, ino);
+        match after.filter(|candidate| candidate.tails > 0 || candidate.wear != Wear::default()) {
+            after if after == before => Ok(()),
+            Some(candidate) => self.put(key, rows::encode(&candidate)),
+            None => self.remove(&key),
+        }
+    }
+
+    /// A compactor has dealt with this wear. What has happened since stays noted.
+    pub(crate) fn compacted(&mut self, files: &[(InodeId, Wear)]) -> OpResult<Done> {
+        for &(ino, seen) in files {
+            let before = self.candidate(ino)?;
+            let after = before.map(|candidate| {
+                let short_pieces = candidate.wear.short_pieces.saturating_sub(seen.short_pieces);
+                let wasted_bytes = candidate.wear.wasted_bytes.saturating_sub(seen.wasted_bytes);
+                Candidate { since: self.now, wear: Wear { short_pieces, wasted_bytes }, ..candidate }
+            });
+            self.put_candidate(ino, before, after)?;
+        }
+        Ok(Done::Nothing)
+    }
+
+    /// Is never refused: the blob must end up either referenced or as garbage.
+    pub(crate) fn rewrite(&mut self, rewrite: &Rewrite) -> OpResult<Done> {
+        let Rewrite { node, blob, places, ranges } = rewrite;
+        if self.read::<BlobRow>(&keys::blob(blob.id))?.is_some() {
+            return Ok(Done::Rewritten { bytes: 0 });
+        }
+        let mut moved = Vec::new();
+        let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
+        let wanted = row.as_ref().map(|row| regions(&self.store, row)).transpose()?.unwrap_or_default();
+        if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
+            && !self.is_retired(blob.id)?
+            && !is_busy(&self.store, node.ino)?
+            && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
+        {
+            let whole = BlobRange { blob: blob.id, blob_len: blob.len, crc32c: blob.crc32c, start: 0 };
+            moved = self.unchanged_parts(node.ino, ranges, whole)?;
+        }
+        let Some(row) = row.filter(|_| !moved.is_empty()) else {
+            self.add_references(blob.id, 0, false)?;
+            return Ok(Done::Rewritten { bytes: 0 });
+        };
+        // Not `places`: nothing watches a copy that the policies have dropped meanwhile, so it must not count.
+        for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
+            self.set_slot(blob.id, region, None)?;
+        }
+        let bytes = moved.iter().map(|piece| piece.end - piece.start).sum();
+        let mut edit = FileEdit::new(self, row);
+        for piece in moved {
+            edit.replace(piece.start, piece.end - piece.start, piece.source)?;
+        }
+        let row = edit.finish_rewrite()?;
+        self.put_inode(&row)?;
+        Ok(Done::Rewritten { bytes })
+    }
+
+    /// The parts of `ranges` that still have their bytes, as pieces of the new blob. Neighbours are joined.
+    fn unchanged_parts(&self, ino: InodeId, ranges: &[MovedRange], blob: BlobRange) -> Result<Vec<Piece>, Error> {
+        let (mut parts, mut start): (Vec<Piece>, u32) = (Vec::new(), 0);
+        for range in ranges {
+            let end = range.offset + u64::from(range.len);
+            let new = Piece { start: range.offset, end, source: Source::Blob(BlobRange { start, ..blob }) };
+            start += range.len;
+            let present = pieces_from(&self.store, ino, range.offset, PIECES_PER_RANGE_MAX)?;
+            for old in present.iter().filter(|old| old.start < end && has_bytes_of(old, range)) {
+                let part = new.cut(old.start, old.end);
+                match parts.last_mut() {
+                    // Parts that are adjacent in the file are so in the blob, too.
+                    Some(last) if last.end == part.start => last.end = part.end,
+                    _ => parts.push(part),
+                }
+            }
+        }
+        Ok(parts)
+    }
+}
+
+/// True if a piece has the bytes that were found in `range`, where the two overlap.
+fn has_bytes_of(piece: &Piece, range: &MovedRange) -> bool {
+    match (&piece.source, range.from) {
+        (Source::Blob(now), Found::Blob { id, start }) => {
+            now.blob == id && u64::from(now.start) + range.offset == u64::from(start) + piece.start
+        }
+        (Source::Inline(bytes), Found::Inline(_)) => {
+            piece.start == range.offset
+                && bytes.len() == range.len as usize
+                && Found::of(&piece.source) == Some(range.from)
+        }
+        _ => false,
+    }
+}
+
+/// A journal's copy of the rows must stay equal to the group's, and truncated pieces must not come back.
+fn is_busy<S: Store + ?Sized>(store: &S, ino: InodeId) -> Result<bool, Error> {
+    let leases: Option<LeaseBlock> = rows::read(store, &keys::leases(LeaseBlock::number(ino)))?;
+    Ok(leases.is_some_and(|leases| leases.holder(ino).is_some())
+        || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
+}
+
+/// The regions that must have each of a file's blobs.
+fn regions<S: Store + ?Sized>(store: &S, row: &InodeRow) -> Result<Vec<u16>, Error> {
+    let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
+    let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
+    let all: BTreeSet<u16> = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own).collect();
+    Ok(all.into_iter().collect())
+}
+
+/// A file's first pieces that end after `offset`.
+pub(crate) fn layout<S: Store + ?Sized>(store: &S, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
+    let ino = row.attr.ino;
+    let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
+    let more = page.len() == EXTENTS_MAX;
+    let (mut pieces, mut known) = (Vec::new(), BTreeMap::new());
+    for Piece { start, end, source } in page {
+        let mut references = 0;
+        if let Source::Blob(range) = &source {
+            references = match known.get(&range.blob) {
+                Some(references) => *references,
+                None => rows::read(store, &keys::blob(range.blob))?.map_or(0, |row: BlobRow| row.references),
+            };
+            known.insert(range.blob, references);
+        }
+        pieces.push(StoredPiece { offset: start, len: end - start, source, references });
+    }
+    let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
+    let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
+        || row.inline_bytes > crate::execute::namespace::volume(store)?.inline_bytes_max;
+    Ok(Layout { pieces, more, regions: regions(store, row)?, has_tails, is_busy: is_busy(store, ino)? })
+}

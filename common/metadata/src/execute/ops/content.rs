@@ -1,0 +1,356 @@
+//! A file's pieces: extents in blobs, preallocated zeros, and bytes held inline, side by side and never overlapping.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+
+use super::compaction::PieceChanges;
+use super::copies::Reference;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::rows::store::{Store, StoreMut};
+use crate::rows::{self, BlobRow, ExtentRow, InodeRow, Source, keys};
+use crate::wire::compaction::{SHORT_BYTES, Wear};
+use crate::wire::subvolume::Amount;
+use crate::wire::types::{Attr, BlobId, BlobRange, InodeId};
+
+const PAGE: usize = 256;
+
+/// An extent with its byte range in the file; `end` is exclusive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Piece {
+    pub(crate) start: u64,
+    pub(crate) end: u64,
+    pub(crate) source: Source,
+}
+
+impl Piece {
+    /// The part of this piece inside a range, which must overlap it.
+    pub(super) fn cut(&self, start: u64, end: u64) -> Piece {
+        let start = start.max(self.start);
+        let end = end.min(self.end);
+        let skipped = start - self.start;
+        let source = match &self.source {
+            Source::Zero => Source::Zero,
+            Source::Blob(range) => {
+                let mut range = *range;
+                range.start = range.start.saturating_add(u32::try_from(skipped).unwrap_or(u32::MAX));
+                Source::Blob(range)
+            }
+            Source::Inline(bytes) => {
+                let from = usize::try_from(skipped).unwrap_or(usize::MAX).min(bytes.len());
+                let to = usize::try_from(end - self.start).unwrap_or(usize::MAX).min(bytes.len());
+                Source::Inline(bytes.slice(from..to))
+            }
+        };
+        Piece { start, end, source }
+    }
+}
+
+/// The pieces that end after `offset`, in order, at most `limit`.
+pub(crate) fn pieces_from<S: Store + ?Sized>(
+    store: &S,
+    ino: InodeId,
+    offset: u64,
+    limit: usize,
+) -> Result<Vec<Piece>, Error> {
+    let prefix = keys::of_inode(keys::EXTENT, ino);
+    let rows = store.scan(&prefix, &keys::extent(ino, offset.saturating_add(1)), limit)?;
+    rows.into_iter().map(|(key, value)| piece_of(key, &value)).collect()
+}
+
+/// Like [`pieces_from`], given the inode row. Most files have one piece that ends at the file's size, and a point
+/// lookup is much cheaper than a scan. `row.extents` includes truncated pieces that await deletion, so a piece found
+/// this way is the only one.
+pub(crate) fn pieces_of<S: Store + ?Sized>(
+    store: &S,
+    row: &InodeRow,
+    offset: u64,
+    limit: usize,
+) -> Result<Vec<Piece>, Error> {
+    let Attr { ino, size, allocated, .. } = row.attr;
+    if row.extents == 1 && allocated == size {
+        let key = keys::extent(ino, size);
+        if let Some(value) = store.get(&key)? {
+            let is_wanted = offset < size && limit > 0;
+            return Ok(is_wanted.then(|| piece_of(key, &value)).transpose()?.into_iter().collect());
+        }
+    }
+    pieces_from(store, ino, offset, limit)
+}
+
+fn piece_of(key: Vec<u8>, value: &[u8]) -> Result<Piece, Error> {
+    let row: ExtentRow = rows::decode(&key, value)?;
+    match keys::end_of_extent(&key).and_then(|end| Some((end, end.checked_sub(row.len)?))) {
+        Some((end, start)) => Ok(Piece { start, end, source: row.source }),
+        None => Err(Error::CorruptRow { key }),
+    }
+}
+
+/// Changes a file's pieces and keeps count of them; [`FileEdit::finish`] settles the blobs' reference counts and the
+/// group's totals, and gives the inode back for its caller to write.
+pub(crate) struct FileEdit<'n, S> {
+    namespace: &'n mut Namespace<S>,
+    row: InodeRow,
+    allocated_before: u64,
+    inline_bytes_before: u32,
+    /// Nothing has happened to the file since it was made: it has no piece yet, nor any that is still to be removed.
+    is_untouched: bool,
+    references: BTreeMap<BlobId, i64>,
+    /// The blobs of new pieces. Even a mere remainder counts: it may now lie behind the scan for copies.
+    added: BTreeMap<BlobId, BlobRange>,
+    /// The bytes of each blob that the file has lost, less those that it has gained.
+    lost_bytes: BTreeMap<BlobId, i64>,
+    changes: PieceChanges,
+}
+
+impl<'n, S: StoreMut> FileEdit<'n, S> {
+    pub(crate) fn new(namespace: &'n mut Namespace<S>, row: InodeRow) -> Self {
+        let allocated_before = row.attr.allocated;
+        let is_untouched = row.extents == 0 && row.attr.ctime == row.attr.btime;
+        let inline_bytes_before = row.inline_bytes;
+        let (references, added, lost_bytes, changes) = Default::default();
+        FileEdit {
+            namespace,
+            row,
+            allocated_before,
+            inline_bytes_before,
+            is_untouched,
+            references,
+            added,
+            lost_bytes,
+            changes,
+        }
+    }
+
+    /// Makes a range a hole.
+    pub(crate) fn clear(&mut self, start: u64, end: u64) -> Result<(), Error> {
+        self.clear_some(start, end, usize::MAX).map(drop)
+    }
+
+    /// Like [`FileEdit::clear`], but removes at most the first `limit` pieces. Returns their number; fewer than `limit`
+    /// means that the range is clear.
+    pub(crate) fn clear_some(&mut self, start: u64, end: u64, limit: usize) -> Result<usize, Error> {
+        let mut from = start;
+        let mut taken = 0;
+        while self.row.extents > 0 && taken < limit {
+            let wanted = PAGE.min(limit - taken);
+            let page = pieces_of(&self.namespace.store, &self.row, from, wanted)?;
+            let is_last = page.len() < wanted;
+            for piece in page {
+                if piece.start >= end {
+                    return Ok(taken);
+                }
+                from = piece.end;
+                self.take(&piece)?;
+                taken += 1;
+                if piece.start < start {
+                    self.add(piece.cut(piece.start, start))?;
+                }
+                if piece.end > end {
+                    self.add(piece.cut(end, piece.end))?;
+                    return Ok(taken);
+                }
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Replaces a range with one piece.
+    pub(crate) fn replace(&mut self, start: u64, len: u64, source: Source) -> Result<(), Error> {
+        // A small file that is written at once is as good as it can be.
+        let is_short = matches!(source, Source::Blob(_)) && len < SHORT_BYTES && self.allocated_before > 0;
+        self.changes.wear.short_pieces += u64::from(is_short);
+        self.clear(start, start + len)?;
+        self.add(Piece { start, end: start + len, source })
+    }
+
+    /// Writes inline bytes as a row of their own, so that an append does not rewrite the earlier ones.
+    pub(crate) fn write_tail(&mut self, start: u64, bytes: &Bytes) -> Result<(), Error> {
+        self.changes.adds_tail = true;
+        self.replace(start, bytes.len() as u64, Source::Inline(bytes.clone()))
+    }
+
+    /// Makes the holes in a range zeros that hold space.
+    pub(crate) fn allocate(&mut self, start: u64, end: u64) -> Result<(), Error> {
+        let mut from = start;
+        while from < end {
+            let page = pieces_from(&self.namespace.store, self.row.attr.ino, from, PAGE)?;
+            let Some(last) = page.last().map(|piece| piece.end).filter(|_| page.len() == PAGE) else {
+                return self.fill_between(from, end, page);
+            };
+            self.fill_between(from, last.min(end), page)?;
+            from = last;
+        }
+        Ok(())
+    }
+
+    /// Fills the gaps between `pieces`, which must be all pieces in the range.
+    fn fill_between(&mut self, start: u64, end: u64, pieces: Vec<Piece>) -> Result<(), Error> {
+        let mut from = start;
+        for piece in pieces {
+            if piece.start.min(end) > from {
+                self.add(Piece { start: from, end: piece.start.min(end), source: Source::Zero })?;
+            }
+            from = from.max(piece.end);
+        }
+        if from < end {
+            self.add(Piece { start: from, end, source: Source::Zero })?;
+        }
+        Ok(())
+    }
+
+    /// Writes inline bytes, merged with inline neighbours.
+    pub(crate) fn write_inline(&mut self, start: u64, bytes: &Bytes) -> Result<(), Error> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let end = start + bytes.len() as u64;
+        let mut joined = Piece { start, end, source: Source::Inline(bytes.clone()) };
+        let touching = if self.row.inline_bytes == 0 { Vec::new() } else { self.inline_around(start, end)? };
+        let mut whole = BytesMut::new();
+        if let Some((first, bytes)) = touching.first().filter(|(piece, _)| piece.start < start) {
+            joined.start = first.start;
+            let keep = usize::try_from(start - first.start).unwrap_or(usize::MAX).min(bytes.len());
+            whole.extend_from_slice(&bytes[..keep]);
+        }
+        whole.extend_from_slice(bytes);
+        if let Some((last, bytes)) = touching.last().filter(|(piece, _)| piece.end > end) {
+            joined.end = last.end;
+            let skip = usize::try_from(end - last.start).unwrap_or(usize::MAX).min(bytes.len());
+            whole.extend_from_slice(&bytes[skip..]);
+        }
+        joined.source = Source::Inline(whole.freeze());
+        self.clear(joined.start, joined.end)?;
+        self.add(joined)
+    }
+
+    /// The inline pieces that overlap a range or touch its ends.
+    fn inline_around(&self, start: u64, end: u64) -> Result<Vec<(Piece, Bytes)>, Error> {
+        let mut found = Vec::new();
+        let mut from = start.saturating_sub(1);
+        loop {
+            let page = pieces_of(&self.namespace.store, &self.row, from, PAGE)?;
+            let full = page.len() == PAGE;
+            for piece in page {
+                if piece.start > end {
+                    return Ok(found);
+                }
+                from = piece.end;
+                if let Source::Inline(bytes) = &piece.source {
+                    let bytes = bytes.clone();
+                    found.push((piece, bytes));
+                }
+            }
+            if !full {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// As [`FileEdit::finish`], for a compactor's edit. That is no reason for another look, unless it has turned tails
+    /// into a short piece.
+    pub(crate) fn finish_rewrite(mut self) -> Result<InodeRow, Error> {
+        self.lost_bytes.clear();
+        let short_pieces = self.changes.wear.short_pieces.min((self.changes.inline_rows < 0).into());
+        self.changes.wear = Wear { short_pieces, wasted_bytes: 0 };
+        self.finish()
+    }
+
+    /// Updates the blobs' reference counts, the file's candidate row and the group's totals.
+    pub(crate) fn finish(mut self) -> Result<InodeRow, Error> {
+        let policy =
+            if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
+        for (blob, change) in &self.references {
+            let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
+            if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
+                self.namespace.want_copies((*range).into(), &policy, Reference::Written)?;
+            }
+            if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
+                self.changes.wear.wasted_bytes += u64::try_from(*lost).unwrap_or(0);
+            }
+        }
+        self.namespace.count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
+        self.namespace.note_pieces(&self.row, self.changes)?;
+        let growth = i128::from(self.row.attr.allocated) - i128::from(self.allocated_before);
+        self.namespace.account(&self.row.attr, Amount::new(growth, 0))?;
+        Ok(self.row)
+    }
+
+    fn add(&mut self, piece: Piece) -> Result<(), Error> {
+        let len = piece.end - piece.start;
+        self.row.extents += 1;
+        self.row.attr.allocated = self.row.attr.allocated.saturating_add(len);
+        match &piece.source {
+            Source::Zero => {}
+            Source::Blob(range) => {
+                *self.references.entry(range.blob).or_default() += 1;
+                self.added.insert(range.blob, *range);
+                // A piece is no longer than its blob, so the cast is exact.
+                self.lost_bytes.entry(range.blob).and_modify(|lost| *lost -= len as i64);
+            }
+            Source::Inline(bytes) => {
+                self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32);
+                self.changes.inline_rows += 1;
+            }
+        }
+        let row = ExtentRow { len, source: piece.source };
+        let (key, row) = (keys::extent(self.row.attr.ino, piece.end), rows::encode(&row));
+        if self.is_untouched { self.namespace.put_new(key, row) } else { self.namespace.put(key, row) }
+    }
+
+    fn take(&mut self, piece: &Piece) -> Result<(), Error> {
+        self.row.extents = self.row.extents.saturating_sub(1);
+        self.row.attr.allocated = self.row.attr.allocated.saturating_sub(piece.end - piece.start);
+        match &piece.source {
+            Source::Zero => {}
+            Source::Blob(range) => {
+                *self.references.entry(range.blob).or_default() -= 1;
+                *self.lost_bytes.entry(range.blob).or_default() += (piece.end - piece.start) as i64;
+            }
+            Source::Inline(bytes) => {
+                self.row.inline_bytes = self.row.inline_bytes.saturating_sub(bytes.len() as u32);
+                self.changes.inline_rows -= 1;
+            }
+        }
+        self.changes.removes_any = true;
+        self.namespace.remove(&keys::extent(self.row.attr.ino, piece.end))
+    }
+}
+
+impl<S: StoreMut> Namespace<S> {
+    /// Changes how often a blob is referred to here. One that nothing refers to any more becomes garbage; `beyond` says
+    /// that another group may refer to it. Returns the new count.
+    pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<u64, Error> {
+        let key = keys::blob(blob);
+        let found: Option<BlobRow> = self.read(&key)?;
+        // A blob that was added and removed within one update has no row yet, but is garbage all the same.
+        if let Some(row) = found.filter(|_| change == 0) {
+            return Ok(row.references);
+        }
+        let mut row = found.unwrap_or_default();
+        row.references = row.references.saturating_add_signed(change);
+        let kind = if row.beyond { keys::DOUBTFUL } else { keys::GARBAGE };
+        match row.garbage {
+            Some(number) if row.references > 0 => {
+                self.remove(&keys::numbered(kind, number))?;
+                row.garbage = None;
+            }
+            None if row.references == 0 => {
+                let mut counters = self.counters()?;
+                counters.garbage_last += 1;
+                row.garbage = Some(counters.garbage_last);
+                self.put_counters(&counters)?;
+                self.put(keys::numbered(kind, counters.garbage_last), rows::encode(&blob))?;
+                self.forget_copies(blob)?;
+            }
+            Some(_) | None => {}
+        }
+        row.beyond |= beyond;
+        self.put(key, rows::encode(&row))?;
+        Ok(row.references)
+    }
+}

@@ -1,0 +1,312 @@
+//! Keeps the rows of [copies](crate::wire::copies) in line with the policy, the references and the replicators' reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::content::pieces_from;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::OpResult;
+use crate::rows::store::StoreMut;
+use crate::rows::{self, BlobRow, ExtentRow, Source, keys};
+use crate::wire::copies::{
+    self, Backlog, BlobCopies, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy,
+    Queue, RegionCopy, Slot, StoredBlob, TASKS_MAX,
+};
+use crate::wire::op::XattrCondition;
+use crate::wire::outcome::Done;
+use crate::wire::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
+
+/// A writer that waits for copies makes them itself. Replicators leave them to it for so long.
+const WRITER_FIRST_MS: u64 = 5000;
+/// The pause after a copy's first failure. It doubles with each further one.
+const PAUSE_FIRST_MS: u64 = 5000;
+const PAUSE_MAX_MS: u64 = 3_600_000;
+/// An extent costs about this many rows when the policy has changed.
+const ROWS_PER_EXTENT: usize = 8;
+/// The queues in the order in which a claim takes from them, each up to this part of the claim.
+const SHARES: [(Queue, u64); 6] =
+    [(Queue::Claimed, 1), (Queue::Failed, 4), (Queue::Old, 4), (Queue::New, 1), (Queue::Old, 1), (Queue::Failed, 1)];
+
+/// How a group has come by a reference to a blob.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reference {
+    Written,
+    Arrived,
+    /// It is older than the policy.
+    Scanned,
+}
+
+impl<S: StoreMut> Namespace<S> {
+    pub(crate) fn set_data(&mut self, regions: &[u16]) -> OpResult<Done> {
+        let before = copies::policy(&self.store)?.unwrap_or_default();
+        let unscanned = if before.regions == regions { before.unscanned } else { Some((InodeId(0), 0)) };
+        self.put(keys::policy(), rows::encode(&Policy { regions: regions.to_vec(), unscanned }))?;
+        if before.regions != regions {
+            self.apply_policy_to_history()?;
+        }
+        Ok(Done::Nothing)
+    }
+
+    /// Applies a changed policy to some more extents. Those that are written meanwhile follow it by themselves.
+    pub(crate) fn scan_for_copies(&mut self) -> Result<(), Error> {
+        let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(&self.store)? else { return Ok(()) };
+        let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
+        let mut page = self.store.scan(&[keys::EXTENT], &keys::extent(ino, end), step + 1)?;
+        let mut unscanned = None;
+        if let Some((key, _)) = page.split_off(step.min(page.len())).pop() {
+            let next = keys::number_at(&key, 1).map(InodeId).zip(keys::end_of_extent(&key));
+            unscanned = Some(next.ok_or(Error::CorruptRow { key })?);
+        }
+        for (key, value) in page {
+            if let ExtentRow { source: Source::Blob(range), .. } = rows::decode(&key, &value)? {
+                self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
+            }
+        }
+        self.put(keys::policy(), rows::encode(&Policy { regions, unscanned }))
+    }
+
+    /// Sets an inode's policy, and applies it to some of a file's pieces from an offset on.
+    pub(crate) fn set_inode_data(&mut self, node: NodeRef, policy: &InodePolicy, from: u64) -> OpResult<Done> {
+        let mut row = self.subject(node)?;
+        if self.inode_policy(&row.attr)? != *policy {
+            row.attr.set_waits_for_copies(policy.sync > 0);
+            self.put_inode(&row)?;
+            let name = Bytes::from_static(POLICY_XATTR);
+            match policy.regions.is_empty() {
+                true => self.remove_xattr(self.now, node, &name)?,
+                false => self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)?,
+            };
+        }
+        let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
+        let page = if row.extents == 0 { Vec::new() } else { pieces_from(&self.store, node.ino, from, step)? };
+        let mut counts: BTreeMap<StoredBlob, u64> = BTreeMap::new();
+        for piece in &page {
+            if let Source::Blob(range) = piece.source {
+                *counts.entry(range.into()).or_default() += 1;
+            }
+        }
+        for (blob, count) in counts {
+            // Otherwise another file's policy may have pinned them.
+            if self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references == count) {
+                self.pin(blob.id, |_| false)?;
+            }
+            self.want_copies(blob, policy, Reference::Scanned)?;
+        }
+        Ok(Done::Staged { upto: page.last().map_or(from, |piece| piece.end), end: page.len() < step })
+    }
+
+    /// An inode's own policy.
+    pub(super) fn inode_policy(&self, attr: &Attr) -> Result<InodePolicy, Error> {
+        let value = self.policy_xattr(attr)?;
+        Ok(value.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default())
+    }
+
+    /// The same, as it is stored and inherited.
+    pub(super) fn policy_xattr(&self, attr: &Attr) -> Result<Option<Bytes>, Error> {
+        if attr.xattrs == 0 {
+            return Ok(None);
+        }
+        Ok(self.store.get(&keys::xattr(attr.ino, POLICY_XATTR))?.map(Bytes::from))
+    }
+
+    /// Requests the copies of a blob to which an extent of a file with the policy `own` refers.
+    pub(super) fn want_copies(&mut self, blob: StoredBlob, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+        let group = copies::policy(&self.store)?;
+        if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
+            return Ok(());
+        }
+        let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
+        let wanted: BTreeSet<u16> = group.iter().chain(&own.regions).copied().collect();
+        for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
+            let (queue, may_exist) = match how {
+                // Tenants cannot copy blobs.
+                Reference::Written if own.sync > 0 && self.scope.is_none() => ((Queue::New, WRITER_FIRST_MS), true),
+                Reference::Written => ((Queue::New, 0), false),
+                Reference::Arrived => ((Queue::New, 0), true),
+                Reference::Scanned => ((Queue::Old, 0), true),
+            };
+            self.request(blob, target, queue, may_exist)?;
+        }
+        self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
+        // Nothing watches a copy that is not wanted, so it must not count if its region is named again.
+        self.want_no_copies(blob.id, |copy| !copy.is_pinned && copy.region != origin && !group.contains(&copy.region))
+    }
+
+    /// Forgets the copies of a blob that has lost its last reference here. Its collector deletes it from every bucket.
+    pub(super) fn forget_copies(&mut self, blob: BlobId) -> Result<(), Error> {
+        self.want_no_copies(blob, |_| true)
+    }
+
+    /// Requests blobs again that a region has lost.
+    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> OpResult<Done> {
+        for &blob in blobs {
+            let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
+            let known = self.copies_of(blob.id)?.get(target).copied();
+            if !is_referenced || (known.is_none() && target != blob.id.origin) {
+                continue;
+            }
+            // A report that is on its way may be about the object that is lost now.
+            if let Some(slot) = known.and_then(|copy| copy.slot) {
+                self.dequeue(Direction { target, origin: blob.id.origin }, slot)?;
+            }
+            self.request(blob, target, (Queue::Old, 0), true)?;
+        }
+        Ok(Done::Nothing)
+    }
+
+    fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
+        let direction = Direction { target, origin: blob.id.origin };
+        let task = CopyTask { number: copies::backlog(&self.store, direction)?.last_number + 1, blob, may_exist };
+        let (queue, pause_ms) = queue;
+        self.enqueue(
+            direction,
+            queue,
+            pause_ms,
+            &PendingCopy { task, since: self.now, failures: 0, reason: String::new() },
+        )
+    }
+
+    fn pin(&mut self, blob: BlobId, is_pinned: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
+        let mut known = self.copies_of(blob)?;
+        if known.regions.iter().all(|copy| copy.is_pinned == is_pinned(copy)) {
+            return Ok(());
+        }
+        for copy in &mut known.regions {
+            copy.is_pinned = is_pinned(copy);
+        }
+        self.put_copies(blob, &known)
+    }
+
+    fn want_no_copies(&mut self, blob: BlobId, is_unwanted: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
+        let mut known = self.copies_of(blob)?;
+        let unwanted: Vec<_> = known.regions.extract_if(.., |copy| is_unwanted(copy)).collect();
+        for copy in &unwanted {
+            if let Some(slot) = copy.slot {
+                self.dequeue(Direction { target: copy.region, origin: blob.origin }, slot)?;
+            }
+        }
+        if unwanted.is_empty() { Ok(()) } else { self.put_copies(blob, &known) }
+    }
+
+    pub(crate) fn replicate(
+        &mut self,
+        direction: Direction,
+        reports: &[CopyReport],
+        claim: Option<Claim>,
+    ) -> OpResult<Done> {
+        for report in reports.iter().filter(|report| report.blob.origin == direction.origin) {
+            self.note_report(direction, report)?;
+        }
+        let tasks = match claim {
+            Some(claim) => self.claim(direction, claim)?,
+            None => Vec::new(),
+        };
+        Ok(Done::Claimed(tasks))
+    }
+
+    fn note_report(&mut self, direction: Direction, report: &CopyReport) -> Result<(), Error> {
+        let known = self.copies_of(report.blob)?.get(direction.target).copied();
+        let Some(slot) = known.and_then(|copy| copy.slot).filter(|slot| slot.number == report.number) else {
+            return Ok(());
+        };
+        let copy = self.dequeue(direction, slot)?;
+        if let Some(reason) = report.failure.clone() {
+            let pause_ms = (PAUSE_FIRST_MS << copy.failures.min(16)).min(PAUSE_MAX_MS);
+            let copy = PendingCopy { failures: copy.failures.saturating_add(1), reason, ..copy };
+            return self.enqueue(direction, Queue::Failed, pause_ms, &copy);
+        }
+        self.set_slot(report.blob, direction.target, None)?;
+        self.change_backlog(direction, |backlog| {
+            backlog.copied += 1;
+            backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.blob.len.into());
+        })
+    }
+
+    fn claim(&mut self, direction: Direction, claim: Claim) -> Result<Vec<CopyTask>, Error> {
+        if self.store.get(&keys::backlog(direction))?.is_none() {
+            return Ok(Vec::new());
+        }
+        let (mut tasks, mut bytes) = (Vec::new(), 0);
+        for (queue, part) in SHARES {
+            let head = copies::backlog(&self.store, direction)?.queue(queue);
+            let limit = (TASKS_MAX / part as usize).min(TASKS_MAX - tasks.len());
+            let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
+            for (slot, copy) in copies::queued(&self.store, direction, queue, head, limit)? {
+                let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
+                let queued_after = TimeNs(slot.due.0.saturating_sub_unsigned(PAUSE_MAX_MS * 1_000_000));
+                if (slot.due > self.now && !self.is_wrong_time(queued_after)) || !fits {
+                    break;
+                }
+                self.dequeue(direction, slot)?;
+                self.enqueue(direction, Queue::Claimed, claim.lasts_ms.into(), &copy)?;
+                bytes += u64::from(copy.task.blob.len);
+                tasks.push(copy.task);
+            }
+        }
+        let mut backlog = copies::backlog(&self.store, direction)?;
+        for (queue, head) in Queue::ALL.into_iter().zip(&mut backlog.queues) {
+            if let Some((first, _)) = copies::queued(&self.store, direction, queue, *head, 1)?.pop() {
+                head.due = first.due;
+            }
+        }
+        if claim.is_in_target {
+            backlog.claimed_there = self.now;
+        }
+        self.put(keys::backlog(direction), rows::encode(&backlog))?;
+        Ok(tasks)
+    }
+
+    fn enqueue(&mut self, direction: Direction, queue: Queue, pause_ms: u64, copy: &PendingCopy) -> Result<(), Error> {
+        let due = TimeNs(self.now.0.max(0).saturating_add_unsigned(pause_ms * 1_000_000));
+        let slot = Slot { queue, due, number: copy.task.number };
+        self.put(keys::pending(direction, slot), rows::encode(copy))?;
+        self.set_slot(copy.task.blob.id, direction.target, Some(slot))?;
+        self.change_backlog(direction, |backlog| {
+            let head = &mut backlog.queues[queue as usize];
+            head.due = if head.count == 0 { due } else { head.due.min(due) };
+            head.count += 1;
+            backlog.bytes += u64::from(copy.task.blob.len);
+            backlog.last_number = backlog.last_number.max(slot.number);
+        })
+    }
+
+    /// Removes a pending copy. The caller must replace its slot in the blob's row.
+    fn dequeue(&mut self, direction: Direction, slot: Slot) -> Result<PendingCopy, Error> {
+        let key = keys::pending(direction, slot);
+        let copy: PendingCopy = self.read(&key)?.ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        self.remove(&key)?;
+        self.change_backlog(direction, |backlog| {
+            let head = &mut backlog.queues[slot.queue as usize];
+            head.count = head.count.saturating_sub(1);
+            backlog.bytes = backlog.bytes.saturating_sub(copy.task.blob.len.into());
+        })?;
+        Ok(copy)
+    }
+
+    fn change_backlog(&mut self, direction: Direction, change: impl FnOnce(&mut Backlog)) -> Result<(), Error> {
+        let mut backlog = copies::backlog(&self.store, direction)?;
+        change(&mut backlog);
+        self.put(keys::backlog(direction), rows::encode(&backlog))
+    }
+
+    fn copies_of(&self, blob: BlobId) -> Result<BlobCopies, Error> {
+        Ok(self.read(&keys::copies(blob))?.unwrap_or_default())
+    }
+
+    pub(super) fn set_slot(&mut self, blob: BlobId, target: u16, slot: Option<Slot>) -> Result<(), Error> {
+        let mut known = self.copies_of(blob)?;
+        match known.regions.binary_search_by_key(&target, |copy| copy.region) {
+            Ok(at) if slot.is_none() && target == blob.origin => _ = known.regions.remove(at),
+            Ok(at) => known.regions[at].slot = slot,
+            Err(at) => known.regions.insert(at, RegionCopy { region: target, slot, is_pinned: false }),
+        }
+        self.put_copies(blob, &known)
+    }
+
+    fn put_copies(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
+        let key = keys::copies(blob);
+        if known.regions.is_empty() { self.remove(&key) } else { self.put(key, rows::encode(known)) }
+    }
+}

@@ -1,0 +1,68 @@
+//! Reserved inode numbers, which clients assign to files before the group knows of them.
+//!
+//! Numbers are never used twice, whatever a client says: the group notes which ones each session has left. Unused
+//! numbers are lost when the session ends.
+
+use std::mem;
+
+use multicast::ids::SessionId;
+
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, NumberBlock, Reserved, keys};
+use crate::wire::outcome::{Done, Errno};
+use crate::wire::types::InodeId;
+
+/// Numbers in one reservation.
+const NUMBERS: u32 = 512;
+/// Most partly used reservations per session. A client requests the next one early, and files may stay open for a while
+/// before they are created.
+const BLOCKS_MAX: usize = 8;
+
+impl<S: StoreMut> Namespace<S> {
+    pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
+        // The reservations of an unknown session would never be removed.
+        if self.store.get(&keys::session(session))?.is_none() {
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
+        }
+        let mut counters = self.counters()?;
+        let first = counters.inode_last + 1;
+        counters.inode_last += u64::from(NUMBERS);
+        self.put_counters(&counters)?;
+        let key = keys::reserved(session);
+        let mut reserved: Reserved = self.read(&key)?.unwrap_or_default();
+        reserved.blocks.retain(|block| block.left.iter().any(|byte| *byte != 0));
+        if reserved.blocks.len() >= BLOCKS_MAX {
+            reserved.blocks.remove(0);
+        }
+        let first = InodeId::new(self.group, first);
+        reserved.blocks.push(NumberBlock { first, left: vec![u8::MAX; NUMBERS as usize / 8].into() });
+        self.put(key, rows::encode(&reserved))?;
+        Ok(Done::Reserved { first, count: NUMBERS })
+    }
+
+    /// Consumes one of the session's reserved numbers. On success, no row has ever existed for it.
+    pub(super) fn use_number(&mut self, session: SessionId, ino: InodeId) -> OpResult<()> {
+        let key = keys::reserved(session);
+        let mut reserved: Reserved = self.read(&key)?.unwrap_or_default();
+        if !reserved.blocks.iter_mut().any(|block| take(block, ino)) {
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
+        }
+        Ok(self.put(key, rows::encode(&reserved))?)
+    }
+}
+
+/// Marks `ino` as used. True if it was available in this block.
+fn take(block: &mut NumberBlock, ino: InodeId) -> bool {
+    let Some(offset) = ino.0.checked_sub(block.first.0) else { return false };
+    let (at, bit) = (offset / 8, 1 << (offset % 8));
+    let Some(at) = usize::try_from(at).ok().filter(|at| block.left.get(*at).is_some_and(|byte| byte & bit != 0)) else {
+        return false;
+    };
+    // The buffer is not shared, so this does not copy.
+    let mut left = Vec::from(mem::take(&mut block.left));
+    left[at] &= !bit;
+    block.left = left.into();
+    true
+}

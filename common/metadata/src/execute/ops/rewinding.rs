@@ -1,0 +1,224 @@
+//! Turns a group's state into the one of an earlier moment, as the first state of a [restored](crate::rows::backup) cluster.
+//!
+//! Rows with a history get their versions of that moment. Sessions, and all that they held, are gone. Unfinished deletes
+//! and moves have no history, so their leftovers are recognised by their inodes. Counters of numbers stay, so that none is
+//! issued twice.
+
+use multicast::Moment;
+use multicast::ids::GroupId;
+
+use super::content::FileEdit;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::rows::backup::{self, Backup, Target};
+use crate::rows::history::past::{self, Version};
+use crate::rows::history::{self, PastRow, Snapshot, index};
+use crate::rows::store::{BatchStore, Overlay, StoreMut, key_after};
+use crate::rows::{self, Counters, ExtentRow, InodeRow, Source, keys};
+use crate::wire::copies::{self, Policy};
+use crate::wire::subvolume;
+use crate::wire::types::InodeId;
+
+/// Rows that are handled in one write.
+const PAGE: usize = 2048;
+/// The kinds that make up what programs see of an inode, apart from its own row.
+const CONTENTS: [u8; 5] = [keys::DIRENT, keys::LISTING, keys::EXTENT, keys::SYMLINK, keys::XATTR];
+/// The kinds that describe sessions and work in progress.
+const TRANSIENT: [u8; 14] = [
+    keys::ORPHAN,
+    keys::SESSION,
+    keys::LOCKS,
+    keys::LOCKED,
+    keys::DEFERRED_DELETE,
+    keys::CLOSING,
+    keys::DEPARTING,
+    keys::STALE_COPY,
+    keys::ARRIVING,
+    keys::RESERVED,
+    keys::JOURNAL,
+    keys::LEASES,
+    keys::UNDECIDED,
+    keys::CANDIDATE,
+];
+
+/// Rewinds a group, whose state must have closed the target's moment. Calls `progress` with numbers of rows.
+pub fn rewind(
+    store: &mut impl BatchStore,
+    group: GroupId,
+    target: &Target,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(), Error> {
+    let moment = target.moment;
+    let mut pass = Pass { store, group, recording_at: None, progress };
+    let mut previous = Vec::new();
+    pass.each(keys::PAST, |namespace, key, value| namespace.bring_back(key, value, moment, &mut previous))?;
+    for kind in [keys::INODE, keys::FORWARD].into_iter().chain(CONTENTS) {
+        pass.each(kind, |namespace, key, value| match past::since(key, value) > moment {
+            true => namespace.remove_with_reference(key, value),
+            false => Ok(()),
+        })?;
+    }
+    pass.remove(keys::NAME, |key| Ok(keys::fields_of_name(key)?.0 > moment))?;
+    pass.remove(keys::TOUCHES, |key| Ok(keys::moment_of_touches(key)? > moment))?;
+    for kind in TRANSIENT {
+        pass.remove(kind, |_| Ok(true))?;
+    }
+    pass.once(|namespace| namespace.rewind_settings(target))?;
+    // The lost cluster may have pruned further than its backup shows, and deleted those blobs.
+    while history::recorder(pass.store)?.is_some_and(|recorder| recorder.position.is_some()) {
+        pass.once(|namespace| namespace.prune())?;
+    }
+    // The cleanup is a change like any other, so that the earlier states stay as they were.
+    pass.recording_at = Some(moment.next());
+    pass.each(keys::INODE, |namespace, key, value| match rows::decode::<InodeRow>(key, value)?.attr.nlink {
+        0 => namespace.remove(key),
+        _ => Ok(()),
+    })?;
+    for kind in CONTENTS {
+        pass.each(kind, |namespace, key, value| namespace.remove_if_left_over(key, value))?;
+    }
+    let (mut counted, mut tail_bytes) = (Counters::default(), 0);
+    pass.each(keys::INODE, |namespace, key, value| {
+        let row: InodeRow = rows::decode(key, value)?;
+        (counted.inodes, counted.bytes) = (counted.inodes + 1, counted.bytes.wrapping_add(row.attr.allocated));
+        tail_bytes += u64::from(row.inline_bytes.saturating_sub(namespace.volume.inline_bytes_max));
+        Ok(())
+    })?;
+    pass.once(|namespace| {
+        namespace.put_counters(&Counters { inodes: counted.inodes, bytes: counted.bytes, ..namespace.counters()? })?;
+        match tail_bytes {
+            0 => namespace.remove(&keys::tail_bytes())?,
+            _ => namespace.put(keys::tail_bytes(), rows::encode(&tail_bytes))?,
+        }
+        subvolume::recount(&mut namespace.store)
+    })
+}
+
+/// Changes a store in bounded writes.
+struct Pass<'a, S> {
+    store: &'a mut S,
+    group: GroupId,
+    /// The moment of the changes; `None` if they leave no history.
+    recording_at: Option<Moment>,
+    progress: &'a mut dyn FnMut(u64),
+}
+
+impl<S: BatchStore> Pass<'_, S> {
+    fn once(&mut self, change: impl FnOnce(&mut Namespace<Overlay<'_, S>>) -> Result<(), Error>) -> Result<(), Error> {
+        let mut namespace = Namespace::open(self.group, Overlay::new(&*self.store)?)?;
+        namespace.is_recording = self.recording_at.is_some();
+        namespace.set_moment(self.recording_at.unwrap_or_default());
+        change(&mut namespace)?;
+        let writes = namespace.into_store().into_writes();
+        self.store.write(writes)
+    }
+
+    fn each(
+        &mut self,
+        kind: u8,
+        mut change: impl FnMut(&mut Namespace<Overlay<'_, S>>, &[u8], &[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut from = Vec::new();
+        loop {
+            let page = self.store.scan(&[kind], &from, PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            from = key_after(last);
+            self.once(|namespace| page.iter().try_for_each(|(key, value)| change(namespace, key, value)))?;
+            (self.progress)(page.len() as u64);
+        }
+    }
+
+    fn remove(&mut self, kind: u8, is_gone: impl Fn(&[u8]) -> Result<bool, Error>) -> Result<(), Error> {
+        self.each(kind, |namespace, key, _| if is_gone(key)? { namespace.remove(key) } else { Ok(()) })
+    }
+}
+
+impl<S: StoreMut> Namespace<S> {
+    /// Removes a past row that ends after `moment`. The first of its key decides what the live row is.
+    fn bring_back(&mut self, key: &[u8], value: &[u8], moment: Moment, previous: &mut Vec<u8>) -> Result<(), Error> {
+        let version = Version::decode(key, value)?;
+        if version.until <= moment {
+            return Ok(());
+        }
+        if *previous != version.key {
+            previous.clone_from(&version.key);
+            // The past row still has its reference, so a blob that stays never looks like garbage.
+            if let Some(live) = self.store.get(&version.key)? {
+                self.remove_with_reference(&version.key, &live)?;
+            }
+            if let Some(then) = version.value_at(moment) {
+                version.blob()?.map(|(range, _)| self.add_references(range.blob, 1, false)).transpose()?;
+                self.put(version.key.clone(), past::stamped(&version.key, then, version.row.since))?;
+            }
+        }
+        let mut recorder = self.recorder()?;
+        self.drop_version(&version, key, value, &mut recorder)?;
+        self.put_recorder(&recorder)
+    }
+
+    fn remove_with_reference(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        self.remove(key)?;
+        let row = PastRow { since: Moment::ZERO, value: Some(value.to_vec().into()) };
+        let blob = Version { key: key.to_vec(), until: Moment::MAX, row }.blob()?;
+        blob.map_or(Ok(()), |(range, _)| self.add_references(range.blob, -1, false).map(drop))
+    }
+
+    /// Removes a row without an inode, or what a truncation has left beyond its file's end.
+    fn remove_if_left_over(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        let Some(row) = self.inode(keys::inode_of(key)?)? else { return self.remove_with_reference(key, value) };
+        let (size, end) = (row.attr.size, keys::end_of_extent(key).filter(|_| key[0] == keys::EXTENT));
+        let Some(end) = end.filter(|end| *end > size) else { return Ok(()) };
+        let ExtentRow { len, source } = rows::decode(key, value)?;
+        if source == Source::Zero {
+            return Ok(());
+        }
+        let mut edit = FileEdit::new(self, row);
+        edit.clear(end.saturating_sub(len).max(size), end)?;
+        let row = edit.finish()?;
+        self.put_inode(&row)
+    }
+
+    fn rewind_settings(&mut self, target: &Target) -> Result<(), Error> {
+        for key in [keys::unfinished(), keys::contested(), keys::moves(), keys::correction()] {
+            self.remove(&key)?;
+        }
+        let mut recorder = self.recorder()?;
+        // Scans that were under way may have passed rows that are back.
+        if let Some(policy) = copies::policy(&self.store)?
+            && (policy.unscanned.is_some() || recorder.applies_policy)
+        {
+            self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
+            recorder.applies_policy = true;
+        }
+        let built = index::state(&self.store)?.filter(|index| index.position.is_none() && index.since <= target.moment);
+        if built.is_none() {
+            self.begin_index(target.moment)?;
+        }
+        // A group that is younger than the moment was empty then.
+        recorder.since = Some(recorder.since.filter(|since| *since <= target.moment).unwrap_or_default());
+        recorder.begin_pass();
+        self.put_recorder(&recorder)?;
+        self.put(keys::retention(), rows::encode(&target.retention))?;
+        if self.group == GroupId::GLOBAL { self.rewind_catalog(target) } else { Ok(()) }
+    }
+
+    fn rewind_catalog(&mut self, target: &Target) -> Result<(), Error> {
+        let mut catalog = history::catalog(&self.store)?;
+        let beats = history::beats_through(&self.store, &catalog, target.moment)?;
+        (beats..catalog.beats).try_for_each(|number| self.remove(&keys::numbered(keys::CALENDAR, number)))?;
+        catalog.beats = beats;
+        for (_, beat) in catalog.scheduled.iter_mut().flatten() {
+            *beat = beats.min(*beat);
+        }
+        for Snapshot { name, moment, .. } in history::snapshots(&self.store)? {
+            if target.retention.snapshots.binary_search(&moment).is_err() {
+                self.remove(&keys::snapshot(&name))?;
+            }
+        }
+        if backup::status(&self.store)?.is_some() {
+            let time = history::time_of(&self.store, &catalog, target.moment)?;
+            self.put(keys::backup(), rows::encode(&Backup { point: target.moment, time, beats, ..Backup::default() }))?;
+        }
+        self.put(keys::catalog(), rows::encode(&catalog))
+    }
+}

@@ -1,0 +1,115 @@
+//! chmod(2), chown(2), truncate(2), utimensat(2).
+
+use super::content::FileEdit;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::rows::store::StoreMut;
+use crate::rows::{DeferredDelete, InodeRow};
+use crate::wire::op::{SetAttr, SetTime};
+use crate::wire::outcome::{Done, Errno};
+use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
+
+impl<S: StoreMut> Namespace<S> {
+    pub(crate) fn set_attr(&mut self, now: TimeNs, node: NodeRef, set: &SetAttr) -> OpResult<Done> {
+        let mut row = self.subject(node)?;
+        if *set == SetAttr::default() {
+            return Ok(Done::node(row.attr));
+        }
+        if let Some(size) = set.size {
+            require_file(&row)?;
+            row = self.truncate(row, size)?;
+            self.touch(now).modified(&mut row);
+        }
+        if row.attr.kind == FileKind::File && (set.size.is_some() || set.uid.is_some() || set.gid.is_some()) {
+            self.drop_capabilities(&mut row)?;
+        }
+        let attr = &mut row.attr;
+        if set.kill_privileges {
+            kill_privileges(attr);
+        }
+        attr.mode = set.mode.map_or(attr.mode, |mode| mode & 0o7777);
+        attr.uid = set.uid.unwrap_or(attr.uid);
+        attr.gid = set.gid.unwrap_or(attr.gid);
+        if let Some((time, is_next)) = set.atime.map(|time| chosen(time, now)) {
+            attr.set_accessed(time, is_next);
+        }
+        if let Some((time, is_next)) = set.mtime.map(|time| chosen(time, now)) {
+            attr.set_modified(time, is_next);
+        }
+        self.touch(now).changed(attr);
+        if set.mtime.is_some() {
+            row.modified = now;
+        }
+        if set.mode.is_some() {
+            self.follow_mode(&row.attr)?;
+        }
+        self.put_inode(&row)?;
+        Ok(Done::node(row.attr))
+    }
+
+    /// Updates the `atime` of the files that have not been modified since they were read.
+    pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> OpResult<Done> {
+        for (ino, modified) in files {
+            if let Some(mut row) = self
+                .inode(*ino)?
+                .filter(|row| row.attr.mtime == *modified && self.check_change_of(&row.attr, false).is_ok())
+            {
+                row.attr.set_accessed(now, false);
+                self.put_inode(&row)?;
+            }
+        }
+        Ok(Done::Nothing)
+    }
+
+    fn truncate(&mut self, row: InodeRow, size: u64) -> OpResult<InodeRow> {
+        let before = row.attr.size;
+        let (ino, limit) = (row.attr.ino, self.step_rows);
+        if size > before {
+            self.check_cut(&row, size)?;
+        }
+        let mut edit = FileEdit::new(self, row);
+        // This also frees space that was preallocated beyond the end.
+        let taken = edit.clear_some(size, u64::MAX, limit)?;
+        let mut row = edit.finish()?;
+        if taken == limit {
+            self.defer_delete(ino, &DeferredDelete::Content { from: size })?;
+        } else {
+            self.end_deferred(ino)?;
+        }
+        row.attr.size = size;
+        row.attr.data_version += u64::from(size != before);
+        Ok(row)
+    }
+}
+
+/// A time, and whether it is of the next era.
+fn chosen(time: SetTime, now: TimeNs) -> (TimeNs, bool) {
+    match time {
+        SetTime::Now => (now, false),
+        SetTime::At(time) => (time, false),
+        SetTime::Next(time) => (time, true),
+    }
+}
+
+/// Refuses anything but a regular file.
+pub(super) fn require_file(row: &InodeRow) -> OpResult<()> {
+    match row.attr.kind {
+        FileKind::File => Ok(()),
+        FileKind::Directory => Err(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)),
+        FileKind::Symlink | FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket => {
+            Err(EarlyExit::errno(Rank::Kind, Errno::Invalid))
+        }
+    }
+}
+
+/// Clears the set-user-id and set-group-id bits after a change of content or owner. They stay where they mean something
+/// else: on directories, and set-group-id without group execute.
+pub(super) fn kill_privileges(attr: &mut Attr) {
+    if attr.kind == FileKind::Directory {
+        return;
+    }
+    attr.mode &= !0o4000;
+    if attr.mode & 0o0010 != 0 {
+        attr.mode &= !0o2000;
+    }
+}

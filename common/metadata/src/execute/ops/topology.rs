@@ -1,0 +1,20 @@
+//! The cluster's topology: one document, stored in the global group.
+
+use bytes::Bytes;
+
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, Topology, keys};
+use crate::wire::outcome::{Done, Errno};
+
+impl<S: StoreMut> Namespace<S> {
+    /// Compare-and-swap on the version: of two concurrent changes one is refused, and its client reads again.
+    pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
+        let present: Option<Topology> = self.read(&keys::topology())?;
+        let next = after.checked_add(1).filter(|_| present.map_or(0, |present| present.version) == after);
+        let Some(version) = next else { return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)) };
+        self.put(keys::topology(), rows::encode(&Topology { version, document: document.clone() }))?;
+        Ok(Done::Nothing)
+    }
+}

@@ -1,0 +1,4 @@
+//! Answers reads from the rows of one group.
+
+pub mod answer;
+pub mod viewer;

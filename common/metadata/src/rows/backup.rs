@@ -1,0 +1,113 @@
+//! The decisions of the continuous backup, which keeps a checkpoint and the following log of each group in the buckets.
+//!
+//! A restore [replays](replay) each group as far as its log goes, [chooses](Target::choose) the latest moment that all
+//! have closed, and [rewinds](rewind) them to it. That needs the past rows and blobs of this moment, so the global group
+//! keeps the horizon, and deleted snapshots, behind the [`Backup::point`]. The collector need not know of backups.
+
+use std::collections::BTreeMap;
+
+use multicast::ids::GroupId;
+use multicast::{Moment, OrderState, Record};
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+pub use crate::execute::ops::rewind;
+use crate::rows::history::{self, Retention};
+use crate::rows::store::{BatchStore, Overlay, Store, StoreMut};
+use crate::rows::{self, keys};
+use crate::wire::types::TimeNs;
+
+/// The progress of the backup, in the global group. Present while the backup is on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// For each group, the latest closed moment that is in a bucket.
+    pub groups: BTreeMap<GroupId, Moment>,
+    /// The earliest of those: a restore reaches at least this moment.
+    pub point: Moment,
+    /// The time of that state; `None` until all groups have a backup.
+    pub time: Option<TimeNs>,
+    /// The number of beats up to it, or up to the backup's start. The window ends there.
+    pub beats: u64,
+    /// The moments of snapshots that were deleted after it, each with the moment of its deletion.
+    pub deleted: Vec<(Moment, Moment)>,
+}
+
+/// Reads the progress of the backup.
+pub fn status(store: &(impl Store + ?Sized)) -> Result<Option<Backup>, Error> {
+    rows::read(store, &keys::backup())
+}
+
+/// For how many seconds the backup has been on without a first restorable state, or else that state's age at `now`.
+pub fn age_seconds(store: &(impl Store + ?Sized), backup: &Backup, now: TimeNs) -> Result<u64, Error> {
+    let in_beats = history::catalog(store)?.beats.saturating_sub(backup.beats);
+    let by_clock = backup.time.and_then(|time| u64::try_from(now.0.saturating_sub(time.0) / 1_000_000_000).ok());
+    Ok(by_clock.unwrap_or(in_beats))
+}
+
+/// Applies the next committed records of a group's log, as a replica does.
+pub fn replay(store: &mut impl BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
+    let mut namespace = Namespace::open(order.group(), Overlay::new(&*store)?)?;
+    for record in records {
+        order.apply(order.applied().next(), record, &mut namespace);
+        if let Some(error) = namespace.failure() {
+            return Err(error.clone());
+        }
+    }
+    order.drain_changes();
+    let writes = namespace.into_store().into_writes();
+    store.write(writes)
+}
+
+/// Gives a restored global group the topology of its new cluster.
+pub fn set_topology(store: &mut impl StoreMut, topology: &rows::Topology) -> Result<(), Error> {
+    store.put(keys::topology(), rows::encode(topology))
+}
+
+/// The state to which all groups are rewound.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// Its moment.
+    pub moment: Moment,
+    /// The history before it that all groups still have.
+    pub retention: Retention,
+}
+
+impl Target {
+    /// Chooses from the groups' states, each with its latest closed moment. `None` if one of them no longer has the
+    /// latest moment that all have closed.
+    pub fn choose<S: Store>(states: &BTreeMap<GroupId, (&S, Moment)>) -> Result<Option<Target>, Error> {
+        let (Some(moment), Some((global, _))) =
+            (states.values().map(|(_, closed)| *closed).min(), states.get(&GroupId::GLOBAL))
+        else {
+            return Ok(None);
+        };
+        let all = states.values().map(|(store, _)| history::retention(store)).collect::<Result<Vec<_>, _>>()?;
+        // A group that was created a moment ago has not heard of history yet, and has no inodes.
+        let known = || all.iter().filter(|retention| retention.is_on);
+        let catalog = history::catalog(global)?;
+        // The lost cluster may have heard that its backup has this moment, and freed what lay a window before it.
+        let freed = catalog.first_kept(history::beats_through(global, &catalog, moment)?).checked_sub(1);
+        let freed = freed.filter(|number| *number >= catalog.first_beat).map(|number| history::beat(global, number));
+        let freed = freed.transpose()?.map_or(Moment::ZERO, |beat| beat.moment.previous());
+        let horizon = known().map(|retention| retention.horizon).fold(freed, Moment::max);
+        if !catalog.is_complete || moment <= horizon {
+            return Ok(None);
+        }
+        let snapshots = history::snapshots(global)?.into_iter().map(|snapshot| snapshot.moment);
+        let snapshots = snapshots.filter(|at| *at <= moment && known().all(|retention| retention.keeps(*at))).collect();
+        let version = all.iter().map(|retention| retention.version).max().unwrap_or_default() + 1;
+        Ok(Some(Target { moment, retention: Retention { version, is_on: true, horizon, snapshots } }))
+    }
+
+    /// The moment at which the restored groups begin. The one before it has their cleanup.
+    #[must_use]
+    pub fn founding_moment(&self) -> Moment {
+        self.moment.next().next()
+    }
+
+    /// The time of the state, by the global group's calendar.
+    pub fn time(&self, global: &impl Store) -> Result<Option<TimeNs>, Error> {
+        history::time_of(global, &history::catalog(global)?, self.moment)
+    }
+}

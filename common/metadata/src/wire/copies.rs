@@ -1,0 +1,316 @@
+//! Copies of blobs in other regions' buckets.
+//!
+//! A group's [`Policy`] names the regions that keep all its blobs, and a file's [`InodePolicy`] may name more. The
+//! update that refers to a blob also writes a [`PendingCopy`] for each of them, and only a replicator's report removes
+//! that. So these rows are exactly what the regions lack, whoever has crashed. After a change of a group's policy,
+//! ticks go through the extents to bring the older blobs in line.
+//!
+//! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy
+//! that is made twice does no harm.
+
+use multicast::ids::Level;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::rows::store::Store;
+use crate::rows::{self, keys};
+use crate::wire::types::{BlobId, BlobRange, InodeId, TimeNs};
+
+/// Groups keep copies from this level on.
+pub const COPIES_LEVEL: Level = Level(4);
+/// Most regions of a policy.
+pub const REGIONS_MAX: usize = 64;
+/// Most tasks of one claim, and most reports of one update.
+pub const TASKS_MAX: usize = 256;
+/// Longest reason for a failure, in bytes.
+pub const REASON_BYTES_MAX: usize = 1024;
+/// The xattr that holds an [`InodePolicy`]. No program can name it, and listings leave it out. As an xattr it moves, is
+/// leased and is deleted with its inode.
+pub const POLICY_XATTR: &[u8] = b"\0data";
+/// Most pending copies in one answer.
+const LISTED_MAX: usize = 100;
+
+/// Where a group keeps its blobs, besides the bucket that each was written to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// The regions' numbers, ascending.
+    pub regions: Vec<u16>,
+    /// The inode and end of the first extent whose blob may still follow an earlier policy.
+    pub unscanned: Option<(InodeId, u64)>,
+}
+
+/// Where a file's blobs are kept, besides the regions of its group. A directory gives its own to what is created in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodePolicy {
+    /// The regions' numbers, ascending.
+    pub regions: Vec<u16>,
+    /// `close` and `fsync` wait until so many of them, other than the writer's, have the file.
+    pub sync: u8,
+}
+
+impl InodePolicy {
+    /// Decodes the value of [`POLICY_XATTR`].
+    pub fn decode(value: &[u8]) -> Result<InodePolicy, Error> {
+        rows::decode(POLICY_XATTR, value)
+    }
+}
+
+/// A blob with all that is needed to verify it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StoredBlob {
+    /// Its name.
+    pub id: BlobId,
+    /// Its length in bytes.
+    pub len: u32,
+    /// Its checksum.
+    pub crc32c: u32,
+}
+
+impl From<BlobRange> for StoredBlob {
+    fn from(range: BlobRange) -> StoredBlob {
+        StoredBlob { id: range.blob, len: range.blob_len, crc32c: range.crc32c }
+    }
+}
+
+/// The regions of a blob, as one group knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Places {
+    /// Those that have it, ascending.
+    pub stored: Vec<u16>,
+    /// Those that are to get it, each with the number of its task. The copy may be there and not reported yet.
+    pub pending: Vec<(u16, u64)>,
+}
+
+impl Places {
+    /// The regions that have the blob or are to get it.
+    pub fn wanted(&self) -> impl Iterator<Item = u16> {
+        self.stored.iter().copied().chain(self.pending.iter().map(|(region, _)| *region))
+    }
+}
+
+/// The way of a copy. Each has its own queues, so that a bucket that is away holds up no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Direction {
+    /// The region that is to get the copy.
+    pub target: u16,
+    /// The region that the blob was written in.
+    pub origin: u16,
+}
+
+/// Where a pending copy waits. Each queue is ordered by the time at which its copies are due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Queue {
+    /// Written or moved here under the policy.
+    New,
+    /// Older than the policy, or lost. There may be months of these, which new blobs must not wait for.
+    Old,
+    /// With a replicator; due again when its claim expires.
+    Claimed,
+    /// Due again after a pause that grows with each failure.
+    Failed,
+}
+
+impl Queue {
+    /// All, in the order of their numbers.
+    pub const ALL: [Queue; 4] = [Queue::New, Queue::Old, Queue::Claimed, Queue::Failed];
+}
+
+/// The place of a pending copy among those of its direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slot {
+    /// Its queue.
+    pub queue: Queue,
+    /// From then on it can be claimed.
+    pub due: TimeNs,
+    /// The number of its [`CopyTask`].
+    pub number: u64,
+}
+
+/// The work of making one copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyTask {
+    /// Never used twice in a direction, so that a late report cannot settle a later request for the same blob.
+    pub number: u64,
+    /// The blob.
+    pub blob: StoredBlob,
+    /// The target may have the blob already, from another group, its writer or an operator: look there first.
+    pub may_exist: bool,
+}
+
+/// A copy that a region lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingCopy {
+    /// What to do.
+    pub task: CopyTask,
+    /// When it was first wanted.
+    pub since: TimeNs,
+    /// The number of failed attempts.
+    pub failures: u32,
+    /// The reason of the last one.
+    pub reason: String,
+}
+
+/// The copies of one blob that its group refers to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobCopies {
+    /// By region. The origin is among them only while it lacks the blob.
+    pub regions: Vec<RegionCopy>,
+}
+
+/// A region that has a blob, or is to get it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegionCopy {
+    /// The region's number.
+    pub region: u16,
+    /// Its pending copy; without one it has the blob.
+    pub slot: Option<Slot>,
+    /// A file's own policy has asked for it, so it stays whatever the group's says.
+    pub is_pinned: bool,
+}
+
+impl BlobCopies {
+    pub(crate) fn get(&self, region: u16) -> Option<&RegionCopy> {
+        self.regions.iter().find(|copy| copy.region == region)
+    }
+}
+
+/// The length and beginning of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueHead {
+    /// Its pending copies.
+    pub count: u64,
+    /// None is due earlier. Scans begin here, and so skip what the store keeps of deleted rows.
+    pub due: TimeNs,
+}
+
+/// The totals of one direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backlog {
+    /// In the order of [`Queue::ALL`].
+    pub queues: [QueueHead; 4],
+    /// The bytes of all pending copies.
+    pub bytes: u64,
+    /// The number of the latest task.
+    pub last_number: u64,
+    /// Copies that were reported as made, ever.
+    pub copied: u64,
+    /// Their bytes.
+    pub copied_bytes: u64,
+    /// When a replicator in the target region last claimed.
+    pub claimed_there: TimeNs,
+}
+
+impl Backlog {
+    /// One of its queues.
+    #[must_use]
+    pub fn queue(&self, queue: Queue) -> QueueHead {
+        self.queues[queue as usize]
+    }
+
+    /// The number of pending copies.
+    #[must_use]
+    pub fn pending(&self) -> u64 {
+        self.queues.iter().map(|head| head.count).sum()
+    }
+
+    /// No copy can be claimed earlier; `None` if none is pending.
+    #[must_use]
+    pub fn next_due(&self) -> Option<TimeNs> {
+        self.queues.iter().filter(|head| head.count > 0).map(|head| head.due).min()
+    }
+}
+
+/// A replicator's request for work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// Most bytes of all tasks. A single task may be longer.
+    pub bytes_max: u64,
+    /// For so long nobody else gets them.
+    pub lasts_ms: u32,
+    /// The replicator runs in the target region.
+    pub is_in_target: bool,
+}
+
+/// The end of a [`CopyTask`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyReport {
+    /// The task's blob.
+    pub blob: BlobId,
+    /// The task's number.
+    pub number: u64,
+    /// Why there is no copy; `None` if the target has it durably.
+    pub failure: Option<String>,
+}
+
+/// A group's policy and what it lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyStatus {
+    /// `None` if none was ever set.
+    pub policy: Option<Policy>,
+    /// Every direction that has ever had a pending copy.
+    pub backlogs: Vec<(Direction, Backlog)>,
+}
+
+/// Reads a group's policy and totals.
+pub fn status<S: Store + ?Sized>(store: &S) -> Result<CopyStatus, Error> {
+    let mut backlogs = Vec::new();
+    for (key, value) in store.scan(&[keys::BACKLOG], &[], REGIONS_MAX * REGIONS_MAX)? {
+        let backlog = rows::decode(&key, &value)?;
+        backlogs.push((keys::direction_of(&key).ok_or(Error::CorruptRow { key })?, backlog));
+    }
+    Ok(CopyStatus { policy: policy(store)?, backlogs })
+}
+
+/// The regions of a blob that the group refers to.
+pub(crate) fn places<S: Store + ?Sized>(store: &S, blob: BlobId) -> Result<Places, Error> {
+    let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
+    let mut places = Places::default();
+    places.stored.extend(known.get(blob.origin).is_none().then_some(blob.origin));
+    for RegionCopy { region, slot, .. } in known.regions {
+        match slot {
+            Some(slot) => places.pending.push((region, slot.number)),
+            None => places.stored.push(region),
+        }
+    }
+    places.stored.sort_unstable();
+    Ok(places)
+}
+
+pub(crate) fn policy<S: Store + ?Sized>(store: &S) -> Result<Option<Policy>, Error> {
+    rows::read(store, &keys::policy())
+}
+
+pub(crate) fn backlog<S: Store + ?Sized>(store: &S, direction: Direction) -> Result<Backlog, Error> {
+    Ok(rows::read(store, &keys::backlog(direction))?.unwrap_or_default())
+}
+
+/// The first pending copies of a queue, for operators.
+pub(crate) fn first_pending<S: Store + ?Sized>(
+    store: &S,
+    direction: Direction,
+    queue: Queue,
+) -> Result<Vec<PendingCopy>, Error> {
+    let listed = queued(store, direction, queue, backlog(store, direction)?.queue(queue), LISTED_MAX)?;
+    Ok(listed.into_iter().map(|(_, copy)| copy).collect())
+}
+
+/// The first `limit` pending copies of a queue.
+pub fn queued<S: Store + ?Sized>(
+    store: &S,
+    direction: Direction,
+    queue: Queue,
+    head: QueueHead,
+    limit: usize,
+) -> Result<Vec<(Slot, PendingCopy)>, Error> {
+    let limit = limit.min(usize::try_from(head.count).unwrap_or(usize::MAX));
+    if limit == 0 {
+        return Ok(Vec::new());
+    }
+    let start = keys::pending(direction, Slot { queue, due: head.due, number: 0 });
+    let mut found = Vec::new();
+    for (key, value) in store.scan(&keys::queue(direction, queue), &start, limit)? {
+        let copy = rows::decode(&key, &value)?;
+        found.push((keys::slot_of(&key).ok_or(Error::CorruptRow { key })?, copy));
+    }
+    Ok(found)
+}

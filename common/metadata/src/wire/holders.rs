@@ -1,0 +1,44 @@
+//! Who holds a removed inode.
+//!
+//! Opening a file asks no group, so a group does not know who has it open. Below [`HOLDERS_LEVEL`] every session
+//! therefore holds every removed inode, and releases it with an update. From that level on:
+//!
+//! 1. A removal leaves the inode *undecided*.
+//! 2. Each session sends the voters a [`Holding`](crate::wire::protocol::Holding) about once a second, outside the log.
+//! 3. When all holdings have passed the removal, the primary logs a [`Decision`] for many inodes at once. It deletes
+//!    those that nobody has listed. The others get holders, which release them as on lower levels.
+//!
+//! A session that sends no holding in time, because it is cut off or of an older release, becomes a holder of all.
+
+use multicast::ids::{Level, LogIndex, SessionId};
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::rows::store::Store;
+use crate::rows::{self, Undecided, keys};
+use crate::wire::types::InodeId;
+
+/// From this level on, the primary decides who holds a removed inode, and work without a footprint leaves the inodes of
+/// prepared commands alone.
+pub const HOLDERS_LEVEL: Level = Level(5);
+
+/// A primary's finding on who holds some undecided inodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// It applies only to inodes that have been undecided since this index or an earlier one.
+    pub through: LogIndex,
+    /// The sessions whose holdings have not reached `through`.
+    pub silent: Vec<SessionId>,
+    /// Each inode with the sessions that have it open.
+    pub inodes: Vec<(InodeId, Vec<SessionId>)>,
+}
+
+/// All undecided inodes, each with the index since which it is so. An undecodable row is left out: it only keeps a
+/// removed file's space, while an error would stop every node that becomes primary.
+pub fn undecided(store: &(impl Store + ?Sized)) -> Result<Vec<(LogIndex, InodeId)>, Error> {
+    let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
+        let Undecided { since, .. } = rows::decode(&key, &value).ok()?;
+        Some((since, InodeId(keys::number_at(&key, 1)?)))
+    };
+    Ok(store.scan(&[keys::UNDECIDED], &[], usize::MAX)?.into_iter().filter_map(decode).collect())
+}

@@ -1,0 +1,166 @@
+//! The names and inodes of each update, defined in one place. They determine how groups execute it, what clients cache
+//! of it, and what must finish before it.
+
+use multicast::ids::GroupId;
+use smallvec::{SmallVec, smallvec};
+
+use crate::wire::compaction::Rewrite;
+use crate::wire::op::{EntryChange, FsOp, NewNode, RenameMode};
+use crate::wire::types::{FileKind, NodeRef};
+
+/// The names and inodes that an update refers to. For the keys that order it, see [`FsOp::destinations`].
+#[derive(Debug, Default)]
+pub struct Outline<'a> {
+    /// The names that the update creates, replaces or removes.
+    pub names: SmallVec<[NamedEntry<'a>; 2]>,
+    /// The inodes that it refers to, other than the names' directories.
+    pub nodes: SmallVec<[NodeRef; 2]>,
+    /// The directories among `nodes` that survive the update and may get another parent.
+    pub(crate) moved_directories: SmallVec<[NodeRef; 2]>,
+    /// The update may have several destinations, which then decide together.
+    pub(crate) is_joint: bool,
+}
+
+/// A name that an update changes.
+#[derive(Clone, Copy, Debug)]
+pub struct NamedEntry<'a> {
+    /// Its directory.
+    pub parent: NodeRef,
+    /// The name.
+    pub name: &'a [u8],
+    /// The change to the entry.
+    pub(crate) change: EntryChange,
+    /// How many links its directory gains.
+    pub(crate) links: i32,
+}
+
+impl<'a> NamedEntry<'a> {
+    fn new(parent: NodeRef, name: &'a [u8], change: EntryChange, links: i32) -> Self {
+        NamedEntry { parent, name, change, links }
+    }
+}
+
+impl FsOp {
+    /// The names and inodes that this update refers to.
+    #[must_use]
+    pub fn outline(&self) -> Outline<'_> {
+        let alone = Outline::default();
+        let joint = || Outline { is_joint: true, ..Outline::default() };
+        match self {
+            FsOp::Create { parent, name, node, .. } => {
+                let links = i32::from(matches!(node, NewNode::Directory { .. } | NewNode::Subvolume { .. }));
+                Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)], ..joint() }
+            }
+            FsOp::CreateWritten { parent, name, .. } => {
+                Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)], ..alone }
+            }
+            FsOp::Link { node, parent, name } => Outline {
+                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)],
+                nodes: smallvec![*node],
+                ..joint()
+            },
+            FsOp::Unlink { parent, name, target, .. } => Outline {
+                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, 0)],
+                nodes: smallvec![*target],
+                ..joint()
+            },
+            FsOp::Rmdir { parent, name, target, .. } => Outline {
+                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, -1)],
+                nodes: smallvec![*target],
+                ..joint()
+            },
+            FsOp::Rename { .. } => self.outline_of_rename(),
+            FsOp::Publish(publish) => {
+                let change = match (publish.replaced, &publish.file) {
+                    (None, _) => EntryChange::Insert,
+                    (Some(_), Some(_)) => EntryChange::Replace,
+                    (Some(_), None) => EntryChange::Remove,
+                };
+                Outline {
+                    names: smallvec![NamedEntry::new(publish.parent, &publish.name, change, 0)],
+                    nodes: publish.nodes().collect(),
+                    is_joint: publish.new_content().is_none(),
+                    ..alone
+                }
+            }
+            FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => {
+                Outline { nodes: smallvec![*node], ..joint() }
+            }
+            FsOp::SetAttr { node, .. }
+            | FsOp::Write { node, .. }
+            | FsOp::WriteAndSet { node, .. }
+            | FsOp::SetXattr { node, .. }
+            | FsOp::RemoveXattr { node, .. }
+            | FsOp::Lock { node, .. }
+            | FsOp::SetInodeData { node, .. }
+            | FsOp::Rewrite(Rewrite { node, .. })
+            | FsOp::SetPlacement { dir: node, .. }
+            | FsOp::Unprotect { dir: node }
+            | FsOp::CreateNameless { parent: node, .. } => Outline { nodes: smallvec![*node], ..alone },
+            FsOp::ReleaseOrphans { .. }
+            | FsOp::Accessed { .. }
+            | FsOp::SetTopology { .. }
+            | FsOp::Access(_)
+            | FsOp::SetData { .. }
+            | FsOp::Replicate { .. }
+            | FsOp::Missing { .. }
+            | FsOp::Compacted { .. }
+            | FsOp::Catalog(_)
+            | FsOp::Retain { .. }
+            | FsOp::Ledger { .. }
+            | FsOp::Share { .. }
+            | FsOp::CancelMove { .. }
+            | FsOp::ReserveNumbers { .. }
+            | FsOp::Batch(_)
+            | FsOp::Collected { .. } => alone,
+        }
+    }
+
+    fn outline_of_rename(&self) -> Outline<'_> {
+        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, .. } = self else {
+            return Outline::default();
+        };
+        let links = |node: &NodeRef| i32::from(node.kind == FileKind::Directory);
+        let reparents = from_parent.ino != to_parent.ino;
+        let arrive = if reparents { links(source) } else { 0 };
+        let (left, leave, arrived, arrive) = match (mode, target) {
+            (RenameMode::Exchange, target) => {
+                let gained = if reparents { arrive - target.as_ref().map_or(0, links) } else { 0 };
+                (EntryChange::Replace, -gained, EntryChange::Replace, gained)
+            }
+            (RenameMode::Whiteout { .. }, Some(target)) => {
+                (EntryChange::Replace, -arrive, EntryChange::Replace, arrive - links(target))
+            }
+            (RenameMode::Whiteout { .. }, None) => (EntryChange::Replace, -arrive, EntryChange::Insert, arrive),
+            (RenameMode::Replace, Some(target)) => {
+                (EntryChange::Remove, -arrive, EntryChange::Replace, arrive - links(target))
+            }
+            (RenameMode::Replace | RenameMode::NoReplace, _) => {
+                (EntryChange::Remove, -arrive, EntryChange::Insert, arrive)
+            }
+        };
+        let exchanged = target.filter(|_| *mode == RenameMode::Exchange);
+        let outlive = [Some(*source), exchanged].into_iter().flatten();
+        Outline {
+            names: smallvec![
+                NamedEntry::new(*from_parent, from_name, left, leave),
+                NamedEntry::new(*to_parent, to_name, arrived, arrive),
+            ],
+            nodes: [Some(*source), *target].into_iter().flatten().collect(),
+            moved_directories: outlive.filter(|node| node.kind == FileKind::Directory).collect(),
+            is_joint: true,
+        }
+    }
+}
+
+impl<'a> Outline<'a> {
+    /// The names whose directory lives in `group`.
+    pub fn names_in(&self, group: GroupId) -> impl Iterator<Item = &NamedEntry<'a>> {
+        self.names.iter().filter(move |name| name.parent.home == group)
+    }
+
+    /// The directories whose entries or parent the update changes, and that survive it.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = NodeRef> {
+        self.names.iter().map(|name| name.parent).chain(self.moved_directories.iter().copied())
+    }
+}

@@ -1,0 +1,177 @@
+//! Whole files under conditions, and names in their order: what the S3 gateway and bulk copies need.
+
+use bytes::Bytes;
+use multicast::ids::Level;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::op::{Change, SetAttr};
+use crate::wire::types::{Attr, Dirent, NodeRef};
+
+/// Groups know [`Publish`] and [`crate::wire::read::ReadOp::Sorted`] from this level on.
+pub const PUBLISH_LEVEL: Level = Level(5);
+
+/// A page of [`SortedEntry`] ends when its xattrs have reached this size.
+pub const PAGE_XATTR_BYTES: usize = 512 << 10;
+
+/// The most that [`stamp`] adds to a value.
+pub(crate) const STAMP_BYTES_MAX: usize = 55;
+
+/// Replaces the target of a name in one step, if that is still what the client expects.
+///
+/// The outcome is `Renamed` if the name gets a file, and otherwise `Removed`. It is `Stale` if the name has another
+/// target, and `Busy` if the target has other content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publish {
+    /// The directory.
+    pub parent: NodeRef,
+    /// The name.
+    pub name: Bytes,
+    /// `None` if the name must be free.
+    pub replaced: Option<Replaced>,
+    /// `None` only removes the name.
+    pub file: Option<Published>,
+}
+
+/// The expected target of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    /// Not a directory.
+    pub node: NodeRef,
+    /// Its [`Attr::data_version`], if that matters.
+    pub data_version: Option<u64>,
+    /// The client holds it open.
+    pub keep_open: bool,
+}
+
+/// The file that gets the name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Published {
+    /// A file from [`crate::wire::op::FsOp::CreateNameless`].
+    Nameless(NodeRef),
+    /// A new file in the directory's group, which must also be that of the replaced one: whether a blob may be
+    /// referred to depends on rows outside the footprint, so several groups could not agree on it.
+    New(Box<NewContent>),
+}
+
+/// All that a new file consists of.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewContent {
+    /// Permission bits.
+    pub mode: u16,
+    /// Permission bits to clear, unless the directory has a default ACL.
+    pub umask: u16,
+    /// Owner.
+    pub uid: u32,
+    /// Owning group, unless the parent's set-group-id bit says otherwise.
+    pub gid: u32,
+    /// As in [`crate::wire::op::FsOp::Write`].
+    pub changes: Vec<Change>,
+    /// Set after the content.
+    pub attributes: FinalAttributes,
+}
+
+/// The attributes that a file gets when its content is complete.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinalAttributes {
+    /// Applied first, because a change of owner drops capabilities.
+    pub set: SetAttr,
+    /// Names and values.
+    pub xattrs: Vec<(Bytes, Bytes)>,
+    /// A further xattr, which is stored behind the file's [`stamp`].
+    pub stamped: Option<(Bytes, Bytes)>,
+}
+
+impl FinalAttributes {
+    /// All xattrs as they are stored, for a file whose content is complete.
+    #[must_use]
+    pub fn xattrs_of(&self, file: &Attr) -> Vec<(Bytes, Bytes)> {
+        let stamped = self.stamped.iter().map(|(name, value)| (name.clone(), stamp(file, value)));
+        self.xattrs.iter().cloned().chain(stamped).collect()
+    }
+}
+
+impl Publish {
+    /// The existing inodes other than the directory.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeRef> {
+        self.nameless().into_iter().chain(self.replaced.map(|replaced| replaced.node))
+    }
+
+    /// The file that gets its first name, unless it is new.
+    #[must_use]
+    pub fn nameless(&self) -> Option<NodeRef> {
+        if let Some(Published::Nameless(node)) = self.file { Some(node) } else { None }
+    }
+
+    /// The file that is created.
+    #[must_use]
+    pub fn new_content(&self) -> Option<&NewContent> {
+        if let Some(Published::New(content)) = &self.file { Some(content) } else { None }
+    }
+}
+
+/// How a stamped value relates to the file that has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stamp {
+    /// It was written for the present content.
+    Current,
+    /// The content has changed since.
+    Outdated,
+    /// It was written for another file, and copied from there.
+    Copied,
+}
+
+/// Puts the file's identity and version before a value that describes its content, such as a checksum.
+#[must_use]
+pub fn stamp(file: &Attr, value: &[u8]) -> Bytes {
+    [format!("{} {} ", identity(file), file.data_version).as_bytes(), value].concat().into()
+}
+
+/// The inverse of [`stamp`].
+#[must_use]
+pub fn unstamp<'a>(file: &Attr, stored: &'a [u8]) -> Option<(Stamp, &'a [u8])> {
+    let mut fields = stored.splitn(3, |byte| *byte == b' ');
+    let (owner, version, value) = (fields.next()?, fields.next()?, fields.next()?);
+    let stamp = match (owner == identity(file).as_bytes(), version == file.data_version.to_string().as_bytes()) {
+        (true, true) => Stamp::Current,
+        (true, false) => Stamp::Outdated,
+        (false, _) => Stamp::Copied,
+    };
+    Some((stamp, value))
+}
+
+/// With the time of birth, because another cluster, or a restored one, has the same inode numbers.
+fn identity(file: &Attr) -> String {
+    format!("{:x}.{:x}", file.ino.0, file.btime.0)
+}
+
+/// A page of a directory that is read in the order of its names. The default is the first, as long as it can be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageRequest {
+    /// Only names that begin with this.
+    pub prefix: Bytes,
+    /// Only names that are not less than this.
+    pub from: Bytes,
+    /// Most entries to return.
+    pub limit: u32,
+    /// The name of an xattr to return with each inode; may be empty.
+    pub xattr: Bytes,
+}
+
+impl Default for PageRequest {
+    fn default() -> Self {
+        PageRequest { prefix: Bytes::new(), from: Bytes::new(), limit: u32::MAX, xattr: Bytes::new() }
+    }
+}
+
+/// One entry of such a page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SortedEntry {
+    /// The name.
+    pub name: Bytes,
+    /// The name's target.
+    pub dirent: Dirent,
+    /// The inode, if it is at home here.
+    pub attr: Option<Box<Attr>>,
+    /// The value of the xattr that was asked for. Means nothing without `attr`.
+    pub xattr: Option<Bytes>,
+}

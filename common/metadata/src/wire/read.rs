@@ -1,0 +1,405 @@
+//! Reads: answered by one replica of one group from its own state.
+
+use bytes::Bytes;
+use multicast::Moment;
+use multicast::command::Key;
+use multicast::ids::SessionId;
+use serde::{Deserialize, Serialize};
+
+use crate::rows::backup::Backup;
+use crate::rows::history::index::TouchedPage;
+use crate::rows::history::{Bookmark, HistoryStatus, Snapshot};
+use crate::wire::access::Access;
+use crate::wire::codec;
+use crate::wire::compaction::Layout;
+use crate::wire::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
+use crate::wire::footprint::key_inode;
+use crate::wire::op::{LockKind, LockRange};
+use crate::wire::outcome::OpError;
+use crate::wire::publish::{PageRequest, SortedEntry};
+use crate::wire::subvolume::{Account, Label, SubvolumeStatus};
+use crate::wire::types::{Attr, Content, Dirent, InodeId};
+
+/// A read, sent to a replica of the group that holds the inode in its first field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReadOp {
+    /// A name's target, with the inode if it lives in this group.
+    Lookup {
+        /// The directory.
+        parent: InodeId,
+        /// The name.
+        name: Bytes,
+    },
+    /// An inode's attributes.
+    GetAttr {
+        /// The inode.
+        ino: InodeId,
+    },
+    /// A page of a directory, in the order of its cookies.
+    ReadDir {
+        /// The directory.
+        dir: InodeId,
+        /// Entries after this cookie; 0 starts.
+        after: u64,
+        /// Most entries to return.
+        limit: u32,
+        /// Also the attributes of inodes that live in this group.
+        plus: bool,
+    },
+    /// A symlink's target.
+    ReadLink {
+        /// The symlink.
+        ino: InodeId,
+    },
+    /// An inode and its content in a range: inline bytes, or extents.
+    Content {
+        /// The file.
+        ino: InodeId,
+        /// The offset in the file, in bytes.
+        offset: u64,
+        /// The length in bytes.
+        len: u64,
+    },
+    /// One xattr's value.
+    GetXattr {
+        /// The inode.
+        ino: InodeId,
+        /// Full name.
+        name: Bytes,
+    },
+    /// All xattrs' names.
+    ListXattr {
+        /// The inode.
+        ino: InodeId,
+    },
+    /// The chain of parents from `dir` as far as it lives in this group.
+    Ancestors {
+        /// The directory.
+        dir: InodeId,
+    },
+    /// F_GETLK: a lock that would be in the way.
+    TestLock {
+        /// The inode.
+        ino: InodeId,
+        /// The owner within the session.
+        owner: u64,
+        /// flock(2)'s space.
+        flock: bool,
+        /// The range.
+        range: LockRange,
+        /// The kind of lock to test for.
+        kind: LockKind,
+        /// The requesting session.
+        session: SessionId,
+    },
+    /// The group's totals for statfs(2).
+    Usage,
+    /// Blobs that nothing refers to any more, for the collector, oldest first.
+    Garbage {
+        /// Most blobs to return.
+        limit: u32,
+    },
+    /// For the collector: finds which of these blobs are referenced in this group, and which are garbage here.
+    BlobsInUse {
+        /// At most [`BATCH_MAX`](crate::wire::validate::BATCH_MAX).
+        blobs: Vec<crate::wire::types::BlobId>,
+    },
+    /// The cluster's topology document, from the global group. Requires level 2.
+    Topology {
+        /// The version that the client has; 0: none.
+        known: u64,
+    },
+    /// The group's data policy and backlogs. Requires level 4, as do the next two.
+    Copies,
+    /// The first pending copies of a queue.
+    PendingCopies {
+        /// Their direction.
+        direction: Direction,
+        /// The queue.
+        queue: Queue,
+    },
+    /// The regions that have these blobs, or are to get them.
+    Places {
+        /// At most [`BATCH_MAX`](crate::wire::validate::BATCH_MAX).
+        blobs: Vec<crate::wire::types::BlobId>,
+    },
+    /// For a compactor: a file's pieces as they are stored. Requires level 5.
+    Layout {
+        /// The file.
+        ino: InodeId,
+        /// Pieces that end at or before this offset are left out.
+        offset: u64,
+    },
+    /// A read of an inode as it was at the end of a moment; `OutOfRange` if that is not kept. Requires level 5, as do
+    /// the next three.
+    At {
+        /// The moment.
+        moment: Moment,
+        /// The read, encoded: nested values would let a message exhaust the stack.
+        op: Bytes,
+    },
+    /// The group's history.
+    History,
+    /// All snapshots, from the global group.
+    Snapshots,
+    /// The moment of a snapshot or a time, from the global group.
+    Resolve(Bookmark),
+    /// The group's rows of a subvolume. Requires level 5, as does the next.
+    Subvolume(Label),
+    /// A page of the group's accounts.
+    Accounts {
+        /// The first label of interest.
+        from: Label,
+    },
+    /// The progress of the backup, from the global group. Requires level 5, as do the next two.
+    Backup,
+    /// A page of what may have changed between two moments; `OutOfRange` unless both are kept.
+    Touched {
+        /// The earlier moment, which is left out.
+        from: Moment,
+        /// The later one.
+        to: Moment,
+        /// From the previous page; empty for the first.
+        position: Bytes,
+    },
+    /// An inode's names in this group's directories; `OutOfRange` if the moment is not kept, and `Busy` until the
+    /// group has indexed its older names.
+    Names {
+        /// The inode, which may live in another group.
+        ino: InodeId,
+        /// The moment.
+        moment: Moment,
+    },
+    /// A page of a directory, in the order of its names. The attributes in it must not be cached. Requires level 5.
+    Sorted {
+        /// The directory.
+        dir: InodeId,
+        /// The page.
+        page: Box<PageRequest>,
+    },
+    /// The access document, from the global group. Requires level 5.
+    Access {
+        /// The version that the client has.
+        known: u64,
+    },
+}
+
+/// Longest read inside a [`ReadOp::At`].
+const PAST_READ_BYTES_MAX: usize = 1024;
+
+impl ReadOp {
+    /// This read at a past moment.
+    #[must_use]
+    pub fn at(&self, moment: Moment) -> ReadOp {
+        ReadOp::At { moment, op: codec::encode_versioned(self) }
+    }
+
+    /// For a read of the past that has no keys to wait for: the moment that its group must have closed.
+    #[must_use]
+    pub fn closed_moment(&self) -> Option<Moment> {
+        match self {
+            ReadOp::Touched { to: moment, .. } | ReadOp::Names { moment, .. } => Some(*moment),
+            _ => None,
+        }
+    }
+
+    /// The inverse of [`ReadOp::at`], for the reads whose rows have a history.
+    #[must_use]
+    pub fn past(&self) -> Option<(Moment, ReadOp)> {
+        let ReadOp::At { moment, op } = self else { return None };
+        let op: ReadOp = codec::decode_versioned(op, PAST_READ_BYTES_MAX).ok()?;
+        let is_versioned = op.subject().is_some() && !matches!(op, ReadOp::TestLock { .. } | ReadOp::Layout { .. });
+        is_versioned.then_some((*moment, op))
+    }
+}
+
+/// One entry of a directory listing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListEntry {
+    /// Stable for the life of the entry and unique in its directory; never 0, 1 or 2.
+    pub cookie: u64,
+    /// The name.
+    pub name: Bytes,
+    /// The name's target.
+    pub dirent: Dirent,
+    /// The inode, if asked for and at home here.
+    pub attr: Option<Box<Attr>>,
+}
+
+/// The answer to a [`ReadOp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReadAnswer {
+    /// To `Lookup`: nothing has that name (`None`), or what it stands for, and its inode if at home here.
+    Lookup(Option<(Dirent, Option<Box<Attr>>)>),
+    /// To `GetAttr`.
+    Attr(Box<Attr>),
+    /// To `ReadDir`.
+    Entries {
+        /// By cookie.
+        entries: Vec<ListEntry>,
+        /// No further entries.
+        end: bool,
+    },
+    /// To `ReadLink`.
+    Target(Bytes),
+    /// To `Content`.
+    Content {
+        /// The inode.
+        attr: Box<Attr>,
+        /// Its bytes in the range.
+        content: Content,
+    },
+    /// To `GetXattr`.
+    Xattr(Bytes),
+    /// To `ListXattr`.
+    Xattrs(Vec<Bytes>),
+    /// To `Ancestors`: (directory, its parent), from the one asked for upwards; ends with the root or with the first
+    /// directory whose parent lives elsewhere.
+    Ancestors(Vec<(Dirent, InodeId)>),
+    /// To `TestLock`: the first one in the way.
+    Lock(Option<(SessionId, u32, LockKind, LockRange)>),
+    /// To `Usage`.
+    Usage {
+        /// Inodes at home here.
+        inodes: u64,
+        /// Bytes that they hold.
+        bytes: u64,
+    },
+    /// To `Garbage`.
+    Garbage(Vec<crate::wire::types::BlobId>),
+    /// To `BlobsInUse`.
+    BlobsInUse {
+        /// The blobs that extents in this group reference.
+        used: Vec<crate::wire::types::BlobId>,
+        /// The blobs that nothing refers to any more: they are or will be collected from here.
+        garbage: Vec<crate::wire::types::BlobId>,
+        /// Checksums of the files with blobs that have departed and arrived.
+        moves: crate::rows::Moves,
+    },
+    /// To `Topology`: none if the client has the latest, or if there is none.
+    Topology(Option<crate::rows::Topology>),
+    /// To `Copies`.
+    Copies(CopyStatus),
+    /// To `PendingCopies`.
+    PendingCopies(Vec<PendingCopy>),
+    /// To `Places`, in its order; `None` for a blob that the group does not refer to.
+    Places(Vec<Option<Places>>),
+    /// To `Layout`.
+    Layout(Layout),
+    /// To `History`.
+    History(Box<HistoryStatus>),
+    /// To `Snapshots`, the oldest first.
+    Snapshots(Vec<Snapshot>),
+    /// To `Resolve`.
+    Moment(Moment),
+    /// To `Subvolume`.
+    Subvolume(Box<SubvolumeStatus>),
+    /// To `Accounts`, by label.
+    Accounts(Vec<(Label, Account)>),
+    /// To `Backup`; `None` if it is off.
+    Backup(Option<Box<Backup>>),
+    /// To `Touched`.
+    Touched(Box<TouchedPage>),
+    /// To `Names`, each with its directory.
+    Names(Vec<(InodeId, Bytes)>),
+    /// To `Sorted`.
+    Sorted {
+        /// By name.
+        entries: Vec<SortedEntry>,
+        /// No further entries.
+        end: bool,
+    },
+    /// To `Access`; `None` if the client has this very version.
+    Access(Option<Box<Access>>),
+}
+
+/// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
+pub type ReadResult = Result<ReadAnswer, OpError>;
+
+impl ReadAnswer {
+    /// The keys of the attributes that came attached to names. They need invalidation too, in addition to
+    /// [`ReadOp::keys`].
+    #[must_use]
+    pub fn attached(&self) -> Vec<Key> {
+        match self {
+            ReadAnswer::Lookup(Some((dirent, Some(_)))) => vec![key_inode(dirent.ino)],
+            ReadAnswer::Entries { entries, .. } => {
+                let with_attr = entries.iter().filter(|entry| entry.attr.is_some());
+                with_attr.map(|entry| key_inode(entry.dirent.ino)).collect()
+            }
+            ReadAnswer::Lookup(_)
+            | ReadAnswer::Sorted { .. }
+            | ReadAnswer::Attr(_)
+            | ReadAnswer::Target(_)
+            | ReadAnswer::Content { .. }
+            | ReadAnswer::Xattr(_)
+            | ReadAnswer::Xattrs(_)
+            | ReadAnswer::Ancestors(_)
+            | ReadAnswer::Lock(_)
+            | ReadAnswer::Usage { .. }
+            | ReadAnswer::Garbage(_)
+            | ReadAnswer::BlobsInUse { .. }
+            | ReadAnswer::Copies(_)
+            | ReadAnswer::Places(_)
+            | ReadAnswer::Layout(_)
+            | ReadAnswer::History(_)
+            | ReadAnswer::Snapshots(_)
+            | ReadAnswer::Moment(_)
+            | ReadAnswer::Subvolume(_)
+            | ReadAnswer::Accounts(_)
+            | ReadAnswer::Backup(_)
+            | ReadAnswer::Touched(_)
+            | ReadAnswer::Names(_)
+            | ReadAnswer::PendingCopies(_)
+            | ReadAnswer::Access(_)
+            | ReadAnswer::Topology(_) => Vec::new(),
+        }
+    }
+
+    /// Drops attached attributes whose key is `hidden`: an unfinished update that the reader may know of changes them.
+    pub fn detach(&mut self, hidden: impl Fn(Key) -> bool) {
+        let hide = |dirent: &Dirent, attr: &mut Option<Box<Attr>>| {
+            if attr.is_some() && hidden(key_inode(dirent.ino)) {
+                *attr = None;
+            }
+        };
+        match self {
+            ReadAnswer::Lookup(Some((dirent, attr))) => hide(dirent, attr),
+            ReadAnswer::Entries { entries, .. } => {
+                for entry in entries {
+                    hide(&entry.dirent, &mut entry.attr);
+                }
+            }
+            ReadAnswer::Sorted { entries, .. } => {
+                for entry in entries {
+                    hide(&entry.dirent, &mut entry.attr);
+                }
+            }
+            ReadAnswer::Lookup(None)
+            | ReadAnswer::Attr(_)
+            | ReadAnswer::Target(_)
+            | ReadAnswer::Content { .. }
+            | ReadAnswer::Xattr(_)
+            | ReadAnswer::Xattrs(_)
+            | ReadAnswer::Ancestors(_)
+            | ReadAnswer::Lock(_)
+            | ReadAnswer::Usage { .. }
+            | ReadAnswer::Garbage(_)
+            | ReadAnswer::BlobsInUse { .. }
+            | ReadAnswer::Copies(_)
+            | ReadAnswer::Places(_)
+            | ReadAnswer::Layout(_)
+            | ReadAnswer::History(_)
+            | ReadAnswer::Snapshots(_)
+            | ReadAnswer::Moment(_)
+            | ReadAnswer::Subvolume(_)
+            | ReadAnswer::Accounts(_)
+            | ReadAnswer::Backup(_)
+            | ReadAnswer::Touched(_)
+            | ReadAnswer::Names(_)
+            | ReadAnswer::PendingCopies(_)
+            | ReadAnswer::Access(_)
+            | ReadAnswer::Topology(_) => {}
+        }
+    }
+}

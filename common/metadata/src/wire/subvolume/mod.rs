@@ -1,0 +1,327 @@
+//! Subvolumes: trees with totals and a quota of their own.
+//!
+//! An inode gets its directory's [`Label`] at birth, and keeps it. Each group has an [`Account`] per label, and refuses
+//! growth beyond its *share* of the quota. The [`Ledger`] in the global group issues the shares.
+//!
+//! A share is raised in the ledger first, and lowered in the account first, so the shares never exceed the quota. Both
+//! sides count in [`Totals`] that only grow and merge by maximum. Any client may therefore carry them across
+//! ([`Rebalance`]), repeat that or stop half-way, and a side that has lost updates learns them from the other.
+
+mod amount;
+mod rebalance;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use multicast::ids::{GroupId, Level};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub use amount::{Amount, Quota};
+pub use rebalance::Rebalance;
+
+use crate::error::Error;
+use crate::rows::store::{Store, StoreMut};
+use crate::rows::{self, DeferredDelete, InodeRow, keys};
+use crate::wire::op::{Change, FsOp, RenameMode};
+use crate::wire::types::{Attr, InodeId, NodeRef};
+
+/// Groups have subvolumes from this level on.
+pub const SUBVOLUME_LEVEL: Level = Level(5);
+/// Most accounts in one answer.
+pub const ACCOUNTS_MAX: usize = 256;
+/// The most that a journal's uncommitted entries add to subvolumes. They cannot be refused, so a group with less room
+/// leases nothing.
+pub const JOURNAL_ROOM: Amount = Amount::new(64 << 20, 4096);
+/// Most bytes that one such entry adds.
+pub const ENTRY_GROWTH_MAX: i128 = 16 << 20;
+/// So many removed inodes are examined for [`SubvolumeStatus::is_freeing`].
+const UNDECIDED_MAX: usize = 256;
+
+/// The number of a subvolume, which is never used again, and whether its blobs are encrypted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Label(pub u32);
+
+impl Label {
+    /// The label of all inodes outside subvolumes, unless the whole cluster is encrypted.
+    pub const NONE: Label = Label(0);
+    /// The largest number.
+    pub const MAX: Label = Label((1 << 23) - 1);
+
+    const ENCRYPTED: u32 = 1 << 23;
+
+    /// False outside subvolumes.
+    #[must_use]
+    pub fn is_subvolume(self) -> bool {
+        self.0 & Label::MAX.0 != 0
+    }
+
+    /// True if blobs with this label are encrypted.
+    #[must_use]
+    pub fn is_encrypted(self) -> bool {
+        self.0 & Label::ENCRYPTED != 0
+    }
+
+    /// The same number, with encryption or without.
+    #[must_use]
+    pub fn with_encryption(self, is_encrypted: bool) -> Label {
+        Label(self.0 & Label::MAX.0 | if is_encrypted { Label::ENCRYPTED } else { 0 })
+    }
+
+    pub(crate) fn is_valid(self) -> bool {
+        self.is_subvolume() && self <= Label::MAX.with_encryption(true)
+    }
+}
+
+impl fmt::Display for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// All that has passed between a ledger and one account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// To the account.
+    pub issued: Amount,
+    /// To the ledger.
+    pub returned: Amount,
+}
+
+impl Totals {
+    pub(crate) fn merge(&mut self, other: Totals) {
+        *self = Totals { issued: self.issued.max(other.issued), returned: self.returned.max(other.returned) };
+    }
+
+    /// What the account has from the ledger.
+    #[must_use]
+    pub fn held(&self) -> Amount {
+        self.issued - self.returned
+    }
+}
+
+/// The part of a ledger that all accounts copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The higher one wins. Zero in an account that has not heard from the ledger, and must assume limits.
+    pub version: u64,
+    /// The subvolume's limits.
+    pub quota: Quota,
+    /// By how much the subvolume is over them. Meanwhile no group may reuse what it frees.
+    pub excess: Amount,
+}
+
+/// What a subvolume has in one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    /// Its inodes and their allocated bytes, until they are deleted.
+    pub used: Amount,
+    /// Its root directory, if that lives here.
+    pub root: Option<InodeId>,
+    /// What has moved in from other groups, less what has moved out. It counts towards the share, so no move fails.
+    pub carried: Amount,
+    /// The rest of the share.
+    pub totals: Totals,
+    /// The newest that the group has heard.
+    pub terms: Terms,
+}
+
+impl Account {
+    /// The group's part of the quota.
+    #[must_use]
+    pub fn share(&self) -> Amount {
+        self.totals.held() + self.carried
+    }
+
+    /// The unused share. Negative after growth that could not be refused, or had no limit.
+    #[must_use]
+    pub fn room(&self) -> Amount {
+        self.share() - self.used
+    }
+
+    /// True if the group accepts this growth.
+    #[must_use]
+    pub fn admits(&self, growth: Amount) -> bool {
+        let room = self.room().zip(self.terms.excess, |room, excess| if excess > 0 { 0 } else { room });
+        let limited = if self.terms.version == 0 { growth } else { self.terms.quota.limited(growth) };
+        room.covers(limited)
+    }
+
+    /// The usage in all these accounts, and the newest quota that one of them has heard of.
+    pub fn total<'a>(all: impl Iterator<Item = &'a Account> + Clone) -> (Amount, Quota) {
+        let newest = all.clone().map(|account| account.terms).max_by_key(|terms| terms.version);
+        (all.map(|account| account.used).sum(), newest.unwrap_or_default().quota)
+    }
+
+    /// Adds to the usage on behalf of an inode.
+    pub(crate) fn add(&mut self, attr: &Attr, change: Amount) {
+        self.used = self.used + change;
+        if attr.is_subvolume_root() && change.inodes != 0 {
+            self.root = (change.inodes > 0).then_some(attr.ino);
+        }
+    }
+}
+
+/// A subvolume's quota, and who holds it. The row outlives the subvolume, so that its label stays taken.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// See [`Terms::version`].
+    pub version: u64,
+    /// The limits.
+    pub quota: Quota,
+    /// The groups that have reported an account.
+    pub groups: BTreeMap<GroupId, Totals>,
+    /// The sum of [`Account::carried`]. Zero, unless a group was deleted or has lost its half of a move.
+    pub carried: Amount,
+}
+
+impl Ledger {
+    /// The part of the quota that no group holds; zero where there is no limit.
+    #[must_use]
+    pub fn unissued(&self) -> Amount {
+        self.quota.left(self.groups.values().map(Totals::held).sum::<Amount>() + self.carried)
+    }
+
+    fn terms(&self) -> Terms {
+        Terms { version: self.version, quota: self.quota, excess: self.unissued().deficit() }
+    }
+}
+
+/// A change of a ledger.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LedgerChange {
+    /// Takes a label; `Exists` if it is taken.
+    Open(Quota),
+    /// Replaces the limits.
+    SetQuota(Quota),
+    /// Reports accounts, each with the room that it should have. They get it in this order, while the quota lasts.
+    Issue(Vec<(GroupId, Account, Amount)>),
+    /// Corrects the ledger after groups were deleted or have lost updates.
+    Correct {
+        /// Groups that no longer exist.
+        gone: Vec<GroupId>,
+        /// See [`Ledger::carried`].
+        carried: Amount,
+    },
+}
+
+/// A change of an account.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareChange {
+    /// From the ledger.
+    pub terms: Terms,
+    /// From the same state of the ledger.
+    pub totals: Totals,
+    /// Room beyond this is returned.
+    pub keep: Option<Amount>,
+}
+
+/// One group's rows of a subvolume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubvolumeStatus {
+    /// `None` if the group has never had anything of it.
+    pub account: Option<Account>,
+    /// Only in the global group.
+    pub ledger: Option<Ledger>,
+    /// Removed inodes may be about to make room.
+    pub is_freeing: bool,
+}
+
+/// What a [`Rebalance`] has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Room {
+    /// The subvolume's limits.
+    pub quota: Quota,
+    /// What the groups that answered have left of them.
+    pub free: Amount,
+    /// A group that did not answer, and has a share.
+    pub silent: Option<GroupId>,
+    /// See [`SubvolumeStatus::is_freeing`].
+    pub is_freeing: bool,
+}
+
+/// Reads a group's rows of a subvolume.
+pub fn status(store: &(impl Store + ?Sized), label: Label) -> Result<SubvolumeStatus, Error> {
+    let account: Option<Account> = rows::read(store, &keys::account(label))?;
+    let undecided = if account.is_some() { store.scan(&[keys::UNDECIDED], &[], UNDECIDED_MAX)? } else { Vec::new() };
+    let mut is_freeing = false;
+    for ino in undecided.iter().filter_map(|(key, _)| keys::number_at(key, 1)) {
+        let is_own = |row: InodeRow| row.attr.label() == label;
+        is_freeing = is_freeing || rows::read(store, &keys::inode(InodeId(ino)))?.is_some_and(is_own);
+    }
+    Ok(SubvolumeStatus { account, ledger: rows::read(store, &keys::ledger(label))?, is_freeing })
+}
+
+/// Up to [`ACCOUNTS_MAX`] of a group's accounts, from a label on.
+pub fn accounts(store: &(impl Store + ?Sized), from: Label) -> Result<Vec<(Label, Account)>, Error> {
+    let page = store.scan(&[keys::ACCOUNT], &keys::account(from), ACCOUNTS_MAX)?;
+    page.iter().map(|(key, value)| Ok((keys::label_of(key)?, rows::decode(key, value)?))).collect()
+}
+
+/// Rebuilds a group's accounts from its inodes, and voids all shares. If that is done to **all** groups, in states that
+/// have each inode once, the next [`Rebalance`] of a subvolume issues its quota anew.
+pub fn recount(store: &mut impl StoreMut) -> Result<(), Error> {
+    let mut accounts: BTreeMap<Vec<u8>, Account> = BTreeMap::new();
+    for_each_row(store, keys::ACCOUNT, |key, _: Account| _ = accounts.insert(key, Account::default()))?;
+    let mut count = |attr: &Attr, inodes| {
+        if attr.label().is_subvolume() {
+            accounts.entry(keys::account(attr.label())).or_default().add(attr, Amount { inodes, ..Amount::of(attr) });
+        }
+    };
+    for_each_row(store, keys::INODE, |_, row: InodeRow| count(&row.attr, 1))?;
+    for_each_row(store, keys::DEFERRED_DELETE, |_, deferred| {
+        if let DeferredDelete::Inode(row) = deferred {
+            count(&row.attr, 0);
+        }
+    })?;
+    let mut new: Vec<_> = accounts.into_iter().map(|(key, account)| (key, rows::encode(&account))).collect();
+    for_each_row(store, keys::LEDGER, |key, Ledger { version, quota, .. }| {
+        new.push((key, rows::encode(&Ledger { version, quota, ..Ledger::default() })));
+    })?;
+    new.into_iter().try_for_each(|(key, value)| store.put(key, value))
+}
+
+fn for_each_row<T: DeserializeOwned>(
+    store: &impl Store,
+    kind: u8,
+    mut see: impl FnMut(Vec<u8>, T),
+) -> Result<(), Error> {
+    let mut from = Vec::new();
+    loop {
+        let page = store.scan(&[kind], &from, 1024)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        from = [last.as_slice(), &[0]].concat();
+        for (key, value) in page {
+            let row = rows::decode(&key, &value)?;
+            see(key, row);
+        }
+    }
+}
+
+impl FsOp {
+    /// The most that this update adds to a subvolume, and the inode whose label and group are charged for it.
+    #[must_use]
+    pub fn growth(&self) -> Option<(NodeRef, Amount)> {
+        match self {
+            FsOp::Create { parent, .. }
+            | FsOp::CreateNameless { parent, .. }
+            | FsOp::Rename { from_parent: parent, mode: RenameMode::Whiteout { .. }, .. } => {
+                Some((*parent, Amount::INODE))
+            }
+            FsOp::CreateWritten { parent, changes, .. } => Some((*parent, Amount::INODE + growth_by(changes))),
+            FsOp::Publish(publish) => {
+                Some((publish.parent, Amount::INODE + growth_by(&publish.new_content()?.changes)))
+            }
+            FsOp::Write { node, changes, .. } | FsOp::WriteAndSet { node, changes, .. } => {
+                Some((*node, growth_by(changes)))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The most that these changes add to a file.
+pub(crate) fn growth_by(changes: &[Change]) -> Amount {
+    let filled = changes.iter().filter(|change| !matches!(change, Change::Hole { .. }));
+    Amount::new(filled.map(|change| i128::from(change.range().1)).sum(), 0)
+}

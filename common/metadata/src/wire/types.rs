@@ -1,0 +1,391 @@
+//! The namespace's basic types: inodes, attributes, dirents, extents.
+
+use std::fmt;
+
+use bytes::Bytes;
+use multicast::ids::GroupId;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::subvolume::Label;
+
+/// Largest name of one directory entry, in bytes (as ext4, XFS).
+pub const NAME_BYTES_MAX: usize = 255;
+/// Largest symlink target, in bytes, without the terminating zero (`PATH_MAX` - 1).
+pub const SYMLINK_BYTES_MAX: usize = 4095;
+/// Most links to one inode.
+pub const LINKS_MAX: u32 = 65_000;
+/// Largest file, in bytes.
+pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
+/// Largest content of a blob, in bytes.
+pub const BLOB_BYTES_MAX: u32 = 4 << 20;
+
+/// An encrypted blob consists of frames with so many bytes of content, and so many more.
+pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
+
+const BLOB_COUNTER_BITS: u32 = 40;
+const COUNTER_BITS: u32 = 48;
+
+/// A global, permanent inode number: the group where the inode was born and that group's counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct InodeId(pub u64);
+
+impl InodeId {
+    /// The root directory: the first inode of the global group.
+    pub const ROOT: InodeId = InodeId(1);
+
+    /// The `counter`-th inode born in `group`. The counter fits 48 bits.
+    #[must_use]
+    pub fn new(group: GroupId, counter: u64) -> Self {
+        debug_assert!(counter < 1 << COUNTER_BITS, "a group's inode counter fits in 48 bits");
+        InodeId(u64::from(group.0) << COUNTER_BITS | counter)
+    }
+
+    /// The group that created the inode: its home unless it has moved since.
+    #[must_use]
+    pub fn birth_group(self) -> GroupId {
+        GroupId((self.0 >> COUNTER_BITS) as u16)
+    }
+}
+
+impl fmt::Display for InodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+/// Nanoseconds since 1970, replicated: chosen by a primary or given by `utimensat`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TimeNs(pub i64);
+
+/// An inode's file type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum FileKind {
+    /// A regular file.
+    File,
+    /// A directory.
+    Directory,
+    /// A symbolic link.
+    Symlink,
+    /// A named pipe.
+    Fifo,
+    /// A character device.
+    CharDevice,
+    /// A block device.
+    BlockDevice,
+    /// A Unix-domain socket.
+    Socket,
+}
+
+/// A reference to an inode in a request: its number, and its kind and home as the client saw them. A group that knows
+/// better answers [`crate::wire::outcome::OpError::Stale`] or [`crate::wire::outcome::OpError::Moved`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeRef {
+    /// The inode.
+    pub ino: InodeId,
+    /// Its kind; never changes.
+    pub kind: FileKind,
+    /// The group that holds the inode.
+    pub home: GroupId,
+}
+
+/// A directory entry's value: what a name stands for.
+pub type Dirent = NodeRef;
+
+/// All that `stat` shows, and what routing needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attr {
+    /// The inode.
+    pub ino: InodeId,
+    /// Its kind.
+    pub kind: FileKind,
+    /// Permission, set-id and sticky bits (07777).
+    pub mode: u16,
+    /// Links; for a directory 2 + subdirectories.
+    pub nlink: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Owning group.
+    pub gid: u32,
+    /// Device number of a device node, as the kernel encodes it. For other kinds, flags: see
+    /// [`Attr::accessed_ns`], [`Attr::waits_for_copies`] and [`Attr::label`]. Usually zero.
+    pub rdev: u32,
+    /// Bytes: a file's length, a symlink's target length; for a directory the number of entries.
+    pub size: u64,
+    /// Bytes held by inline content, extents and preallocation (holes do not count).
+    pub allocated: u64,
+    /// Last access, as `relatime` has it: reported by mounts some time after the first read that follows a change.
+    pub atime: TimeNs,
+    /// Last change of content.
+    pub mtime: TimeNs,
+    /// Last change of anything.
+    pub ctime: TimeNs,
+    /// Creation time.
+    pub btime: TimeNs,
+    /// The group that holds the inode.
+    pub home: GroupId,
+    /// A directory's placement: where its new children's inodes are homed. Equals `home` for everything else.
+    pub placement: GroupId,
+    /// A directory's parent; the root is its own. `None` for other kinds.
+    pub parent: Option<InodeId>,
+    /// Counts changes of the content (not of times or modes): equal numbers mean equal bytes. Of a directory: how many
+    /// names have come and gone; equal numbers mean the same names (though they may stand for something else).
+    pub data_version: u64,
+    /// How many xattrs it has: zero spares a round trip.
+    pub xattrs: u32,
+}
+
+/// Flags in [`Attr::rdev`] of a non-device: `atime` or `mtime` is in the next era.
+const ACCESSED_NEXT: u32 = 1;
+const MODIFIED_NEXT: u32 = 2;
+/// Likewise: the inode's own data policy has `sync`.
+const WAITS_FOR_COPIES: u32 = 4;
+/// Likewise: the directory is a subvolume's root; it cannot be removed.
+const SUBVOLUME_ROOT: u32 = 8;
+const PROTECTED: u32 = 16;
+/// The label lies above the flags. Devices have it in [`Attr::data_version`], which they do not use otherwise.
+const LABEL_SHIFT: u32 = 8;
+
+impl Attr {
+    /// The reference for requests about this inode.
+    #[must_use]
+    pub fn node(&self) -> NodeRef {
+        NodeRef { ino: self.ino, kind: self.kind, home: self.home }
+    }
+
+    /// The number of directory entries that refer to the inode.
+    #[must_use]
+    pub fn name_count(&self) -> usize {
+        if self.kind == FileKind::Directory { self.nlink.min(1) as usize } else { self.nlink as usize }
+    }
+
+    /// The inode's subvolume.
+    #[must_use]
+    pub fn label(&self) -> Label {
+        Label(if self.is_device() { self.data_version as u32 } else { self.rdev >> LABEL_SHIFT })
+    }
+
+    /// True for the top directory of a subvolume.
+    #[must_use]
+    pub fn is_subvolume_root(&self) -> bool {
+        !self.is_device() && self.rdev & SUBVOLUME_ROOT != 0
+    }
+
+    /// Only for a new inode.
+    pub(crate) fn labelled(self, label: Label) -> Attr {
+        match self.is_device() {
+            true => Attr { data_version: label.0.into(), ..self },
+            false => Attr { rdev: self.rdev | label.0 << LABEL_SHIFT, ..self },
+        }
+    }
+
+    /// Only for a new directory.
+    pub(crate) fn into_subvolume_root(self, label: Label) -> Attr {
+        Attr { rdev: SUBVOLUME_ROOT | PROTECTED, ..self }.labelled(label)
+    }
+
+    pub(crate) fn is_protected(&self) -> bool {
+        !self.is_device() && self.rdev & PROTECTED != 0
+    }
+
+    /// Only for directories.
+    pub(crate) fn unprotect(&mut self) {
+        self.rdev &= !PROTECTED;
+    }
+
+    /// True if `close` and `fsync` must read the inode's [policy](crate::wire::copies::InodePolicy), and wait for other
+    /// regions.
+    #[must_use]
+    pub fn waits_for_copies(&self) -> bool {
+        !self.is_device() && self.rdev & WAITS_FOR_COPIES != 0
+    }
+
+    /// The cookie that a directory last gave to a new name. Each insertion takes one; the version is the sum of
+    /// insertions and removals, and the size is their difference.
+    #[must_use]
+    pub fn last_cookie(&self) -> u64 {
+        self.data_version.midpoint(self.size).saturating_add(crate::rows::COOKIE_RESERVED_MAX)
+    }
+
+    /// Only for files and directories.
+    pub(crate) fn set_waits_for_copies(&mut self, waits: bool) {
+        self.rdev = if waits { self.rdev | WAITS_FOR_COPIES } else { self.rdev & !WAITS_FOR_COPIES };
+    }
+
+    /// The time of access, in nanoseconds since 1970. A [`TimeNs`] ends in 2262; local file systems do not, and
+    /// programs set times beyond. So such a time is kept as one of the next era, 2^64 ns later, which ends in 2846.
+    #[must_use]
+    pub fn accessed_ns(&self) -> i128 {
+        self.in_era(self.atime, ACCESSED_NEXT)
+    }
+
+    /// Like [`Attr::accessed_ns`], for the modification time.
+    #[must_use]
+    pub fn modified_ns(&self) -> i128 {
+        self.in_era(self.mtime, MODIFIED_NEXT)
+    }
+
+    fn in_era(&self, time: TimeNs, mark: u32) -> i128 {
+        let is_next = !self.is_device() && self.rdev & mark != 0;
+        i128::from(time.0) + if is_next { 1 << 64 } else { 0 }
+    }
+
+    pub(crate) fn is_device(&self) -> bool {
+        matches!(self.kind, FileKind::CharDevice | FileKind::BlockDevice)
+    }
+
+    pub(crate) fn set_accessed(&mut self, time: TimeNs, is_next: bool) {
+        self.atime = self.mark_era(time, is_next, ACCESSED_NEXT);
+    }
+
+    pub(crate) fn set_modified(&mut self, time: TimeNs, is_next: bool) {
+        self.mtime = self.mark_era(time, is_next, MODIFIED_NEXT);
+    }
+
+    /// Sets the era flag and returns the time to store. Devices have no room for the flag, so their times are clamped.
+    fn mark_era(&mut self, time: TimeNs, is_next: bool, mark: u32) -> TimeNs {
+        if self.is_device() {
+            return if is_next { TimeNs(i64::MAX) } else { time };
+        }
+        self.rdev = if is_next { self.rdev | mark } else { self.rdev & !mark };
+        time
+    }
+
+    /// An inode of which only number, kind and home are known: root's, `rwxr-xr-x`, with one link and nothing in it, at
+    /// time zero.
+    #[must_use]
+    pub fn blank(node: NodeRef) -> Attr {
+        let time = TimeNs::default();
+        Attr {
+            ino: node.ino,
+            kind: node.kind,
+            mode: 0o755,
+            nlink: 1,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            size: 0,
+            allocated: 0,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            btime: time,
+            home: node.home,
+            placement: node.home,
+            parent: None,
+            data_version: 0,
+            xattrs: 0,
+        }
+    }
+}
+
+/// A blob's name: immutable once written, never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BlobId {
+    /// The region whose bucket got it first, by its number in the cluster.
+    pub origin: u16,
+    /// The session that wrote it.
+    pub writer: u64,
+    /// The label of the file for which it was written, above that session's own counter.
+    pub sequence: u64,
+}
+
+impl BlobId {
+    /// See [`BlobId::sequence`].
+    #[must_use]
+    pub fn sequence_of(label: Label, counter: u64) -> u64 {
+        u64::from(label.0) << BLOB_COUNTER_BITS | counter
+    }
+
+    /// Chooses the blob's key, and the tenants who may fetch it. Older releases write [`Label::NONE`] everywhere.
+    #[must_use]
+    pub fn label(self) -> Label {
+        Label((self.sequence >> BLOB_COUNTER_BITS) as u32)
+    }
+
+    /// Orders the blobs of one writer.
+    #[must_use]
+    pub fn counter(self) -> u64 {
+        self.sequence & ((1 << BLOB_COUNTER_BITS) - 1)
+    }
+
+    /// The bytes of files in this blob, if its object has `stored_len`.
+    #[must_use]
+    pub fn content_len(self, stored_len: u32) -> u32 {
+        let (content, overhead) = FRAME_BYTES;
+        let (full, rest) = (stored_len / (content + overhead), stored_len % (content + overhead));
+        if self.label().is_encrypted() { full * content + rest.saturating_sub(overhead) } else { stored_len }
+    }
+}
+
+impl fmt::Display for BlobId {
+    /// Formats the blob's object name in the bucket.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:04x}-{:016x}-{:016x}", self.origin, self.writer, self.sequence)
+    }
+}
+
+/// Where an extent's bytes are: a range of one blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobRange {
+    /// The blob.
+    pub blob: BlobId,
+    /// The length of the blob's object, in bytes.
+    pub blob_len: u32,
+    /// CRC32C of the whole blob.
+    pub crc32c: u32,
+    /// Where in the blob's content the extent's bytes begin.
+    pub start: u32,
+}
+
+impl BlobRange {
+    /// See [`BlobId::content_len`].
+    #[must_use]
+    pub fn content_len(&self) -> u32 {
+        self.blob.content_len(self.blob_len)
+    }
+}
+
+/// A byte range of a file. Extents of one file never overlap; what none covers is a hole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The offset in the file, in bytes.
+    pub offset: u64,
+    /// The length in bytes.
+    pub len: u64,
+    /// Its bytes; `None` is preallocated space that reads as zeros.
+    pub source: Option<BlobRange>,
+}
+
+/// A file's bytes as the metadata hold them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Content {
+    /// All bytes, held in the metadata. Never longer than the file; what is missing at its end reads as zeros.
+    Inline(Bytes),
+    /// The extents that touch the range that was asked for, by offset, and whether more follow.
+    Extents {
+        /// In order of their offsets.
+        extents: Vec<Extent>,
+        /// True if the answer was cut at its limit: ask again from the end of the last one.
+        more: bool,
+    },
+    /// As `Extents`, and some ranges are held in the metadata: the two never overlap.
+    Mixed {
+        /// In order of their offsets.
+        extents: Vec<Extent>,
+        /// Offsets and bytes of the ranges held in the metadata, in order. All together within the inline limit.
+        inline: Vec<(u64, Bytes)>,
+        /// True if the answer was cut at its limit: ask again from the end of the last one of either.
+        more: bool,
+    },
+}
+
+impl Content {
+    /// The blob of each extent that has one.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
+        let extents = match self {
+            Content::Inline(_) => &[][..],
+            Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
+        };
+        extents.iter().filter_map(|extent| Some(extent.source?.blob))
+    }
+}
