@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use chrono::DateTime;
-use metadata::rows::history::{Bookmark, is_snapshot_name};
+use metadata::wire::history::{Bookmark, is_snapshot_name};
 
 /// The unlisted entry of every directory below which its past states are.
 pub const SNAPSHOTS_DIRECTORY: &[u8] = b".snapshots";

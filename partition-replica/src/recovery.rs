@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metadata::Overlay;
-use metadata::execute::namespace::volume;
 use metadata::rows::genesis::genesis;
+use metadata::rows::volume;
 use multicast::core::{Core, Durable};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, OrderState, Time};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use metadata::Store;
-use metadata::wire::copies::{self, Queue};
+use metadata::rows::copies;
+use metadata::wire::copies::Queue;
 use metadata::wire::types::BlobId;
 use multicast::Level;
 use multicast::core::{RoleName, Unfinished, Wait};

@@ -210,7 +210,7 @@ impl Replica {
             store.apply(first);
             self.saved.store = store.clone();
         }
-        if let Err(error) = metadata::execute::namespace::volume(&store) {
+        if let Err(error) = metadata::rows::volume(&store) {
             let damaged = store.is_bad().then(|| StartError::Damaged(error.to_string()));
             return Err(damaged.unwrap_or_else(|| senseless(&error)));
         }

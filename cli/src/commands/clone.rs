@@ -7,7 +7,7 @@ use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::bookmark::parse_time;
 use indicatif::HumanBytes;
-use metadata::rows::history::Bookmark;
+use metadata::wire::history::Bookmark;
 use serde_json::json;
 
 use super::history::Common;

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use cluster::error::Result;
 use cluster::units::TimeSpan;
 use fs_client::bookmark::parse_time;
-use metadata::rows::history::{Bookmark, Schedule};
+use metadata::wire::history::{Bookmark, Schedule};
 use serde_json::json;
 
 use super::history::{Common, commit_mount, describe_schedule};

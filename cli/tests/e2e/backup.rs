@@ -9,7 +9,7 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant, SystemTime};
 
 use fs_client::{Client, ConnectOptions};
-use metadata::rows::history::CatalogChange;
+use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
 use rustix::io::Errno;
 use rustix::process::Signal;

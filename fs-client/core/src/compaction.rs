@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use metadata::rows::Source;
+use metadata::rows::compaction::Listed;
 use metadata::wire::compaction::{
-    Found, Layout, Listed, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
+    Found, Layout, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
 };
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
+use metadata::wire::values::Source;
 
 /// Pieces that are planned together. A blob whose pieces lie further apart is judged by those that are known.
 pub const PIECES_MAX: usize = 32_768;
@@ -194,7 +195,7 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
 
 #[cfg(test)]
 mod tests {
-    use metadata::wire::compaction::Candidate;
+    use metadata::rows::compaction::Candidate;
     use metadata::wire::types::{BlobRange, InodeId};
 
     use super::*;

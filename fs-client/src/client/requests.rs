@@ -1,11 +1,10 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
 
 use bytes::Bytes;
-use metadata::rows::Topology;
-use metadata::rows::history::{HISTORY_LEVEL, HistoryStatus};
 use metadata::wire::access::{ACCESS_LEVEL, Access};
 use metadata::wire::compaction::COMPACTION_LEVEL;
 use metadata::wire::copies::{COPIES_LEVEL, CopyStatus, Places};
+use metadata::wire::history::{HISTORY_LEVEL, HistoryStatus};
 use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::wire::operate::{Directory, Operation};
 use metadata::wire::outcome::Outcome;
@@ -14,6 +13,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::subvolume::{Amount, Label, Room};
 use metadata::wire::types::{BlobId, InodeId, NodeRef};
 use metadata::wire::validate::BATCH_MAX;
+use metadata::wire::values::Topology;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
 

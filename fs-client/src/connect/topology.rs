@@ -12,9 +12,9 @@ use cluster::process;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use metadata::rows;
 use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::values;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 use net::Trust;
@@ -128,7 +128,7 @@ async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
     parse(client.topology(known).await.map_err(super::client_failure)?)
 }
 
-fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
+fn parse(found: Option<values::Topology>) -> Result<Option<Topology>> {
     let parsed = found.map(|found| Topology::parse(&found)).transpose();
     parsed.map_err(|problem| Failure::new(ErrorKind::Config, problem))
 }

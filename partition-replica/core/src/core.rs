@@ -388,7 +388,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let undecided = match &mut self.undecided {
             Some(undecided) => undecided,
             None => self.undecided.insert(Undecided::new(
-                metadata::wire::holders::undecided(store)?,
+                metadata::rows::holders::undecided(store)?,
                 self.ordering.order().skipped().last().copied(),
             )),
         };

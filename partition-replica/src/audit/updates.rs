@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use metadata::Store;
-use metadata::rows::history::CatalogChange;
-use metadata::wire::access::{AccessChange, owner_of};
+use metadata::rows::sessions::owner_of;
+use metadata::wire::access::AccessChange;
 use metadata::wire::codec;
+use metadata::wire::history::CatalogChange;
 use metadata::wire::op::{FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::subvolume::LedgerChange;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use metadata::execute::namespace::volume;
+use metadata::rows::volume;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::{OrderState, TransferHeader};
 use net::{FrameReceiver, Incoming, codec};

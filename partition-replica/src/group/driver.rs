@@ -585,8 +585,8 @@ impl Driver {
         }
         let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
-        status.removals_left = metadata::execute::namespace::left_for_later(&self.parts.state).unwrap_or_default();
-        status.used_bytes = metadata::execute::namespace::used_bytes(&self.parts.state).ok();
+        status.removals_left = metadata::rows::left_for_later(&self.parts.state).unwrap_or_default();
+        status.used_bytes = metadata::rows::used_bytes(&self.parts.state).ok();
         status.backup = BackupAge::of(&self.parts.state, Time(corrected));
         status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status

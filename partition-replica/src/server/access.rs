@@ -5,7 +5,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metadata::wire::access::{Access, Denial, Introduction, KeyVersion, Secret, has_room_for_session};
+use metadata::rows::sessions::has_room_for_session;
+use metadata::wire::access::{Access, Denial, Introduction, KeyVersion, Secret};
 use metadata::wire::codec;
 use metadata::wire::protocol::{Reply, Request, ToClient, ToNode};
 use metadata::wire::subvolume::{Amount, Label, Room};

@@ -6,8 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use metadata::rows;
-use metadata::wire::codec;
+use metadata::wire::{codec, row_codec};
 use multicast::ids::{Incarnation, Level, ReplicaId};
 use multicast::order;
 use multicast::record::RECORD_VERSION;
@@ -26,7 +25,7 @@ const FORMAT: u32 = 5;
 /// The newest format that this program opens.
 const FORMAT_MAX: u32 = 9;
 const _: () = assert!(
-    matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, rows::ROW_VERSION), (5, 2, 2, 4, 1))
+    matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, row_codec::ROW_VERSION), (5, 2, 2, 4, 1))
         && matches!((codec::VERSION, codec::OUTCOME_VERSION, codec::CONTRIBUTION_VERSION), (1, 2, 2)),
     "these formats exist on disks and must stay readable: add a new version at a new level instead of changing one"
 );

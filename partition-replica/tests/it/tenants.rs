@@ -1,10 +1,10 @@
 //! Requests that only a tenant's modified client would send.
 
-use metadata::rows::history::index::{SCAN, Touched};
-use metadata::rows::history::{CatalogChange, Retention};
+use metadata::rows::history::index::SCAN;
 use metadata::wire::access::{Access, Denial, Grant, Introduction, PathStep, Right, Secret, Tenant, Token, Voucher};
 use metadata::wire::codec::encode_op;
 use metadata::wire::footprint::key_dirent;
+use metadata::wire::history::{CatalogChange, Retention, Touched};
 use metadata::wire::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest};
 use metadata::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};

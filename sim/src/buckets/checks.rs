@@ -1,7 +1,8 @@
 //! The promises about copies.
 
 use metadata::MemStore;
-use metadata::wire::compaction::{self, Wear};
+use metadata::rows::compaction;
+use metadata::wire::compaction::Wear;
 use metadata::wire::copies::Places;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, InodeId};

@@ -1,13 +1,14 @@
 //! The shipped compaction planner, with uploads that fail, updates that come late, and compactors that die.
 
 use client_core::compaction::{Batch, Regions, Scope, is_due, plan};
-use metadata::rows::Source;
-use metadata::wire::compaction::{self, Layout, Rewrite};
+use metadata::rows::compaction;
+use metadata::wire::compaction::{Found, Layout, Rewrite};
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::values::Source;
 use multicast::ids::GroupId;
 
 use super::groups::held;
@@ -63,7 +64,7 @@ impl World {
                     .into_iter()
                     .flat_map(|layout| layout.pieces)
                     .find(|piece| piece.offset == range.offset);
-                range.from = now.and_then(|piece| compaction::Found::of(&piece.source)).unwrap_or(range.from);
+                range.from = now.and_then(|piece| Found::of(&piece.source)).unwrap_or(range.from);
             }
         }
         let attr = |world: &World| world.groups.read(node.home, &ReadOp::GetAttr { ino: node.ino }).ok();

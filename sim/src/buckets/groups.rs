@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use metadata::check::ScanFact;
 use metadata::check::survey::{Survey, survey};
 use metadata::read::answer::read;
-use metadata::rows::Source;
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::wire::codec::{decode_outcome, encode_op};
 use metadata::wire::copies::{CopyStatus, Places, StoredBlob};
@@ -13,6 +12,7 @@ use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Outcome;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, InodeId, TimeNs};
+use metadata::wire::values::Source;
 use metadata::{MemStore, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
@@ -126,6 +126,6 @@ impl Groups {
     }
 
     pub fn status(&self, group: GroupId) -> Checked<CopyStatus> {
-        metadata::wire::copies::status(self.store(group)).map_err(text)
+        metadata::rows::copies::status(self.store(group)).map_err(text)
     }
 }

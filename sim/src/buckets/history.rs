@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::MemStore;
+use metadata::execute::restore;
 use metadata::rows::backup::{self, Target};
-use metadata::rows::history::{self, CatalogChange, Retention};
+use metadata::rows::history;
+use metadata::wire::history::{CatalogChange, Retention};
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{BlobId, InodeId, TimeNs};
 use multicast::Moment;
@@ -134,7 +136,7 @@ impl World {
         let mut restored = BTreeMap::new();
         for (&group, (store, _)) in &past.backups {
             let store = restored.entry(group).or_insert(store.clone());
-            backup::rewind(store, group, &target, &mut |_| {}).map_err(text)?;
+            restore::rewind(store, group, &target, &mut |_| {}).map_err(text)?;
             self.check_stored(store, "a restore")?;
         }
         if let Some(violation) = metadata::check::check(&restored).map_err(text)?.first() {

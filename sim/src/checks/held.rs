@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::Store;
-use metadata::execute::namespace::left_for_later;
 use metadata::read::answer::orphans_held;
+use metadata::rows::holders::undecided;
+use metadata::rows::left_for_later;
 use metadata::wire::footprint::key_inode;
-use metadata::wire::holders::{HOLDERS_LEVEL, undecided};
+use metadata::wire::holders::HOLDERS_LEVEL;
 use metadata::wire::op::{FsOp, LockKind, LockRange};
 use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::publish::Publish;

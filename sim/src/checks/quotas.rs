@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use metadata::Store;
+use metadata::rows::subvolume;
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::outcome::{Done, Outcome};
-use metadata::wire::subvolume::{self, Account, Amount, Label, Ledger, LedgerChange};
+use metadata::wire::subvolume::{Account, Amount, Label, Ledger, LedgerChange};
 use multicast::ids::GroupId;
 
 /// The newest rows of all subvolumes.

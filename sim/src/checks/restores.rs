@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use metadata::execute::restore;
 use metadata::rows::backup::{self, Target};
 use metadata::rows::history::{self, AsOf};
 use metadata::{MemStore, check};
@@ -39,7 +40,7 @@ fn restore(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -> 
     let Some(target) = Target::choose(&states).map_err(|error| error.to_string())? else { return Ok(()) };
     let mut restored = stores.clone();
     for (group, store) in &mut restored {
-        backup::rewind(store, *group, &target, &mut |_| {}).map_err(|error| error.to_string())?;
+        restore::rewind(store, *group, &target, &mut |_| {}).map_err(|error| error.to_string())?;
     }
     if let Some(violation) = check::check(&restored).map_err(|error| error.to_string())?.first() {
         return Err(violation.to_string());

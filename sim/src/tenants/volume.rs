@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use metadata::read::answer::read;
 use metadata::rows::genesis::{Genesis, genesis};
-use metadata::rows::history::{CatalogChange, Retention};
 use metadata::wire::codec;
+use metadata::wire::history::{CatalogChange, Retention};
 use metadata::wire::journal::{Batch, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, NewNode, WriteAt, XattrCondition};
 use metadata::wire::outcome::{Done, Outcome};

@@ -1,6 +1,6 @@
 //! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
 
-use metadata::rows::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
+use metadata::wire::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};

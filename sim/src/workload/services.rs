@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use client_core::compaction::{Regions, Scope, plan};
-use metadata::rows::Moves;
 use metadata::wire::access::AccessChange;
 use metadata::wire::compaction::{Rewrite, Wear};
 use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
@@ -10,6 +9,7 @@ use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, Content, FileKind};
+use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
 use super::{Application, BLOB_BYTES, RetryHints, TRIES_MAX};

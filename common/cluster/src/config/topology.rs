@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
-use metadata::rows;
 use metadata::wire::validate::TOPOLOGY_BYTES_MAX;
+use metadata::wire::values;
 use multicast::Founded;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use net::Serial;
@@ -171,7 +171,7 @@ impl Topology {
     }
 
     /// Decodes the row of the global group.
-    pub fn parse(row: &rows::Topology) -> Result<Topology, String> {
+    pub fn parse(row: &values::Topology) -> Result<Topology, String> {
         let parsed: Topology = serde_json::from_slice(&row.document)
             .map_err(|error| format!("reading the cluster's topology requires a newer version of globalfs: {error}"))?;
         Ok(Topology { version: row.version, ..parsed })

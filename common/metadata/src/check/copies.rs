@@ -6,9 +6,10 @@ use serde::de::DeserializeOwned;
 
 use super::{ROWS_AT_ONCE, ScanFact, Subject};
 use crate::error::Error;
+use crate::rows::copies::{self, BlobCopies, RegionCopy};
 use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, keys};
-use crate::wire::copies::{self, BlobCopies, Direction, PendingCopy, Policy, RegionCopy};
+use crate::wire::copies::{Direction, PendingCopy, Policy};
 
 /// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
 fn each<T: DeserializeOwned, S: Store + ?Sized>(

@@ -7,17 +7,19 @@ use multicast::ids::{GroupId, SessionId};
 use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
 use crate::error::Error;
+use crate::rows::compaction::Candidate;
+use crate::rows::copies::BlobCopies;
 use crate::rows::history::past::Version;
-use crate::rows::history::{self, Recorder};
 use crate::rows::store::{Row, Store, stored_digest};
 use crate::rows::{
-    self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
-    JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source, keys,
+    self, BlobRow, Counters, DeferredDelete, Departing, JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, history,
+    keys,
 };
 use crate::wire::access::{Access, SessionOwner};
-use crate::wire::compaction::Candidate;
+use crate::wire::history::{Catalog, Recorder, Retention, Snapshot};
 use crate::wire::subvolume::{Account, Amount, Label, Ledger};
 use crate::wire::types::{Attr, FileKind, InodeId};
+use crate::wire::values::{COOKIE_RESERVED_MAX, DirentRow, ExtentRow, InodeRow, Moves, Source, Topology};
 use crate::wire::{copies, validate};
 
 /// The decoded rows that belong to no inode.
@@ -226,7 +228,7 @@ impl GroupRows {
             keys::BIRTHS => {}
             keys::ACCOUNT => _ = self.accounts.insert(keys::label_of(key)?, rows::decode(key, value)?),
             keys::LEDGER => drop(rows::decode::<Ledger>(key, value)?),
-            keys::COPIES => drop(rows::decode::<copies::BlobCopies>(key, value)?),
+            keys::COPIES => drop(rows::decode::<BlobCopies>(key, value)?),
             keys::PENDING => drop(rows::decode::<copies::PendingCopy>(key, value)?),
             keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
             _ if key == keys::policy() => drop(rows::decode::<copies::Policy>(key, value)?),
@@ -239,24 +241,24 @@ impl GroupRows {
             _ if key == keys::contested() => drop(rows::decode::<rows::Contested>(key, value)?),
             keys::RETIRED => drop(rows::decode::<rows::Retired>(key, value)?),
             _ if key == keys::unfinished() => self.unfinished = rows::decode::<rows::Unfinished>(key, value)?.count,
-            _ if key == keys::moves() => drop(rows::decode::<rows::Moves>(key, value)?),
+            _ if key == keys::moves() => drop(rows::decode::<Moves>(key, value)?),
             _ if key == keys::access() => drop(rows::decode::<Access>(key, value)?),
-            _ if key == keys::topology() => drop(rows::decode::<rows::Topology>(key, value)?),
+            _ if key == keys::topology() => drop(rows::decode::<Topology>(key, value)?),
             _ if key == keys::counters() => self.counters = rows::decode(key, value)?,
             _ if key == keys::volume() => {
                 self.inline_bytes_max = rows::decode::<rows::Volume>(key, value)?.inline_bytes_max
             }
             _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
             keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
-            _ if key == keys::correction() => _ = rows::decode::<crate::execute::file_time::Correction>(key, value)?,
+            _ if key == keys::correction() => _ = rows::decode::<crate::rows::Correction>(key, value)?,
             _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
-            _ if key == keys::retention() => drop(rows::decode::<history::Retention>(key, value)?),
-            _ if key == keys::catalog() => _ = rows::decode::<history::Catalog>(key, value)?,
-            _ if key == keys::backup() => drop(rows::decode::<crate::rows::backup::Backup>(key, value)?),
+            _ if key == keys::retention() => drop(rows::decode::<Retention>(key, value)?),
+            _ if key == keys::catalog() => _ = rows::decode::<Catalog>(key, value)?,
+            _ if key == keys::backup() => drop(rows::decode::<crate::wire::backup::Backup>(key, value)?),
             _ if key == keys::index() => drop(rows::decode::<history::index::Index>(key, value)?),
             keys::NAME => _ = keys::fields_of_name(key)?,
             keys::TOUCHES => drop(history::index::decode_touches(key, value)?),
-            keys::SNAPSHOT => drop(rows::decode::<history::Snapshot>(key, value)?),
+            keys::SNAPSHOT => drop(rows::decode::<Snapshot>(key, value)?),
             keys::CALENDAR => drop(rows::decode::<history::Beat>(key, value)?),
             keys::PAST => {
                 let version = Version::decode(key, value)?;
@@ -573,8 +575,7 @@ impl<'c> Window<'c> {
                     .filter(|lock| !self.common.closing.contains(&lock.session))
                     .copied()
                     .collect();
-                if !self.common.closing.contains(&lock.session) && crate::execute::ops::conflict(&open, lock).is_some()
-                {
+                if !self.common.closing.contains(&lock.session) && crate::rows::locks::conflict(&open, lock).is_some() {
                     note(Subject::Inode(*ino), format!("inode {ino} has conflicting locks"));
                 }
             }

@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 pub use cross::{CrossCheck, MemHeap, Orphan, PARTS, SpillStore};
 
 use crate::error::Error;
-use crate::rows::Source;
 use crate::rows::store::Store;
 use crate::wire::copies::{Places, StoredBlob};
 use crate::wire::subvolume::Label;
 use crate::wire::types::{Attr, BlobId, Dirent, FileKind, InodeId};
+use crate::wire::values::Source;
 
 /// Rows of one kind that are read together.
 const ROWS_AT_ONCE: usize = 2048;

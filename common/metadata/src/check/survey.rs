@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::check::ScanFact;
 use crate::error::Error;
-use crate::execute::ops::pieces_from;
 use crate::rows::history::past::{self, Version};
+use crate::rows::pieces::pieces_from;
 use crate::rows::store::Store;
-use crate::rows::{self, DirentRow, InodeRow, Source, keys};
-use crate::wire::copies::{self, InodePolicy, POLICY_XATTR, StoredBlob};
+use crate::rows::{self, copies, keys};
+use crate::wire::copies::{InodePolicy, POLICY_XATTR, StoredBlob};
 use crate::wire::types::{Attr, FileKind, InodeId, TimeNs};
+use crate::wire::values::{DirentRow, InodeRow, Source};
 
 /// Rows that are read together.
 const PAGE: usize = 1024;

@@ -4,33 +4,16 @@
 //! stand still for a month. Meanwhile the primary logs beats, and updates take their time from the last one.
 
 use multicast::Context;
-use multicast::ids::LogIndex;
-use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::store::StoreMut;
-use crate::rows::{self, InodeRow, keys};
+use crate::rows::{self, Correction, keys};
 use crate::wire::types::{Attr, TimeNs};
+use crate::wire::values::InodeRow;
 
 /// A time that is further ahead of the nodes' clocks comes from a wrong clock.
 pub const LEAD_NS_MAX: u64 = 60_000_000_000;
-
-/// The last beat of a group whose timestamps are wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Correction {
-    /// Its time.
-    pub time: TimeNs,
-    /// Its place in the log.
-    pub index: LogIndex,
-}
-
-impl Correction {
-    /// Each entry adds a nanosecond, so that programs notice every change.
-    pub(crate) fn time_at(self, index: LogIndex) -> TimeNs {
-        TimeNs(self.time.0.saturating_add_unsigned(index.0.saturating_sub(self.index.0)))
-    }
-}
 
 impl<S: StoreMut> Namespace<S> {
     /// True while file times come from beats.

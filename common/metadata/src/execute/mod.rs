@@ -3,5 +3,6 @@
 pub mod file_time;
 pub mod leased_copy;
 pub mod namespace;
-pub(crate) mod ops;
+mod ops;
+pub mod restore;
 pub(crate) mod verdict;

@@ -9,21 +9,22 @@ use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
-use crate::execute::file_time::Correction;
-use crate::execute::verdict::{self, Contribution, EarlyExit, OpResult, Rank};
-use crate::rows::history::index::{self, Touched};
-use crate::rows::history::{self, past};
+use crate::execute::verdict::{self, EarlyExit, OpResult};
+use crate::rows::history::{self, index, past};
 use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, Counters, InodeRow, Volume, keys};
+use crate::rows::{self, Correction, Counters, Volume, copies, holders, keys, volume};
 use crate::wire::access::{ACCESS_LEVEL, Scope};
+use crate::wire::codec;
+use crate::wire::contribution::{Contribution, Facts, Rank, Refusal};
 use crate::wire::footprint::key_inode;
-use crate::wire::holders::{self, Decision, HOLDERS_LEVEL};
+use crate::wire::history::Touched;
+use crate::wire::holders::{Decision, HOLDERS_LEVEL};
 use crate::wire::journal::JOURNAL_LEVEL;
 use crate::wire::op::FsOp;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::wire::validate::validate;
-use crate::wire::{codec, copies};
+use crate::wire::values::InodeRow;
 
 /// Most rows that one log entry creates or removes beyond those it names; the rest is deferred to later entries.
 pub const STEP_ROWS_MAX: usize = 2048;
@@ -488,7 +489,7 @@ impl<S: StoreMut> Namespace<S> {
             _ => {}
         }
         if !part.refusals.is_empty() {
-            part.facts = verdict::Facts::default();
+            part.facts = Facts::default();
         }
         Ok(part)
     }
@@ -556,16 +557,6 @@ impl<S: StoreMut> Namespace<S> {
             }
         }
     }
-}
-
-/// How many inodes and closed sessions have rows that await deferred deletion.
-pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
-    Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
-}
-
-/// The bytes of all files, without their holes.
-pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
-    Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: rows::Counters| counters.bytes))
 }
 
 /// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
@@ -728,11 +719,11 @@ impl<S: StoreMut> Namespace<S> {
     fn absent(&self, ino: InodeId) -> Result<EarlyExit, Error> {
         if let Some(home) = self.read(&keys::of_inode(keys::FORWARD, ino))? {
             let error = OpError::Moved { ino, home };
-            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Moved, error }));
+            return Ok(EarlyExit::Refused(Refusal { rank: Rank::Moved, error }));
         }
         if self.is_unborn(ino)? {
             // Its creation may have executed elsewhere and be about to here: ask again.
-            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
+            return Ok(EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
         }
         Ok(EarlyExit::errno(Rank::Gone, Errno::StaleHandle))
     }
@@ -763,9 +754,4 @@ fn level_of(command: &Command, op: &FsOp) -> Level {
 fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Contribution>> {
     let decode = |group| codec::decode_contribution(contributions.get(group)?).ok();
     command.groups().map(decode).collect()
-}
-
-/// Reads the volume-wide settings.
-pub fn volume<S: Store + ?Sized>(store: &S) -> Result<Volume, Error> {
-    rows::read(store, &keys::volume())?.ok_or(Error::NoVolume)
 }

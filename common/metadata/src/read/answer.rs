@@ -5,20 +5,24 @@ use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::error::Error;
-use crate::execute::ops::{Piece, conflict, layout, moves, open_locks, pieces_of};
-use crate::execute::verdict::{self, EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::read::layout::layout;
 use crate::read::viewer::Viewer;
 use crate::rows::history::{self, AsOf};
+use crate::rows::locks::{conflict, open_locks};
+use crate::rows::pieces::{Piece, pieces_of};
 use crate::rows::store::Store;
-use crate::rows::{self, BlobRow, Counters, DirentRow, InodeRow, ListingRow, LockRow, Source, Topology, keys};
+use crate::rows::{self, BlobRow, Counters, ListingRow, LockRow, copies, keys, moves, subvolume};
 use crate::wire::access::Access;
+use crate::wire::contribution::{Rank, Refusal};
+use crate::wire::copies::POLICY_XATTR;
 use crate::wire::op::LockRange;
 use crate::wire::outcome::{Errno, OpError};
 use crate::wire::publish::{PAGE_XATTR_BYTES, PageRequest, SortedEntry};
 use crate::wire::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use crate::wire::types::{BlobId, Content, Dirent, Extent, FileKind, InodeId, NodeRef};
 use crate::wire::validate::BATCH_MAX;
-use crate::wire::{copies, subvolume};
+use crate::wire::values::{DirentRow, InodeRow, Source, Topology};
 
 /// Most entries of one listing.
 pub const ENTRIES_MAX: usize = 1024;
@@ -182,7 +186,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         match rows::read(self.store, &keys::of_inode(keys::FORWARD, ino))? {
             Some(home) => {
                 let error = OpError::Moved { ino, home };
-                Err(EarlyExit::Refused(verdict::Refusal { rank: Rank::Moved, error }))
+                Err(EarlyExit::Refused(Refusal { rank: Rank::Moved, error }))
             }
             None => Err(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)),
         }
@@ -335,7 +339,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         let prefix = keys::of_inode(keys::XATTR, ino);
         let rows = self.store.scan(&prefix, &prefix, usize::MAX)?;
         let names = rows.iter().map(|(key, _)| Bytes::copy_from_slice(&key[prefix.len()..]));
-        Ok(ReadAnswer::Xattrs(names.filter(|name| name != copies::POLICY_XATTR).collect()))
+        Ok(ReadAnswer::Xattrs(names.filter(|name| name != POLICY_XATTR).collect()))
     }
 
     fn ancestors(&self, dir: InodeId) -> OpResult<ReadAnswer> {

@@ -1,4 +1,5 @@
 //! Answers reads from the rows of one group.
 
 pub mod answer;
+mod layout;
 pub mod viewer;

@@ -6,14 +6,15 @@ use multicast::ids::GroupId;
 use crate::error::Error;
 use crate::read::answer::read_rows;
 use crate::rows::history::AsOf;
-use crate::rows::history::index::Touched;
 use crate::rows::store::Store;
-use crate::rows::{self, DirentRow, InodeRow, keys};
+use crate::rows::{self, keys};
 use crate::wire::access::{Grant, PathStep};
+use crate::wire::history::Touched;
 use crate::wire::outcome::{Errno, OpError};
 use crate::wire::publish::SortedEntry;
 use crate::wire::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use crate::wire::types::{Attr, InodeId};
+use crate::wire::values::{DirentRow, InodeRow};
 
 const FORBIDDEN: ReadResult = Err(OpError::Errno(Errno::Forbidden));
 

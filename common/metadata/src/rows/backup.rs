@@ -1,37 +1,21 @@
 //! The decisions of the continuous backup, which keeps a checkpoint and the following log of each group in the buckets.
 //!
-//! A restore [replays](replay) each group as far as its log goes, [chooses](Target::choose) the latest moment that all
-//! have closed, and [rewinds](rewind) them to it. That needs the past rows and blobs of this moment, so the global group
+//! A restore [replays](crate::execute::restore::replay) each group as far as its log goes, [chooses](Target::choose) the latest moment that all
+//! have closed, and [rewinds](crate::execute::restore::rewind) them to it. That needs the past rows and blobs of this moment, so the global group
 //! keeps the horizon, and deleted snapshots, behind the [`Backup::point`]. The collector need not know of backups.
 
 use std::collections::BTreeMap;
 
+use multicast::Moment;
 use multicast::ids::GroupId;
-use multicast::{Moment, OrderState, Record};
-use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::execute::namespace::Namespace;
-pub use crate::execute::ops::rewind;
-use crate::rows::history::{self, Retention};
-use crate::rows::store::{BatchStore, Overlay, Store, StoreMut};
-use crate::rows::{self, keys};
+use crate::rows::store::{Store, StoreMut};
+use crate::rows::{self, history, keys};
+use crate::wire::backup::Backup;
+use crate::wire::history::Retention;
 use crate::wire::types::TimeNs;
-
-/// The progress of the backup, in the global group. Present while the backup is on.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backup {
-    /// For each group, the latest closed moment that is in a bucket.
-    pub groups: BTreeMap<GroupId, Moment>,
-    /// The earliest of those: a restore reaches at least this moment.
-    pub point: Moment,
-    /// The time of that state; `None` until all groups have a backup.
-    pub time: Option<TimeNs>,
-    /// The number of beats up to it, or up to the backup's start. The window ends there.
-    pub beats: u64,
-    /// The moments of snapshots that were deleted after it, each with the moment of its deletion.
-    pub deleted: Vec<(Moment, Moment)>,
-}
+use crate::wire::values::Topology;
 
 /// Reads the progress of the backup.
 pub fn status(store: &(impl Store + ?Sized)) -> Result<Option<Backup>, Error> {
@@ -45,22 +29,8 @@ pub fn age_seconds(store: &(impl Store + ?Sized), backup: &Backup, now: TimeNs) 
     Ok(by_clock.unwrap_or(in_beats))
 }
 
-/// Applies the next committed records of a group's log, as a replica does.
-pub fn replay(store: &mut impl BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
-    let mut namespace = Namespace::open(order.group(), Overlay::new(&*store)?)?;
-    for record in records {
-        order.apply(order.applied().next(), record, &mut namespace);
-        if let Some(error) = namespace.failure() {
-            return Err(error.clone());
-        }
-    }
-    order.drain_changes();
-    let writes = namespace.into_store().into_writes();
-    store.write(writes)
-}
-
 /// Gives a restored global group the topology of its new cluster.
-pub fn set_topology(store: &mut impl StoreMut, topology: &rows::Topology) -> Result<(), Error> {
+pub fn set_topology(store: &mut impl StoreMut, topology: &Topology) -> Result<(), Error> {
     store.put(keys::topology(), rows::encode(topology))
 }
 

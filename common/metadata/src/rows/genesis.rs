@@ -4,9 +4,10 @@ use multicast::ids::GroupId;
 
 use crate::error::Error;
 use crate::rows::store::StoreMut;
-use crate::rows::{self, Counters, InodeRow, Volume, keys};
+use crate::rows::{self, Counters, Volume, keys};
 use crate::wire::subvolume::Label;
 use crate::wire::types::{Attr, FileKind, InodeId, TimeNs};
+use crate::wire::values::InodeRow;
 
 /// The initial settings of a new volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,10 +6,10 @@
 //! | 01 | volume | | [`Volume`](crate::rows::Volume) |
 //! | 02 | digest | | 16 bytes, big-endian; not part of the digest |
 //! | 03 | counters | | [`Counters`](crate::rows::Counters) |
-//! | 04 | inode | ino | [`InodeRow`](crate::rows::InodeRow) |
-//! | 05 | dirent | directory, name | [`DirentRow`](crate::rows::DirentRow) |
+//! | 04 | inode | ino | [`InodeRow`](crate::wire::values::InodeRow) |
+//! | 05 | dirent | directory, name | [`DirentRow`](crate::wire::values::DirentRow) |
 //! | 06 | listing | directory, cookie | [`ListingRow`](crate::rows::ListingRow) |
-//! | 07 | extent | ino, end (exclusive) | [`ExtentRow`](crate::rows::ExtentRow) |
+//! | 07 | extent | ino, end (exclusive) | [`ExtentRow`](crate::wire::values::ExtentRow) |
 //! | 08 | symlink | ino | target |
 //! | 09 | xattr | ino, name | value; also an [`InodePolicy`](crate::wire::copies::InodePolicy) |
 //! | 0a | orphan | ino | holders: sessions, sorted |
@@ -22,7 +22,7 @@
 //! | 11 | forward | ino | the group where the inode went |
 //! | 12 | births | shard | the last inode number issued for a cross-group create |
 //! | 13 | retired | writer, origin | [`Retired`](crate::rows::Retired) |
-//! | 14 | moves | | [`Moves`](crate::rows::Moves) |
+//! | 14 | moves | | [`Moves`](crate::wire::values::Moves) |
 //! | 15 | unfinished | | [`Unfinished`](crate::rows::Unfinished); present while deferred work remains |
 //! | 16 | deferred delete | ino | [`DeferredDelete`](crate::rows::DeferredDelete) |
 //! | 17 | closing session | session | the first inode whose holders were not looked at |
@@ -30,30 +30,30 @@
 //! | 19 | stale copy | directory, cookie | |
 //! | 1a | arriving directory | ino | [`Arriving`](crate::rows::Arriving) |
 //! | 1b | reserved numbers | session | [`Reserved`](crate::rows::Reserved) |
-//! | 1c | topology | | [`Topology`](crate::rows::Topology); in the global group only |
+//! | 1c | topology | | [`Topology`](crate::wire::values::Topology); in the global group only |
 //! | 1d | journal | session | [`JournalRow`](crate::rows::JournalRow) |
 //! | 1e | leases | ino / 512 | [`LeaseBlock`](crate::rows::LeaseBlock) |
 //! | 1f | contested | | [`Contested`](crate::rows::Contested) |
 //! | 20 | data policy | | [`Policy`](crate::wire::copies::Policy) |
-//! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::wire::copies::BlobCopies) |
+//! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::rows::copies::BlobCopies) |
 //! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::wire::copies::PendingCopy) |
 //! | 23 | backlog | target, origin | [`Backlog`](crate::wire::copies::Backlog) |
 //! | 24 | undecided orphan | ino | [`Undecided`](crate::rows::Undecided) |
-//! | 25 | candidate for compaction | ino | [`Candidate`](crate::wire::compaction::Candidate) |
+//! | 25 | candidate for compaction | ino | [`Candidate`](crate::rows::compaction::Candidate) |
 //! | 26 | tail bytes | | the sum of the files' inline bytes beyond the volume's limit; absent if zero |
-//! | 27 | recorder | | [`Recorder`](crate::rows::history::Recorder) |
-//! | 28 | retention | | [`Retention`](crate::rows::history::Retention) |
-//! | 29 | catalog | | [`Catalog`](crate::rows::history::Catalog); in the global group only, as are the next two |
-//! | 2a | snapshot | name | [`Snapshot`](crate::rows::history::Snapshot) |
+//! | 27 | recorder | | [`Recorder`](crate::wire::history::Recorder) |
+//! | 28 | retention | | [`Retention`](crate::wire::history::Retention) |
+//! | 29 | catalog | | [`Catalog`](crate::wire::history::Catalog); in the global group only, as are the next two |
+//! | 2a | snapshot | name | [`Snapshot`](crate::wire::history::Snapshot) |
 //! | 2b | calendar | number of a beat | its moment and time |
 //! | 2c | past row | a key of the kinds 04 to 09 or 11, the moment of its replacement | the moment of its writing, its value |
 //! | 2d | account | label | [`Account`](crate::wire::subvolume::Account) |
 //! | 2e | ledger | label | [`Ledger`](crate::wire::subvolume::Ledger); in the global group only |
-//! | 2f | correction | | [`Correction`](crate::execute::file_time::Correction); present while timestamps are far ahead |
-//! | 30 | backup | | [`Backup`](crate::rows::backup::Backup); in the global group only |
+//! | 2f | correction | | [`Correction`](crate::rows::Correction); present while timestamps are far ahead |
+//! | 30 | backup | | [`Backup`](crate::wire::backup::Backup); in the global group only |
 //! | 31 | index | | [`Index`](crate::rows::history::index::Index) |
 //! | 32 | name | ino, the complement of the entry's stamp, directory, cookie | |
-//! | 33 | touches | moment, log index | [`Touched`](crate::rows::history::index::Touched) items, one after the other |
+//! | 33 | touches | moment, log index | [`Touched`](crate::wire::history::Touched) items, one after the other |
 //! | 34 | access | | [`Access`](crate::wire::access::Access); in the global group only |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
@@ -61,9 +61,10 @@
 
 use multicast::Moment;
 use multicast::ids::SessionId;
+use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::wire::copies::{Direction, Queue, Slot};
+use crate::wire::copies::{Direction, Queue};
 use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
 
@@ -396,4 +397,15 @@ pub(crate) fn stale_copy(dir: InodeId, cookie: u64) -> Vec<u8> {
 pub(crate) fn number_at(key: &[u8], at: usize) -> Option<u64> {
     let bytes = key.get(at..at + 8)?;
     Some(u64::from_be_bytes(bytes.try_into().ok()?))
+}
+
+/// The place of a pending copy among those of its direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slot {
+    /// Its queue.
+    pub queue: Queue,
+    /// From then on it can be claimed.
+    pub due: TimeNs,
+    /// The number of its [`CopyTask`](crate::wire::copies::CopyTask).
+    pub number: u64,
 }

@@ -1,16 +1,22 @@
-//! The values of the namespace's rows: one version byte, then postcard. With [history](crate::rows::history) on, the rows of
-//! inodes have a *stamp* in between: the moment of their writing.
+//! The state of a group: the [`store`], the [`keys`] of its rows, and the functions that read them. This file has the
+//! values that never leave their group; the others are in [`wire`](crate::wire).
 
 pub mod backup;
+pub mod compaction;
+pub mod copies;
 pub mod genesis;
 pub mod history;
+pub mod holders;
 pub mod keys;
+pub(crate) mod locks;
+pub(crate) mod pieces;
+pub mod sessions;
 pub mod store;
+pub mod subvolume;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use multicast::Moment;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,14 +25,9 @@ use crate::error::Error;
 use crate::rows::store::Store;
 use crate::wire::journal::Numbers;
 use crate::wire::op::{LockKind, LockRange};
-use crate::wire::types::{Attr, BlobRange, Dirent, FileKind, InodeId, TimeNs};
-
-/// Version of the encoding of rows, the first byte of each value.
-pub const ROW_VERSION: u8 = 1;
-/// The version of a stamped row.
-const STAMPED_VERSION: u8 = 2;
-/// The bytes of a stamp.
-const STAMP_BYTES: usize = 8;
+pub(crate) use crate::wire::row_codec::{append, decode, encode, stamp_of, stamped, unstamped};
+use crate::wire::types::{Dirent, InodeId, TimeNs};
+use crate::wire::values::{Copied, InodeRow, Moves};
 
 /// Volume-wide settings; written once, equal in every group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,51 +51,6 @@ pub struct Counters {
     pub bytes: u64,
 }
 
-/// An inode, and what only its home needs to know about it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InodeRow {
-    /// The attributes that clients see.
-    pub attr: Attr,
-    /// When its mtime was last set, whatever the value: updates that only add to a directory may execute in another
-    /// order than their times, and the newest must win.
-    pub modified: TimeNs,
-    /// A directory's last cookie. Of a file: zero as long as it has never had a name.
-    pub cookie_last: u64,
-    /// How many extent rows a file has.
-    pub extents: u64,
-    /// How many of its bytes are inline.
-    pub inline_bytes: u32,
-    /// Bytes of all xattrs' names and values.
-    pub xattr_bytes: u32,
-}
-
-impl InodeRow {
-    /// True for a file that was created without a name and has none yet.
-    #[must_use]
-    pub fn is_nameless(&self) -> bool {
-        self.attr.kind == FileKind::File && self.cookie_last == 0
-    }
-
-    /// A row without entries, content or xattrs.
-    #[must_use]
-    pub fn new(attr: Attr) -> Self {
-        let modified = attr.mtime;
-        InodeRow { attr, modified, cookie_last: COOKIE_RESERVED_MAX, extents: 0, inline_bytes: 0, xattr_bytes: 0 }
-    }
-}
-
-/// Cookies up to this one stand for the start, `.` and `..`.
-pub const COOKIE_RESERVED_MAX: u64 = 2;
-
-/// A directory entry, keyed by name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DirentRow {
-    /// The name's target.
-    pub node: Dirent,
-    /// Its place in the listing.
-    pub cookie: u64,
-}
-
 /// A directory entry, keyed by cookie.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingRow {
@@ -102,26 +58,6 @@ pub struct ListingRow {
     pub name: Bytes,
     /// The name's target, repeated so that a listing is one scan.
     pub node: Dirent,
-}
-
-/// A piece of a file; its end is in its key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExtentRow {
-    /// The length in bytes; never zero.
-    pub len: u64,
-    /// The location of the bytes.
-    pub source: Source,
-}
-
-/// The location of an extent's bytes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Source {
-    /// Preallocated: zeros that hold space.
-    Zero,
-    /// In a blob.
-    Blob(BlobRange),
-    /// In the row itself.
-    Inline(Bytes),
 }
 
 /// A byte-range lock that is held.
@@ -158,16 +94,6 @@ pub struct Retired {
     pub sequence: u64,
 }
 
-/// Checksums of the files with blobs that have changed their home: wrapping sums of one hash per move. The sums over
-/// all groups are equal when all that have departed have arrived.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moves {
-    /// The sum over moves out of this group.
-    pub departed: u64,
-    /// The sum over moves into this group.
-    pub arrived: u64,
-}
-
 /// Rows that are logically deleted, and are removed in bounded steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeferredDelete {
@@ -199,15 +125,6 @@ pub struct Undecided {
 pub struct Unfinished {
     /// The number of deferred deletes and closing sessions.
     pub count: u64,
-}
-
-/// The progress of copying a directory's entries ahead of its move.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
-    /// The transfer's id.
-    pub transfer: u64,
-    /// The last cookie copied.
-    pub upto: u64,
 }
 
 /// A directory whose entries are copied ahead to another group.
@@ -242,15 +159,6 @@ pub struct NumberBlock {
     pub first: InodeId,
     /// A bitmap of the unused numbers, starting at the lowest bit of the first byte.
     pub left: Bytes,
-}
-
-/// The cluster's topology: its regions, nodes and groups.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Topology {
-    /// Grows by one with each change.
-    pub version: u64,
-    /// The document, opaque to the namespace.
-    pub document: Bytes,
 }
 
 /// A session's latest [journal](crate::wire::journal).
@@ -316,51 +224,19 @@ pub struct Contested {
     pub inodes: Vec<(InodeId, TimeNs)>,
 }
 
-/// Initial buffer size in bytes. Most rows fit, and repeated growth costs more than a few spare bytes.
-const ROOM: usize = 128;
-
-/// Encodes a row's value.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut room = Vec::with_capacity(ROOM);
-    room.push(ROW_VERSION);
-    append(room, value)
+/// The last beat of a group whose timestamps are wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Correction {
+    /// Its time.
+    pub time: TimeNs,
+    /// Its place in the log.
+    pub index: LogIndex,
 }
 
-/// Encodes a further item at the end of a row's value.
-pub(crate) fn append<T: Serialize>(row: Vec<u8>, item: &T) -> Vec<u8> {
-    postcard::to_extend(item, row).expect("encoding a row in memory cannot fail")
-}
-
-/// Adds a stamp to an encoded value that has none.
-pub(crate) fn stamped(mut value: Vec<u8>, moment: Moment) -> Vec<u8> {
-    value.splice(..value.len().min(1), [STAMPED_VERSION].into_iter().chain(moment.0.to_be_bytes()));
-    value
-}
-
-/// Removes an encoded value's stamp, if it has one.
-pub(crate) fn unstamped(mut value: Vec<u8>) -> Vec<u8> {
-    if value.first() == Some(&STAMPED_VERSION) && value.len() > STAMP_BYTES {
-        value.splice(..=STAMP_BYTES, [ROW_VERSION]);
-    }
-    value
-}
-
-/// An encoded value's stamp; zero if it has none.
-pub(crate) fn stamp_of(value: &[u8]) -> Moment {
-    let stamp = crate::rows::keys::number_at(value, 1).filter(|_| value[0] == STAMPED_VERSION);
-    Moment(stamp.unwrap_or(0))
-}
-
-/// Decodes a row's value.
-pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
-    let decoded = match bytes.split_first() {
-        Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body).ok(),
-        Some((&STAMPED_VERSION, rest)) => rest.get(STAMP_BYTES..).and_then(|body| postcard::take_from_bytes(body).ok()),
-        _ => None,
-    };
-    match decoded {
-        Some((value, [])) => Ok(value),
-        _ => Err(Error::CorruptRow { key: key.to_vec() }),
+impl Correction {
+    /// Each entry adds a nanosecond, so that programs notice every change.
+    pub(crate) fn time_at(self, index: LogIndex) -> TimeNs {
+        TimeNs(self.time.0.saturating_add_unsigned(index.0.saturating_sub(self.index.0)))
     }
 }
 
@@ -370,4 +246,24 @@ pub(crate) fn read<T: DeserializeOwned, S: Store + ?Sized>(store: &S, key: &[u8]
         None => Ok(None),
         Some(bytes) => decode(key, &bytes).map(Some),
     }
+}
+
+/// How many inodes and closed sessions have rows that await deferred deletion.
+pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+    Ok(read(store, &keys::unfinished())?.map_or(0, |unfinished: Unfinished| unfinished.count))
+}
+
+/// The bytes of all files, without their holes.
+pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+    Ok(read(store, &keys::counters())?.map_or(0, |counters: Counters| counters.bytes))
+}
+
+/// Reads the volume-wide settings.
+pub fn volume<S: Store + ?Sized>(store: &S) -> Result<Volume, Error> {
+    read(store, &keys::volume())?.ok_or(Error::NoVolume)
+}
+
+/// Reads the checksums of the files with blobs that have arrived and departed.
+pub(crate) fn moves<S: Store + ?Sized>(store: &S) -> Result<Moves, Error> {
+    Ok(read(store, &keys::moves())?.unwrap_or_default())
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
-use crate::execute::verdict::{Contribution, Inherited};
+use crate::wire::contribution::{Contribution, Inherited};
 use crate::wire::holders::Decision;
 use crate::wire::op::FsOp;
 use crate::wire::outcome::Outcome;

@@ -12,8 +12,7 @@ use multicast::ids::Level;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::rows::store::Store;
-use crate::rows::{self, keys};
+use crate::wire::row_codec;
 use crate::wire::types::{BlobId, BlobRange, InodeId, TimeNs};
 
 /// Groups keep copies from this level on.
@@ -27,8 +26,6 @@ pub const REASON_BYTES_MAX: usize = 1024;
 /// The xattr that holds an [`InodePolicy`]. No program can name it, and listings leave it out. As an xattr it moves, is
 /// leased and is deleted with its inode.
 pub const POLICY_XATTR: &[u8] = b"\0data";
-/// Most pending copies in one answer.
-const LISTED_MAX: usize = 100;
 
 /// Where a group keeps its blobs, besides the bucket that each was written to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +48,7 @@ pub struct InodePolicy {
 impl InodePolicy {
     /// Decodes the value of [`POLICY_XATTR`].
     pub fn decode(value: &[u8]) -> Result<InodePolicy, Error> {
-        rows::decode(POLICY_XATTR, value)
+        row_codec::decode(POLICY_XATTR, value)
     }
 }
 
@@ -115,17 +112,6 @@ impl Queue {
     pub const ALL: [Queue; 4] = [Queue::New, Queue::Old, Queue::Claimed, Queue::Failed];
 }
 
-/// The place of a pending copy among those of its direction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slot {
-    /// Its queue.
-    pub queue: Queue,
-    /// From then on it can be claimed.
-    pub due: TimeNs,
-    /// The number of its [`CopyTask`].
-    pub number: u64,
-}
-
 /// The work of making one copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyTask {
@@ -148,30 +134,6 @@ pub struct PendingCopy {
     pub failures: u32,
     /// The reason of the last one.
     pub reason: String,
-}
-
-/// The copies of one blob that its group refers to.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlobCopies {
-    /// By region. The origin is among them only while it lacks the blob.
-    pub regions: Vec<RegionCopy>,
-}
-
-/// A region that has a blob, or is to get it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RegionCopy {
-    /// The region's number.
-    pub region: u16,
-    /// Its pending copy; without one it has the blob.
-    pub slot: Option<Slot>,
-    /// A file's own policy has asked for it, so it stays whatever the group's says.
-    pub is_pinned: bool,
-}
-
-impl BlobCopies {
-    pub(crate) fn get(&self, region: u16) -> Option<&RegionCopy> {
-        self.regions.iter().find(|copy| copy.region == region)
-    }
 }
 
 /// The length and beginning of a queue.
@@ -249,68 +211,4 @@ pub struct CopyStatus {
     pub policy: Option<Policy>,
     /// Every direction that has ever had a pending copy.
     pub backlogs: Vec<(Direction, Backlog)>,
-}
-
-/// Reads a group's policy and totals.
-pub fn status<S: Store + ?Sized>(store: &S) -> Result<CopyStatus, Error> {
-    let mut backlogs = Vec::new();
-    for (key, value) in store.scan(&[keys::BACKLOG], &[], REGIONS_MAX * REGIONS_MAX)? {
-        let backlog = rows::decode(&key, &value)?;
-        backlogs.push((keys::direction_of(&key).ok_or(Error::CorruptRow { key })?, backlog));
-    }
-    Ok(CopyStatus { policy: policy(store)?, backlogs })
-}
-
-/// The regions of a blob that the group refers to.
-pub(crate) fn places<S: Store + ?Sized>(store: &S, blob: BlobId) -> Result<Places, Error> {
-    let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
-    let mut places = Places::default();
-    places.stored.extend(known.get(blob.origin).is_none().then_some(blob.origin));
-    for RegionCopy { region, slot, .. } in known.regions {
-        match slot {
-            Some(slot) => places.pending.push((region, slot.number)),
-            None => places.stored.push(region),
-        }
-    }
-    places.stored.sort_unstable();
-    Ok(places)
-}
-
-pub(crate) fn policy<S: Store + ?Sized>(store: &S) -> Result<Option<Policy>, Error> {
-    rows::read(store, &keys::policy())
-}
-
-pub(crate) fn backlog<S: Store + ?Sized>(store: &S, direction: Direction) -> Result<Backlog, Error> {
-    Ok(rows::read(store, &keys::backlog(direction))?.unwrap_or_default())
-}
-
-/// The first pending copies of a queue, for operators.
-pub(crate) fn first_pending<S: Store + ?Sized>(
-    store: &S,
-    direction: Direction,
-    queue: Queue,
-) -> Result<Vec<PendingCopy>, Error> {
-    let listed = queued(store, direction, queue, backlog(store, direction)?.queue(queue), LISTED_MAX)?;
-    Ok(listed.into_iter().map(|(_, copy)| copy).collect())
-}
-
-/// The first `limit` pending copies of a queue.
-pub fn queued<S: Store + ?Sized>(
-    store: &S,
-    direction: Direction,
-    queue: Queue,
-    head: QueueHead,
-    limit: usize,
-) -> Result<Vec<(Slot, PendingCopy)>, Error> {
-    let limit = limit.min(usize::try_from(head.count).unwrap_or(usize::MAX));
-    if limit == 0 {
-        return Ok(Vec::new());
-    }
-    let start = keys::pending(direction, Slot { queue, due: head.due, number: 0 });
-    let mut found = Vec::new();
-    for (key, value) in store.scan(&keys::queue(direction, queue), &start, limit)? {
-        let copy = rows::decode(&key, &value)?;
-        found.push((keys::slot_of(&key).ok_or(Error::CorruptRow { key })?, copy));
-    }
-    Ok(found)
 }

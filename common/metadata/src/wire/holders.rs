@@ -13,9 +13,6 @@
 use multicast::ids::{Level, LogIndex, SessionId};
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
-use crate::rows::store::Store;
-use crate::rows::{self, Undecided, keys};
 use crate::wire::types::InodeId;
 
 /// From this level on, the primary decides who holds a removed inode, and work without a footprint leaves the inodes of
@@ -31,14 +28,4 @@ pub struct Decision {
     pub silent: Vec<SessionId>,
     /// Each inode with the sessions that have it open.
     pub inodes: Vec<(InodeId, Vec<SessionId>)>,
-}
-
-/// All undecided inodes, each with the index since which it is so. An undecodable row is left out: it only keeps a
-/// removed file's space, while an error would stop every node that becomes primary.
-pub fn undecided(store: &(impl Store + ?Sized)) -> Result<Vec<(LogIndex, InodeId)>, Error> {
-    let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-        let Undecided { since, .. } = rows::decode(&key, &value).ok()?;
-        Some((since, InodeId(keys::number_at(&key, 1)?)))
-    };
-    Ok(store.scan(&[keys::UNDECIDED], &[], usize::MAX)?.into_iter().filter_map(decode).collect())
 }

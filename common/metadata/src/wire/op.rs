@@ -4,10 +4,10 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
-use crate::rows::history::{CatalogChange, HISTORY_LEVEL, Retention};
 use crate::wire::access::{ACCESS_LEVEL, AccessChange};
 use crate::wire::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::wire::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
+use crate::wire::history::{CatalogChange, HISTORY_LEVEL, Retention};
 use crate::wire::journal::{Batch, JOURNAL_LEVEL};
 use crate::wire::publish::{PUBLISH_LEVEL, Publish};
 use crate::wire::subvolume::{Label, LedgerChange, SUBVOLUME_LEVEL, ShareChange};

@@ -6,14 +6,13 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
-use crate::rows::backup::Backup;
-use crate::rows::history::index::TouchedPage;
-use crate::rows::history::{Bookmark, HistoryStatus, Snapshot};
 use crate::wire::access::Access;
+use crate::wire::backup::Backup;
 use crate::wire::codec;
 use crate::wire::compaction::Layout;
 use crate::wire::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::wire::footprint::key_inode;
+use crate::wire::history::{Bookmark, HistoryStatus, Snapshot, TouchedPage};
 use crate::wire::op::{LockKind, LockRange};
 use crate::wire::outcome::OpError;
 use crate::wire::publish::{PageRequest, SortedEntry};
@@ -274,10 +273,10 @@ pub enum ReadAnswer {
         /// The blobs that nothing refers to any more: they are or will be collected from here.
         garbage: Vec<crate::wire::types::BlobId>,
         /// Checksums of the files with blobs that have departed and arrived.
-        moves: crate::rows::Moves,
+        moves: crate::wire::values::Moves,
     },
     /// To `Topology`: none if the client has the latest, or if there is none.
-    Topology(Option<crate::rows::Topology>),
+    Topology(Option<crate::wire::values::Topology>),
     /// To `Copies`.
     Copies(CopyStatus),
     /// To `PendingCopies`.

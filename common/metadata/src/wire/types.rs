@@ -203,7 +203,7 @@ impl Attr {
     /// insertions and removals, and the size is their difference.
     #[must_use]
     pub fn last_cookie(&self) -> u64 {
-        self.data_version.midpoint(self.size).saturating_add(crate::rows::COOKIE_RESERVED_MAX)
+        self.data_version.midpoint(self.size).saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)
     }
 
     /// Only for files and directories.

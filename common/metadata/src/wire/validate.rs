@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use multicast::ids::GroupId;
 
-use crate::rows::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::access::{AccessChange, is_machine_name};
 use crate::wire::birth::Birth;
 use crate::wire::compaction::{MovedRange, RANGES_MAX, Rewrite};
 use crate::wire::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
+use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::wire::outcome::Errno;

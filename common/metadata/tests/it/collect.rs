@@ -2,11 +2,11 @@
 //! between.
 
 use metadata::read::answer::garbage_after;
-use metadata::rows::Moves;
 use metadata::wire::op::{Change, FsOp, RenameMode};
 use metadata::wire::outcome::{Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use metadata::wire::values::Moves;
 use multicast::ids::{GroupId, SessionId};
 
 use crate::support::{Cluster, ROOT, name};

@@ -1,7 +1,8 @@
 //! Tails, candidates and rewrites.
 
 use bytes::Bytes;
-use metadata::wire::compaction::{self, Candidate, Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
+use metadata::rows::compaction::{self, Candidate};
+use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
 use metadata::wire::copies::{Places, StoredBlob};
 use metadata::wire::journal::{Batch, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, SetAttr};

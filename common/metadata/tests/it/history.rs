@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use metadata::rows::backup::{self, Target};
-use metadata::rows::history::index::Touched;
-use metadata::rows::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
+use metadata::execute::restore;
+use metadata::rows::backup::Target;
+use metadata::wire::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot, Touched};
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
@@ -115,7 +115,7 @@ fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
     let states = cluster.stores.iter().map(|(group, store)| (*group, (store, moment))).collect();
     let (target, mut restored) = (Target::choose(&states).unwrap().unwrap(), cluster.clone());
     for (group, store) in &mut restored.stores {
-        backup::rewind(store, *group, &target, &mut |_| {}).unwrap();
+        restore::rewind(store, *group, &target, &mut |_| {}).unwrap();
     }
     restored.moment = target.founding_moment();
     restored

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use metadata::execute::namespace::{left_for_later, needs_ticks};
+use metadata::execute::namespace::needs_ticks;
+use metadata::rows::holders::undecided;
+use metadata::rows::left_for_later;
 use metadata::wire::codec::{decode_outcome, encode_decision};
 use metadata::wire::footprint::key_inode;
-use metadata::wire::holders::{Decision, HOLDERS_LEVEL, undecided};
+use metadata::wire::holders::{Decision, HOLDERS_LEVEL};
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::Outcome;
 use metadata::wire::read::{ReadAnswer, ReadOp};

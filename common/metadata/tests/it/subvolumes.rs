@@ -1,10 +1,11 @@
 //! Subvolumes: their borders, and quotas that are exact over groups.
 
+use metadata::rows::subvolume;
 use metadata::wire::codec::encode_op;
 use metadata::wire::journal::{Batch, Entry, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, NewNode, RenameMode};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
-use metadata::wire::subvolume::{self, Account, Amount, Label, LedgerChange, Quota, Rebalance};
+use metadata::wire::subvolume::{Account, Amount, Label, LedgerChange, Quota, Rebalance};
 use metadata::wire::types::{NodeRef, TimeNs};
 use metadata::{Overlay, Store, StoreMut};
 use multicast::ids::{GroupId, SessionId};

@@ -3,16 +3,13 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use metadata::execute::namespace::left_for_later;
-use metadata::rows::Source;
-use metadata::rows::backup::Backup;
-use metadata::rows::history::index::{Touched, TouchedPage};
-use metadata::rows::history::{Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot};
+use metadata::rows::left_for_later;
 use metadata::rows::store::stored_digest;
 use metadata::wire::access::{
     Access, AccessChange, Denial, Grant, Introduction, KeyVersion, Owners, PathStep, Right, Secret, Tenant, Token,
     Voucher,
 };
+use metadata::wire::backup::Backup;
 use metadata::wire::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
@@ -21,6 +18,9 @@ use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, StoredPiece
 use metadata::wire::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
     QueueHead, StoredBlob,
+};
+use metadata::wire::history::{
+    Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot, Touched, TouchedPage,
 };
 use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::wire::op::{
@@ -35,6 +35,7 @@ use metadata::wire::subvolume::{
     Account, Amount, Label, Ledger, LedgerChange, Quota, ShareChange, SubvolumeStatus, Terms, Totals,
 };
 use metadata::wire::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::values::Source;
 use multicast::Moment;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -381,9 +382,9 @@ fn answers() -> Vec<ReadAnswer> {
         ReadAnswer::BlobsInUse {
             used: vec![source().blob],
             garbage: vec![source().blob],
-            moves: metadata::rows::Moves { departed: 1, arrived: 2 },
+            moves: metadata::wire::values::Moves { departed: 1, arrived: 2 },
         },
-        ReadAnswer::Topology(Some(metadata::rows::Topology { version: 300, document: name("{}") })),
+        ReadAnswer::Topology(Some(metadata::wire::values::Topology { version: 300, document: name("{}") })),
         ReadAnswer::Copies(CopyStatus {
             policy: Some(Policy { regions: vec![1, 2], unscanned: Some((InodeId(3), 4)) }),
             backlogs: vec![(

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
-use metadata::rows::history::index::Touched;
+use metadata::wire::history::Touched;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};

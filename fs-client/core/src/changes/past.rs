@@ -6,7 +6,8 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use metadata::read::answer::ENTRIES_MAX;
-use metadata::rows::history::index::{SCAN, Touched};
+use metadata::rows::history::index::SCAN;
+use metadata::wire::history::Touched;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
@@ -251,7 +252,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use futures::FutureExt;
     use futures::future::{BoxFuture, ready};
-    use metadata::rows::history::index::TouchedPage;
+    use metadata::wire::history::TouchedPage;
     use metadata::wire::read::ReadResult;
 
     use super::*;

@@ -10,13 +10,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use metadata::rows::COOKIE_RESERVED_MAX;
-use metadata::rows::history::{Bookmark, HISTORY_LEVEL, Snapshot};
+use metadata::wire::history::{Bookmark, HISTORY_LEVEL, Snapshot};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{self, Done, OpError, Outcome};
 use metadata::wire::publish::SortedEntry;
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::wire::values::COOKIE_RESERVED_MAX;
 use multicast::Moment;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;

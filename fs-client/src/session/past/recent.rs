@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use metadata::rows::history::Bookmark;
+use metadata::wire::history::Bookmark;
 use multicast::Moment;
 use multicast::ids::LogIndex;
 

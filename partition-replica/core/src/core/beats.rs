@@ -2,7 +2,7 @@
 //! A group whose timestamps are far ahead needs them too, for its [file times](metadata::execute::file_time).
 
 use metadata::execute::file_time::LEAD_NS_MAX;
-use metadata::rows::history::HISTORY_LEVEL;
+use metadata::wire::history::HISTORY_LEVEL;
 use multicast::Time;
 
 use super::ReplicaCore;

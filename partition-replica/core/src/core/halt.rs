@@ -178,7 +178,7 @@ mod tests {
             }
         }
         assert_eq!(super::super::needs_ticks(&Junk, &OrderState::new(GROUP)), Ok(true));
-        assert_eq!(metadata::wire::holders::undecided(&Junk), Ok(Vec::new()));
+        assert_eq!(metadata::rows::holders::undecided(&Junk), Ok(Vec::new()));
     }
 
     #[test]

@@ -12,10 +12,11 @@ use cluster::progress::Progress;
 use datastore::Keyring;
 use fs_client::bookmark::format_time;
 use maintenance::backup::SEGMENT_INTERVAL;
-use metadata::execute::namespace::volume;
+use metadata::execute::restore;
 use metadata::rows::backup::{self, Target};
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::rows::store::{BatchStore, Overlay};
+use metadata::rows::volume;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::TimeNs;
 use multicast::Moment;
@@ -131,7 +132,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     findings.snapshots = target.retention.snapshots.len();
     counter.set_subject("going back to one moment");
     for (&id, state) in &mut states {
-        backup::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
+        restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
         let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = metadata::read::answer::read(state, id, &ReadOp::Usage)
         else {
             return Err(scratch_failure("its totals cannot be read"));
@@ -161,7 +162,7 @@ impl Rebuilt {
     pub fn add_empty(&mut self, group: GroupId) -> Result {
         let mut state = self.scratch.0.state(group).map_err(scratch_failure)?;
         found_empty(&mut state, group, &self.states[&GroupId::GLOBAL])?;
-        backup::rewind(&mut state, group, &self.target, &mut |_| {}).map_err(scratch_failure)?;
+        restore::rewind(&mut state, group, &self.target, &mut |_| {}).map_err(scratch_failure)?;
         self.states.insert(group, state);
         Ok(())
     }

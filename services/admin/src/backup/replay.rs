@@ -105,7 +105,7 @@ fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut Or
     for some in new.ok_or_else(|| failure(&"it has too few entries"))?.chunks(RECORDS_AT_ONCE) {
         let records: std::result::Result<Vec<Record>, _> = some.iter().map(|bytes| Record::decode(bytes)).collect();
         let records = records.map_err(|error| failure(&error))?;
-        metadata::rows::backup::replay(state, order, &records).map_err(|error| match error {
+        metadata::execute::restore::replay(state, order, &records).map_err(|error| match error {
             metadata::Error::StoreFailed(_) => scratch_failure(error),
             error => failure(&error),
         })?;

@@ -20,8 +20,8 @@ use fs_client::connect::{self, ClientOptions};
 use maintenance::backup::SEGMENT_INTERVAL;
 use maintenance::backup::archive::{Archive, bucket_failure};
 use maintenance::backup::names::Lineage;
-use metadata::rows::history::HISTORY_LEVEL;
 use metadata::rows::store::{BatchStore, Overlay};
+use metadata::wire::history::HISTORY_LEVEL;
 use multicast::OrderState;
 use multicast::ids::{GroupId, Level};
 use tokio::time::{Instant, sleep_until};
@@ -175,7 +175,7 @@ fn set_topology(rebuilt: &mut Rebuilt, topology: &Topology) -> Result {
     let document = Bytes::from(serde_json::to_vec(topology).map_err(anyhow::Error::from)?);
     let mut global = rebuilt.states[&GroupId::GLOBAL].clone();
     let mut overlay = Overlay::new(&global).map_err(scratch_failure)?;
-    let row = metadata::rows::Topology { version: topology.version, document };
+    let row = metadata::wire::values::Topology { version: topology.version, document };
     metadata::rows::backup::set_topology(&mut overlay, &row).map_err(scratch_failure)?;
     let writes = overlay.into_writes();
     global.write(writes).map_err(scratch_failure)

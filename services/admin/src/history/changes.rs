@@ -10,7 +10,7 @@ use cluster::progress::Progress;
 use cluster::text::plain;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Bytes, Change, Client, Errno, Error, FileKind, GroupId, Removal};
-use metadata::rows::history::Bookmark;
+use metadata::wire::history::Bookmark;
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::Moment;

@@ -13,7 +13,7 @@ use cluster::text::plain;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
-use metadata::rows::history::Bookmark;
+use metadata::wire::history::Bookmark;
 use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};

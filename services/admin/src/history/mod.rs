@@ -15,7 +15,7 @@ use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
 use maintenance::retention;
-use metadata::rows::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
+use metadata::wire::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use serde::Serialize;

@@ -9,7 +9,7 @@ use fs_client::bookmark::format_time;
 use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
-use metadata::rows::history::{
+use metadata::wire::history::{
     Bookmark, CatalogChange, HistoryStatus, Period, SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
     is_snapshot_name,
 };

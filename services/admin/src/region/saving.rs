@@ -15,8 +15,8 @@ use cluster::config::subvolume_key;
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{BlobStore, ContentKey, Frames};
 use fs_client::blob_ids::blob_ref;
-use metadata::rows::Source;
 use metadata::wire::types::{Attr, BlobRange};
+use metadata::wire::values::Source;
 use tempfile::NamedTempFile;
 
 const PRIVATE: u32 = 0o700;

@@ -16,7 +16,7 @@ use fs_client::bookmark::parse_time;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_fuse::mounts;
 use futures::future::join_all;
-use metadata::rows::history::Bookmark;
+use metadata::wire::history::Bookmark;
 use metadata::wire::subvolume::Quota;
 use rustix::fs::{Mode, XattrFlags};
 use rustix::io::Errno;

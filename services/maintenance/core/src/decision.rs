@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metadata::rows::Moves;
 use metadata::wire::types::BlobId;
+use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
 /// The cluster according to the collector's configuration, which may be out of date.

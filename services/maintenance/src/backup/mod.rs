@@ -90,7 +90,7 @@ pub async fn run(
 async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup) -> Vec<&'c Region> {
     let Some(position) = group.position().await else { return Vec::new() };
     let policy =
-        group.read(|store| metadata::wire::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
+        group.read(|store| metadata::rows::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
     let numbers: BTreeSet<u16> = voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).collect();
     let mut places = BTreeSet::new();

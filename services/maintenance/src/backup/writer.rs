@@ -7,7 +7,7 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use maintenance_core::backup::{self, Chain, Content, Lineage, Name};
-use metadata::rows::history::CatalogChange;
+use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
 use multicast::Moment;
 use multicast::ids::LogIndex;

@@ -1,10 +1,11 @@
 //! The [access document](crate::wire::access::Access), in the global group.
 
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::access::{ACCESS_BYTES_MAX, Access, AccessChange};
+use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 
 impl<S: StoreMut> Namespace<S> {

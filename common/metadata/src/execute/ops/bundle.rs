@@ -8,13 +8,15 @@ use multicast::ids::{GroupId, Level};
 use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{Contribution, EarlyExit, InodeBundle, Rank, note};
+use crate::execute::verdict::{EarlyExit, note};
 use crate::rows::store::{Row, StoreMut};
-use crate::rows::{self, BlobRow, ExtentRow, InodeRow, Source, keys};
+use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::TAIL_ROWS_MAX;
+use crate::wire::contribution::{Contribution, InodeBundle, Rank};
 use crate::wire::outcome::Errno;
 use crate::wire::subvolume::Amount;
 use crate::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
+use crate::wire::values::{ExtentRow, InodeRow, Source};
 
 /// From this level on, a group checks that it does not have an arriving inode.
 const ABSENCE_LEVEL: Level = Level(5);

@@ -6,11 +6,13 @@ use multicast::ids::GroupId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
-use crate::rows::backup::{self, Backup};
-use crate::rows::history::{self, Beat, Catalog, CatalogChange, Period, Retention, SNAPSHOTS_MAX, Snapshot};
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::history::{self, Beat};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, keys};
+use crate::rows::{self, backup, keys};
+use crate::wire::backup::Backup;
+use crate::wire::contribution::Rank;
+use crate::wire::history::{Catalog, CatalogChange, Period, Retention, SNAPSHOTS_MAX, Snapshot};
 use crate::wire::outcome::{Done, Errno};
 
 /// The Unix epoch began three days after a Monday.

@@ -28,10 +28,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
-use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, BlobRow, Moves, Retired, keys};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, BlobRow, Retired, keys, moves};
 use crate::wire::outcome::Done;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
+use crate::wire::values::Moves;
 
 impl<S: StoreMut> Namespace<S> {
     /// Retires those of these blobs that nothing here refers to, and removes their rows.
@@ -86,9 +87,4 @@ impl<S: StoreMut> Namespace<S> {
 /// A hash of one move of a file: the same where it departs and where it arrives.
 fn mark(ino: InodeId, now: TimeNs) -> u64 {
     xxh3_64_with_seed(&now.0.to_le_bytes(), ino.0)
-}
-
-/// Reads the checksums of the files with blobs that have arrived and departed.
-pub(crate) fn moves<S: Store + ?Sized>(store: &S) -> Result<Moves, Error> {
-    Ok(rows::read(store, &keys::moves())?.unwrap_or_default())
 }

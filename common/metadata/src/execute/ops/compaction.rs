@@ -1,21 +1,19 @@
 //! Keeps the rows of [compaction](crate::wire::compaction), and executes rewrites.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::content::{FileEdit, Piece, pieces_from};
+use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
-use crate::read::answer::EXTENTS_MAX;
-use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, BlobRow, ExtentRow, InodeRow, LeaseBlock, Source, keys};
+use crate::rows::compaction::{self, Candidate, is_busy, regions};
+use crate::rows::pieces::{Piece, pieces_from};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::{
-    self, COMPACTION_LEVEL, Candidate, Found, GROUP_TAIL_BYTES_MAX, Layout, MovedRange, Rewrite, StoredPiece,
-    TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear,
+    COMPACTION_LEVEL, Found, GROUP_TAIL_BYTES_MAX, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear,
 };
-use crate::wire::copies::{self, InodePolicy, POLICY_XATTR};
 use crate::wire::outcome::Done;
 use crate::wire::types::{BlobRange, InodeId};
+use crate::wire::values::{ExtentRow, InodeRow, Source};
 
 /// A range that writers have cut into more pieces than this moves only in part, which bounds the work of an entry.
 const PIECES_PER_RANGE_MAX: usize = 8;
@@ -199,42 +197,4 @@ fn has_bytes_of(piece: &Piece, range: &MovedRange) -> bool {
         }
         _ => false,
     }
-}
-
-/// A journal's copy of the rows must stay equal to the group's, and truncated pieces must not come back.
-fn is_busy<S: Store + ?Sized>(store: &S, ino: InodeId) -> Result<bool, Error> {
-    let leases: Option<LeaseBlock> = rows::read(store, &keys::leases(LeaseBlock::number(ino)))?;
-    Ok(leases.is_some_and(|leases| leases.holder(ino).is_some())
-        || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
-}
-
-/// The regions that must have each of a file's blobs.
-fn regions<S: Store + ?Sized>(store: &S, row: &InodeRow) -> Result<Vec<u16>, Error> {
-    let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
-    let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
-    let all: BTreeSet<u16> = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own).collect();
-    Ok(all.into_iter().collect())
-}
-
-/// A file's first pieces that end after `offset`.
-pub(crate) fn layout<S: Store + ?Sized>(store: &S, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
-    let ino = row.attr.ino;
-    let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
-    let more = page.len() == EXTENTS_MAX;
-    let (mut pieces, mut known) = (Vec::new(), BTreeMap::new());
-    for Piece { start, end, source } in page {
-        let mut references = 0;
-        if let Source::Blob(range) = &source {
-            references = match known.get(&range.blob) {
-                Some(references) => *references,
-                None => rows::read(store, &keys::blob(range.blob))?.map_or(0, |row: BlobRow| row.references),
-            };
-            known.insert(range.blob, references);
-        }
-        pieces.push(StoredPiece { offset: start, len: end - start, source, references });
-    }
-    let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
-    let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
-        || row.inline_bytes > crate::execute::namespace::volume(store)?.inline_bytes_max;
-    Ok(Layout { pieces, more, regions: regions(store, row)?, has_tails, is_busy: is_busy(store, ino)? })
 }

@@ -1,4 +1,4 @@
-//! A file's pieces: extents in blobs, preallocated zeros, and bytes held inline, side by side and never overlapping.
+//! Changes a file's [pieces](crate::rows::pieces), and counts their references to blobs.
 
 use std::collections::BTreeMap;
 
@@ -8,84 +8,15 @@ use super::compaction::PieceChanges;
 use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, BlobRow, ExtentRow, InodeRow, Source, keys};
+use crate::rows::pieces::{Piece, pieces_from, pieces_of};
+use crate::rows::store::StoreMut;
+use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::{SHORT_BYTES, Wear};
 use crate::wire::subvolume::Amount;
-use crate::wire::types::{Attr, BlobId, BlobRange, InodeId};
+use crate::wire::types::{BlobId, BlobRange};
+use crate::wire::values::{ExtentRow, InodeRow, Source};
 
 const PAGE: usize = 256;
-
-/// An extent with its byte range in the file; `end` is exclusive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Piece {
-    pub(crate) start: u64,
-    pub(crate) end: u64,
-    pub(crate) source: Source,
-}
-
-impl Piece {
-    /// The part of this piece inside a range, which must overlap it.
-    pub(super) fn cut(&self, start: u64, end: u64) -> Piece {
-        let start = start.max(self.start);
-        let end = end.min(self.end);
-        let skipped = start - self.start;
-        let source = match &self.source {
-            Source::Zero => Source::Zero,
-            Source::Blob(range) => {
-                let mut range = *range;
-                range.start = range.start.saturating_add(u32::try_from(skipped).unwrap_or(u32::MAX));
-                Source::Blob(range)
-            }
-            Source::Inline(bytes) => {
-                let from = usize::try_from(skipped).unwrap_or(usize::MAX).min(bytes.len());
-                let to = usize::try_from(end - self.start).unwrap_or(usize::MAX).min(bytes.len());
-                Source::Inline(bytes.slice(from..to))
-            }
-        };
-        Piece { start, end, source }
-    }
-}
-
-/// The pieces that end after `offset`, in order, at most `limit`.
-pub(crate) fn pieces_from<S: Store + ?Sized>(
-    store: &S,
-    ino: InodeId,
-    offset: u64,
-    limit: usize,
-) -> Result<Vec<Piece>, Error> {
-    let prefix = keys::of_inode(keys::EXTENT, ino);
-    let rows = store.scan(&prefix, &keys::extent(ino, offset.saturating_add(1)), limit)?;
-    rows.into_iter().map(|(key, value)| piece_of(key, &value)).collect()
-}
-
-/// Like [`pieces_from`], given the inode row. Most files have one piece that ends at the file's size, and a point
-/// lookup is much cheaper than a scan. `row.extents` includes truncated pieces that await deletion, so a piece found
-/// this way is the only one.
-pub(crate) fn pieces_of<S: Store + ?Sized>(
-    store: &S,
-    row: &InodeRow,
-    offset: u64,
-    limit: usize,
-) -> Result<Vec<Piece>, Error> {
-    let Attr { ino, size, allocated, .. } = row.attr;
-    if row.extents == 1 && allocated == size {
-        let key = keys::extent(ino, size);
-        if let Some(value) = store.get(&key)? {
-            let is_wanted = offset < size && limit > 0;
-            return Ok(is_wanted.then(|| piece_of(key, &value)).transpose()?.into_iter().collect());
-        }
-    }
-    pieces_from(store, ino, offset, limit)
-}
-
-fn piece_of(key: Vec<u8>, value: &[u8]) -> Result<Piece, Error> {
-    let row: ExtentRow = rows::decode(&key, value)?;
-    match keys::end_of_extent(&key).and_then(|end| Some((end, end.checked_sub(row.len)?))) {
-        Some((end, start)) => Ok(Piece { start, end, source: row.source }),
-        None => Err(Error::CorruptRow { key }),
-    }
-}
 
 /// Changes a file's pieces and keeps count of them; [`FileEdit::finish`] settles the blobs' reference counts and the
 /// group's totals, and gives the inode back for its caller to write.

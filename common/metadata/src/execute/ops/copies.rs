@@ -4,19 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::content::pieces_from;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
+use crate::rows::copies::{self, BlobCopies, RegionCopy};
+use crate::rows::keys::{self, Slot};
+use crate::rows::pieces::pieces_from;
 use crate::rows::store::StoreMut;
-use crate::rows::{self, BlobRow, ExtentRow, Source, keys};
+use crate::rows::{self, BlobRow};
 use crate::wire::copies::{
-    self, Backlog, BlobCopies, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy,
-    Queue, RegionCopy, Slot, StoredBlob, TASKS_MAX,
+    Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue, StoredBlob,
+    TASKS_MAX,
 };
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::Done;
 use crate::wire::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
+use crate::wire::values::{ExtentRow, Source};
 
 /// A writer that waits for copies makes them itself. Replicators leave them to it for so long.
 const WRITER_FIRST_MS: u64 = 5000;

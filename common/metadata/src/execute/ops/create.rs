@@ -6,17 +6,19 @@ use multicast::ids::{GroupId, SessionId};
 use super::xattr::stored_bytes;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{Agreement, Contribution, EarlyExit, Inherited, OpResult, ParentFacts, Rank, note};
+use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, InodeRow, keys};
+use crate::rows::{self, keys};
 use crate::wire::acl::{self, ACL_LEVEL, Acl, InheritedAcls};
 use crate::wire::birth::{Birth, BirthShard};
+use crate::wire::contribution::{Contribution, Inherited, ParentFacts, Rank};
 use crate::wire::copies::{COPIES_LEVEL, InodePolicy, POLICY_XATTR};
 use crate::wire::op::{FsOp, NewNode, UNMASKED};
 use crate::wire::outcome::{Done, Errno, Fact};
 use crate::wire::publish::NewContent;
 use crate::wire::subvolume::{Amount, Label};
 use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
+use crate::wire::values::InodeRow;
 
 const SET_GROUP_ID: u16 = 0o2000;
 

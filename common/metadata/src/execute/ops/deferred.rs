@@ -12,12 +12,13 @@ use multicast::ids::SessionId;
 
 use super::content::FileEdit;
 use crate::error::Error;
-use crate::execute::namespace::{Namespace, left_for_later};
+use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, DeferredDelete, InodeRow, Unfinished, keys};
+use crate::rows::{self, DeferredDelete, Unfinished, keys, left_for_later};
 use crate::wire::footprint::{key_inode, key_locks};
 use crate::wire::types::InodeId;
+use crate::wire::values::InodeRow;
 
 /// Most rows deleted at once for each orphan of a closed session, which may have held many.
 const AT_ONCE: usize = 2;

@@ -5,13 +5,15 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::execute::file_time::Touch;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank, Refusal};
-use crate::rows::history::index::Touched;
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, DirentRow, InodeRow, ListingRow, keys};
+use crate::rows::{self, ListingRow, keys};
+use crate::wire::contribution::{Rank, Refusal};
+use crate::wire::history::Touched;
 use crate::wire::op::EntryChange;
 use crate::wire::outcome::{Errno, Fact, OpError};
 use crate::wire::types::{Dirent, InodeId, NodeRef, TimeNs};
+use crate::wire::values::{DirentRow, InodeRow};
 
 impl<S: StoreMut> Namespace<S> {
     pub(super) fn dirent(&self, parent: InodeId, name: &[u8]) -> Result<Option<DirentRow>, Error> {

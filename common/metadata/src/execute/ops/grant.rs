@@ -9,11 +9,12 @@ use multicast::ids::SessionId;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::store::{Row, StoreMut};
-use crate::rows::{self, InodeRow, JournalRow, ListingRow, keys};
+use crate::rows::{self, JournalRow, ListingRow, keys};
 use crate::wire::footprint::{key_inode, key_transfer};
 use crate::wire::journal::{Batch, BatchOutcome, LeaseRequest};
 use crate::wire::subvolume::Label;
 use crate::wire::types::{FileKind, InodeId, TimeNs};
+use crate::wire::values::InodeRow;
 
 /// A directory with more names is not leased. One that grows under a lease keeps it.
 const NAMES_MAX: u64 = 4096;

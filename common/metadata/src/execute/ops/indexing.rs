@@ -5,10 +5,12 @@ use multicast::Moment;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::history;
-use crate::rows::history::index::{self, Index, Touched};
+use crate::rows::history::index::{self, Index};
 use crate::rows::history::past::{self, Version};
 use crate::rows::store::{StoreMut, key_after};
 use crate::rows::{self, keys};
+use crate::wire::history::Touched;
+use crate::wire::row_codec::ROW_VERSION;
 
 /// So many consecutive log entries share a row of touches, so that few rows reach the disk.
 const ENTRIES_PER_ROW: u64 = 32;
@@ -37,7 +39,7 @@ impl<S: StoreMut> Namespace<S> {
             key = keys::touches(self.moment, self.index.0);
             value = self.store.get(&key)?;
         }
-        let value = items.iter().fold(value.unwrap_or_else(|| vec![rows::ROW_VERSION]), rows::append);
+        let value = items.iter().fold(value.unwrap_or_else(|| vec![ROW_VERSION]), rows::append);
         self.put(key, value)
     }
 

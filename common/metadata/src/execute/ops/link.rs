@@ -5,13 +5,15 @@ use multicast::ids::SessionId;
 use crate::error::Error;
 use crate::execute::file_time::Touch;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
+use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
+use crate::rows::keys;
 use crate::rows::store::StoreMut;
-use crate::rows::{COOKIE_RESERVED_MAX, InodeRow, keys};
+use crate::wire::contribution::{Contribution, ParentFacts, Rank};
 use crate::wire::footprint::key_inode;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::subvolume::{Amount, Label};
 use crate::wire::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
+use crate::wire::values::{COOKIE_RESERVED_MAX, InodeRow};
 
 impl<S: StoreMut> Namespace<S> {
     pub(crate) fn check_link(

@@ -4,10 +4,12 @@ use multicast::ids::SessionId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank, Refusal};
-use crate::rows::store::{Store, StoreMut};
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::locks::{conflict, open_locks, overlaps};
+use crate::rows::store::StoreMut;
 use crate::rows::{self, LockRow, keys};
-use crate::wire::op::{FsOp, LockKind, LockRange};
+use crate::wire::contribution::{Rank, Refusal};
+use crate::wire::op::{FsOp, LockRange};
 use crate::wire::outcome::{Done, Errno, OpError};
 use crate::wire::types::InodeId;
 
@@ -63,31 +65,6 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-/// The locks of one space on one inode; those of closed sessions that are not drained yet do not count.
-pub(crate) fn open_locks<S: Store + ?Sized>(store: &S, key: &[u8]) -> Result<Vec<LockRow>, Error> {
-    let mut held: Vec<LockRow> = rows::read(store, key)?.unwrap_or_default();
-    if !held.is_empty() && store.get(&keys::unfinished())?.is_some() {
-        let mut open = Vec::with_capacity(held.len());
-        for lock in held {
-            if store.get(&keys::closing(lock.session))?.is_none() {
-                open.push(lock);
-            }
-        }
-        held = open;
-    }
-    Ok(held)
-}
-
-/// The first lock of another owner that is in the way.
-pub(crate) fn conflict(held: &[LockRow], wanted: &LockRow) -> Option<LockRow> {
-    let in_the_way = |lock: &&LockRow| {
-        (lock.session, lock.owner) != (wanted.session, wanted.owner)
-            && overlaps(lock.range, wanted.range)
-            && (lock.kind == LockKind::Write || wanted.kind == LockKind::Write)
-    };
-    held.iter().filter(in_the_way).min_by_key(|lock| (lock.range.start, lock.session, lock.owner)).copied()
-}
-
 /// Takes a range out of what an owner holds.
 fn release(held: &mut Vec<LockRow>, session: SessionId, owner: u64, range: LockRange) {
     let mut kept = Vec::with_capacity(held.len() + 1);
@@ -121,8 +98,4 @@ fn acquire(held: &mut Vec<LockRow>, mut wanted: LockRow) {
     });
     held.push(wanted);
     held.sort_by_key(|lock| (lock.range.start, lock.session, lock.owner));
-}
-
-fn overlaps(a: LockRange, b: LockRange) -> bool {
-    a.start <= b.end && b.start <= a.end
 }

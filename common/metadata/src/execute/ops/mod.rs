@@ -3,6 +3,7 @@
 
 mod access;
 mod batch;
+mod birth;
 mod bundle;
 mod catalog;
 mod collect;
@@ -32,10 +33,6 @@ mod transfer;
 mod write;
 mod xattr;
 
-pub(crate) use collect::moves;
-pub(crate) use compaction::layout;
-pub(crate) use content::{Piece, pieces_from, pieces_of};
 pub(crate) use deferred::can_drain;
-pub(crate) use lock::{conflict, open_locks};
 pub use rewinding::rewind;
 pub(crate) use subvolume::crosses_border;

@@ -8,9 +8,10 @@ use std::mem;
 use multicast::ids::SessionId;
 
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, NumberBlock, Reserved, keys};
+use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::InodeId;
 

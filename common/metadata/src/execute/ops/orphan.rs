@@ -9,14 +9,16 @@ use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
+use crate::rows::sessions::owner_of;
 use crate::rows::store::StoreMut;
-use crate::rows::{self, DeferredDelete, InodeRow, LockRow, Undecided, keys};
-use crate::wire::access::{Scope, owner_of};
+use crate::rows::{self, DeferredDelete, LockRow, Undecided, keys};
+use crate::wire::access::Scope;
 use crate::wire::footprint::{key_home, key_inode, key_locks};
 use crate::wire::holders::{Decision, HOLDERS_LEVEL};
 use crate::wire::outcome::Done;
 use crate::wire::subvolume::Amount;
 use crate::wire::types::{FileKind, InodeId};
+use crate::wire::values::InodeRow;
 
 impl<S: StoreMut> Namespace<S> {
     /// Orphans an inode that has lost its last name. The removing session holds it only if it says so; see

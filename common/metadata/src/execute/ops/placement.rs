@@ -5,8 +5,9 @@ use multicast::ids::GroupId;
 use super::transfer::is_copied_alike;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{Agreement, Contribution, EarlyExit, OpResult, note};
+use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::store::StoreMut;
+use crate::wire::contribution::Contribution;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::wire::types::{FileKind, NodeRef, TimeNs};
 

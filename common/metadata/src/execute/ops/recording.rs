@@ -6,11 +6,13 @@ use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::history::past::{self, Version};
-use crate::rows::history::{self, PastRow, Recorder, Retention};
+use crate::rows::history::{self, PastRow};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, COOKIE_RESERVED_MAX, InodeRow, keys};
-use crate::wire::copies::{self, InodePolicy};
+use crate::rows::{self, copies, keys};
+use crate::wire::copies::InodePolicy;
+use crate::wire::history::{Recorder, Retention};
 use crate::wire::types::FileKind;
+use crate::wire::values::{COOKIE_RESERVED_MAX, InodeRow};
 
 /// The pauses between the pruner's passes keep its average below this many rows per second.
 const PRUNED_PER_BEAT: u64 = 2000;

@@ -10,14 +10,16 @@ use multicast::ids::GroupId;
 use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::backup::{self, Backup, Target};
+use crate::rows::backup::{self, Target};
 use crate::rows::history::past::{self, Version};
-use crate::rows::history::{self, PastRow, Snapshot, index};
+use crate::rows::history::{self, PastRow, index};
 use crate::rows::store::{BatchStore, Overlay, StoreMut, key_after};
-use crate::rows::{self, Counters, ExtentRow, InodeRow, Source, keys};
-use crate::wire::copies::{self, Policy};
-use crate::wire::subvolume;
+use crate::rows::{self, Counters, copies, keys, subvolume};
+use crate::wire::backup::Backup;
+use crate::wire::copies::Policy;
+use crate::wire::history::Snapshot;
 use crate::wire::types::InodeId;
+use crate::wire::values::{ExtentRow, InodeRow, Source};
 
 /// Rows that are handled in one write.
 const PAGE: usize = 2048;

@@ -5,9 +5,10 @@ use multicast::ids::SessionId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
+use crate::rows::sessions::owner_of;
 use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
-use crate::wire::access::{Right, Scope, SessionOwner, is_privileged, owner_of};
+use crate::wire::access::{Right, Scope, SessionOwner, is_privileged};
 use crate::wire::codec;
 use crate::wire::op::FsOp;
 use crate::wire::outcome::Errno;

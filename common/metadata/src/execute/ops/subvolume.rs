@@ -4,9 +4,10 @@ use multicast::ids::GroupId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, Facts, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
+use crate::wire::contribution::{Facts, Rank};
 use crate::wire::op::FsOp;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::subvolume::{Account, Amount, JOURNAL_ROOM, Label, Ledger, LedgerChange, ShareChange};

@@ -3,10 +3,12 @@
 use bytes::Bytes;
 
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, Topology, keys};
+use crate::rows::{self, keys};
+use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
+use crate::wire::values::Topology;
 
 impl<S: StoreMut> Namespace<S> {
     /// Compare-and-swap on the version: of two concurrent changes one is refused, and its client reads again.

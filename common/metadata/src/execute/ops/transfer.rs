@@ -17,12 +17,14 @@ use multicast::ids::GroupId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{Agreement, Chunk, Contribution, EarlyExit, InodeBundle, OpResult, Rank, note};
+use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::store::StoreMut;
-use crate::rows::{self, Arriving, Copied, DeferredDelete, Departing, DirentRow, ListingRow, keys};
+use crate::rows::{self, Arriving, DeferredDelete, Departing, ListingRow, keys};
+use crate::wire::contribution::{Chunk, Contribution, InodeBundle, Rank};
 use crate::wire::op::FsOp;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::{FileKind, InodeId, NodeRef};
+use crate::wire::values::{Copied, DirentRow};
 
 /// Most bytes of names in one step.
 pub(super) const STEP_BYTES_MAX: usize = 256 << 10;

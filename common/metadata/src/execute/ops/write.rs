@@ -1,16 +1,19 @@
 //! New content: write(2), fallocate(2), copy_file_range(2).
 
-use super::content::{FileEdit, pieces_from};
+use super::content::FileEdit;
 use super::setattr::{kill_privileges, require_file};
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::pieces::pieces_from;
 use crate::rows::store::StoreMut;
-use crate::rows::{BlobRow, InodeRow, Source, keys};
+use crate::rows::{BlobRow, keys};
 use crate::wire::access::ACCESS_LEVEL;
+use crate::wire::contribution::Rank;
 use crate::wire::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::wire::outcome::{Done, Errno, Fact};
 use crate::wire::subvolume::{Amount, Label, growth_by};
 use crate::wire::types::{BlobId, FILE_BYTES_MAX, NodeRef, TimeNs};
+use crate::wire::values::{InodeRow, Source};
 
 /// Most pieces that one write may replace, in multiples of `step_rows`.
 const WRITE_STEPS: usize = 8;

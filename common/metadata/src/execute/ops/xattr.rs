@@ -4,14 +4,16 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::execute::verdict::{EarlyExit, OpResult, Rank};
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::keys;
 use crate::rows::store::StoreMut;
-use crate::rows::{InodeRow, keys};
 use crate::wire::acl::{self, ACL_LEVEL, Acl};
+use crate::wire::contribution::Rank;
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::{Attr, FileKind, NodeRef, TimeNs};
 use crate::wire::validate::{XATTRS_BYTES_MAX, XATTRS_MAX};
+use crate::wire::values::InodeRow;
 
 /// The xattr that holds a file's capabilities.
 const CAPABILITIES: &[u8] = b"security.capability";

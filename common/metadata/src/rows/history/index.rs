@@ -12,9 +12,12 @@ use super::past::{self, Version};
 use super::{AsOf, is_readable, recorder, retention};
 use crate::error::Error;
 use crate::rows::store::{Store, key_after};
-use crate::rows::{self, Counters, DirentRow, InodeRow, ListingRow, keys};
+use crate::rows::{self, Counters, ListingRow, keys};
+use crate::wire::history::{Touched, TouchedPage};
 use crate::wire::outcome::Errno;
+use crate::wire::row_codec::ROW_VERSION;
 use crate::wire::types::InodeId;
+use crate::wire::values::{DirentRow, InodeRow};
 
 /// Of an inode's names, so many of the newest versions are examined.
 pub const NAME_VERSIONS_MAX: usize = 1024;
@@ -34,28 +37,6 @@ pub struct Index {
     pub since: Moment,
     /// The key from which entries that are older than the index still need their name rows.
     pub position: Option<Vec<u8>>,
-}
-
-/// Something that may have changed at a moment.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Touched {
-    /// An inode's attributes or contents.
-    Inode(InodeId),
-    /// A new name in a directory.
-    Added(InodeId, Bytes),
-    /// A name that was removed, or given to another inode.
-    Removed(InodeId, Bytes),
-}
-
-/// A part of what a group has touched between two moments. Items may repeat.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TouchedPage {
-    /// The group had no inodes before this moment.
-    pub since: Moment,
-    /// Each with its moment.
-    pub items: Vec<(Moment, Touched)>,
-    /// The position of the next page.
-    pub next: Option<Bytes>,
 }
 
 impl TouchedPage {
@@ -80,7 +61,7 @@ pub(crate) fn name_key(key: &[u8], value: &[u8], since: Moment) -> Result<Vec<u8
 /// The items of a row of touches, which are appended without being decoded.
 pub(crate) fn decode_touches(key: &[u8], value: &[u8]) -> Result<Vec<Touched>, Error> {
     let corrupt = || Error::CorruptRow { key: key.to_vec() };
-    let (mut items, mut rest) = (Vec::new(), value.strip_prefix(&[rows::ROW_VERSION]).ok_or_else(corrupt)?);
+    let (mut items, mut rest) = (Vec::new(), value.strip_prefix(&[ROW_VERSION]).ok_or_else(corrupt)?);
     while !rest.is_empty() {
         let (item, after) = postcard::take_from_bytes(rest).map_err(|_| corrupt())?;
         items.push(item);

@@ -7,8 +7,9 @@ use multicast::Moment;
 
 use super::PastRow;
 use crate::error::Error;
-use crate::rows::{self, ExtentRow, Source, keys};
+use crate::rows::{self, keys};
 use crate::wire::types::{BlobRange, InodeId};
+use crate::wire::values::{ExtentRow, Source};
 
 /// The length of a key's kind and inode number.
 const HEAD: usize = 9;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use admission::{Admission, Denial, Introduction, Refusal, Voucher, Welcome};
 pub use grant::{Grant, NOBODY, Owners, PathStep, Right, TenantLimits, is_privileged};
-pub use owner::{Scope, SessionOwner, has_room_for_session, owner_of};
+pub use owner::{Scope, SessionOwner};
 
 use crate::wire::subvolume::Label;
 use crate::wire::types::TimeNs;

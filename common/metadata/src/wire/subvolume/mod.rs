@@ -14,15 +14,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use multicast::ids::{GroupId, Level};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use amount::{Amount, Quota};
 pub use rebalance::Rebalance;
 
-use crate::error::Error;
-use crate::rows::store::{Store, StoreMut};
-use crate::rows::{self, DeferredDelete, InodeRow, keys};
 use crate::wire::op::{Change, FsOp, RenameMode};
 use crate::wire::types::{Attr, InodeId, NodeRef};
 
@@ -35,8 +31,6 @@ pub const ACCOUNTS_MAX: usize = 256;
 pub const JOURNAL_ROOM: Amount = Amount::new(64 << 20, 4096);
 /// Most bytes that one such entry adds.
 pub const ENTRY_GROWTH_MAX: i128 = 16 << 20;
-/// So many removed inodes are examined for [`SubvolumeStatus::is_freeing`].
-const UNDECIDED_MAX: usize = 256;
 
 /// The number of a subvolume, which is never used again, and whether its blobs are encrypted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -238,64 +232,6 @@ pub struct Room {
     pub silent: Option<GroupId>,
     /// See [`SubvolumeStatus::is_freeing`].
     pub is_freeing: bool,
-}
-
-/// Reads a group's rows of a subvolume.
-pub fn status(store: &(impl Store + ?Sized), label: Label) -> Result<SubvolumeStatus, Error> {
-    let account: Option<Account> = rows::read(store, &keys::account(label))?;
-    let undecided = if account.is_some() { store.scan(&[keys::UNDECIDED], &[], UNDECIDED_MAX)? } else { Vec::new() };
-    let mut is_freeing = false;
-    for ino in undecided.iter().filter_map(|(key, _)| keys::number_at(key, 1)) {
-        let is_own = |row: InodeRow| row.attr.label() == label;
-        is_freeing = is_freeing || rows::read(store, &keys::inode(InodeId(ino)))?.is_some_and(is_own);
-    }
-    Ok(SubvolumeStatus { account, ledger: rows::read(store, &keys::ledger(label))?, is_freeing })
-}
-
-/// Up to [`ACCOUNTS_MAX`] of a group's accounts, from a label on.
-pub fn accounts(store: &(impl Store + ?Sized), from: Label) -> Result<Vec<(Label, Account)>, Error> {
-    let page = store.scan(&[keys::ACCOUNT], &keys::account(from), ACCOUNTS_MAX)?;
-    page.iter().map(|(key, value)| Ok((keys::label_of(key)?, rows::decode(key, value)?))).collect()
-}
-
-/// Rebuilds a group's accounts from its inodes, and voids all shares. If that is done to **all** groups, in states that
-/// have each inode once, the next [`Rebalance`] of a subvolume issues its quota anew.
-pub fn recount(store: &mut impl StoreMut) -> Result<(), Error> {
-    let mut accounts: BTreeMap<Vec<u8>, Account> = BTreeMap::new();
-    for_each_row(store, keys::ACCOUNT, |key, _: Account| _ = accounts.insert(key, Account::default()))?;
-    let mut count = |attr: &Attr, inodes| {
-        if attr.label().is_subvolume() {
-            accounts.entry(keys::account(attr.label())).or_default().add(attr, Amount { inodes, ..Amount::of(attr) });
-        }
-    };
-    for_each_row(store, keys::INODE, |_, row: InodeRow| count(&row.attr, 1))?;
-    for_each_row(store, keys::DEFERRED_DELETE, |_, deferred| {
-        if let DeferredDelete::Inode(row) = deferred {
-            count(&row.attr, 0);
-        }
-    })?;
-    let mut new: Vec<_> = accounts.into_iter().map(|(key, account)| (key, rows::encode(&account))).collect();
-    for_each_row(store, keys::LEDGER, |key, Ledger { version, quota, .. }| {
-        new.push((key, rows::encode(&Ledger { version, quota, ..Ledger::default() })));
-    })?;
-    new.into_iter().try_for_each(|(key, value)| store.put(key, value))
-}
-
-fn for_each_row<T: DeserializeOwned>(
-    store: &impl Store,
-    kind: u8,
-    mut see: impl FnMut(Vec<u8>, T),
-) -> Result<(), Error> {
-    let mut from = Vec::new();
-    loop {
-        let page = store.scan(&[kind], &from, 1024)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        from = [last.as_slice(), &[0]].concat();
-        for (key, value) in page {
-            let row = rows::decode(&key, &value)?;
-            see(key, row);
-        }
-    }
 }
 
 impl FsOp {

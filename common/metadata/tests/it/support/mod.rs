@@ -8,9 +8,10 @@ pub mod tree;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use metadata::execute::namespace::{STEP_ROWS_MAX, left_for_later};
+use metadata::execute::namespace::STEP_ROWS_MAX;
 use metadata::read::answer::read;
 use metadata::rows::genesis::{Genesis, genesis};
+use metadata::rows::left_for_later;
 use metadata::wire::codec::{decode_outcome, encode_op};
 use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
 use metadata::wire::outcome::{Done, Fact, OpError, Outcome};

@@ -1,0 +1,35 @@
+//! A file's pieces as a compactor sees them.
+
+use std::collections::BTreeMap;
+
+use crate::error::Error;
+use crate::read::answer::EXTENTS_MAX;
+use crate::rows::compaction::{Candidate, is_busy, regions};
+use crate::rows::pieces::{Piece, pieces_from};
+use crate::rows::store::Store;
+use crate::rows::{self, BlobRow, keys};
+use crate::wire::compaction::{Layout, StoredPiece};
+use crate::wire::values::{InodeRow, Source};
+
+/// A file's first pieces that end after `offset`.
+pub(crate) fn layout<S: Store + ?Sized>(store: &S, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
+    let ino = row.attr.ino;
+    let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
+    let more = page.len() == EXTENTS_MAX;
+    let (mut pieces, mut known) = (Vec::new(), BTreeMap::new());
+    for Piece { start, end, source } in page {
+        let mut references = 0;
+        if let Source::Blob(range) = &source {
+            references = match known.get(&range.blob) {
+                Some(references) => *references,
+                None => rows::read(store, &keys::blob(range.blob))?.map_or(0, |row: BlobRow| row.references),
+            };
+            known.insert(range.blob, references);
+        }
+        pieces.push(StoredPiece { offset: start, len: end - start, source, references });
+    }
+    let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
+    let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
+        || row.inline_bytes > crate::rows::volume(store)?.inline_bytes_max;
+    Ok(Layout { pieces, more, regions: regions(store, row)?, has_tails, is_busy: is_busy(store, ino)? })
+}

@@ -1,0 +1,106 @@
+//! Finds the files that need [compaction](crate::wire::compaction), and reads what a rewrite depends on.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::rows::store::Store;
+use crate::rows::{self, LeaseBlock, copies, keys};
+use crate::wire::compaction::{SHORT_BYTES, Wear};
+use crate::wire::copies::{InodePolicy, POLICY_XATTR};
+use crate::wire::types::{InodeId, TimeNs};
+use crate::wire::values::InodeRow;
+
+/// Rows that one [`Page`] looks at.
+const PAGE_ROWS: usize = 1024;
+
+/// What has happened to a file since a compactor last looked at it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// The time of that look, or of the first change.
+    pub since: TimeNs,
+    /// The time of the latest change.
+    pub changed: TimeNs,
+    /// The counts that a look resets.
+    pub wear: Wear,
+    /// About the file's inline rows, if one of them is a tail; otherwise zero.
+    pub tails: u32,
+}
+
+/// A file that a compactor should look at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The file.
+    pub ino: InodeId,
+    /// The default for a file that [`fragmented`] has found.
+    pub candidate: Candidate,
+    /// The file's number of pieces; zero if it is deleted.
+    pub pieces: u64,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+/// One step through a group's files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// By number.
+    pub files: Vec<Listed>,
+    /// Where the next step begins, unless this is the last.
+    pub next: Option<InodeId>,
+}
+
+/// The files with a [`Candidate`] row, from an inode number on.
+pub fn candidates<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, Error> {
+    page(store, keys::CANDIDATE, from, |ino, key, value| {
+        let row: Option<InodeRow> = rows::read(store, &keys::inode(ino))?;
+        let (pieces, bytes) = row.map_or((0, 0), |row| (row.extents, row.attr.allocated));
+        Ok(Some(Listed { ino, candidate: rows::decode(key, value)?, pieces, bytes }))
+    })
+}
+
+/// The files of many short pieces, from an inode number on. Finds those that were written below [`COMPACTION_LEVEL`](crate::wire::compaction::COMPACTION_LEVEL).
+pub fn fragmented<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, Error> {
+    page(store, keys::INODE, from, |ino, key, value| {
+        let row: InodeRow = rows::decode(key, value)?;
+        let listed = Listed { ino, candidate: Candidate::default(), pieces: row.extents, bytes: row.attr.allocated };
+        Ok(is_fragmented(&row).then_some(listed))
+    })
+}
+
+/// True if a file has more pieces than one that was written in sequence.
+pub(crate) fn is_fragmented(row: &InodeRow) -> bool {
+    row.extents > 2 + row.attr.allocated / (2 * SHORT_BYTES)
+}
+
+fn page<S: Store + ?Sized>(
+    store: &S,
+    kind: u8,
+    from: InodeId,
+    list: impl Fn(InodeId, &[u8], &[u8]) -> Result<Option<Listed>, Error>,
+) -> Result<Page, Error> {
+    let mut page = Page::default();
+    for (at, (key, value)) in store.scan(&[kind], &keys::of_inode(kind, from), PAGE_ROWS + 1)?.iter().enumerate() {
+        let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        match at {
+            PAGE_ROWS => page.next = Some(ino),
+            _ => page.files.extend(list(ino, key, value)?),
+        }
+    }
+    Ok(page)
+}
+
+/// A journal's copy of the rows must stay equal to the group's, and truncated pieces must not come back.
+pub(crate) fn is_busy<S: Store + ?Sized>(store: &S, ino: InodeId) -> Result<bool, Error> {
+    let leases: Option<LeaseBlock> = rows::read(store, &keys::leases(LeaseBlock::number(ino)))?;
+    Ok(leases.is_some_and(|leases| leases.holder(ino).is_some())
+        || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
+}
+
+/// The regions that must have each of a file's blobs.
+pub(crate) fn regions<S: Store + ?Sized>(store: &S, row: &InodeRow) -> Result<Vec<u16>, Error> {
+    let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
+    let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
+    let all: BTreeSet<u16> = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own).collect();
+    Ok(all.into_iter().collect())
+}

@@ -1,0 +1,35 @@
+//! Reads byte-range locks, and finds their conflicts.
+
+use crate::error::Error;
+use crate::rows::store::Store;
+use crate::rows::{self, LockRow, keys};
+use crate::wire::op::{LockKind, LockRange};
+
+/// The locks of one space on one inode; those of closed sessions that are not drained yet do not count.
+pub(crate) fn open_locks<S: Store + ?Sized>(store: &S, key: &[u8]) -> Result<Vec<LockRow>, Error> {
+    let mut held: Vec<LockRow> = rows::read(store, key)?.unwrap_or_default();
+    if !held.is_empty() && store.get(&keys::unfinished())?.is_some() {
+        let mut open = Vec::with_capacity(held.len());
+        for lock in held {
+            if store.get(&keys::closing(lock.session))?.is_none() {
+                open.push(lock);
+            }
+        }
+        held = open;
+    }
+    Ok(held)
+}
+
+/// The first lock of another owner that is in the way.
+pub(crate) fn conflict(held: &[LockRow], wanted: &LockRow) -> Option<LockRow> {
+    let in_the_way = |lock: &&LockRow| {
+        (lock.session, lock.owner) != (wanted.session, wanted.owner)
+            && overlaps(lock.range, wanted.range)
+            && (lock.kind == LockKind::Write || wanted.kind == LockKind::Write)
+    };
+    held.iter().filter(in_the_way).min_by_key(|lock| (lock.range.start, lock.session, lock.owner)).copied()
+}
+
+pub(crate) fn overlaps(a: LockRange, b: LockRange) -> bool {
+    a.start <= b.end && b.start <= a.end
+}

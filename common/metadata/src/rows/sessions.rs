@@ -1,0 +1,27 @@
+//! Reads the owners of sessions.
+
+use multicast::ids::SessionId;
+
+use crate::error::Error;
+use crate::rows::keys;
+use crate::rows::store::Store;
+use crate::wire::access::{Admission, SessionOwner};
+
+/// `None` if the session has ended, or was opened below level 5.
+pub fn owner_of(store: &(impl Store + ?Sized), session: SessionId) -> Result<Option<SessionOwner>, Error> {
+    let key = keys::session(session);
+    SessionOwner::decode(&key, &store.get(&key)?.unwrap_or_default())
+}
+
+/// False if a new session would take the client's tenant beyond its limit in this group.
+pub fn has_room_for_session(store: &(impl Store + ?Sized), client: &Admission) -> Result<bool, Error> {
+    if owner_of(store, client.welcome.session)?.is_some() {
+        return Ok(true);
+    }
+    let mut count = 0;
+    for (key, value) in store.scan(&[keys::SESSION], &[], usize::MAX)? {
+        let scope = SessionOwner::decode(&key, &value)?.and_then(|owner| owner.scope);
+        count += u32::from(scope.is_some_and(|scope| scope.tenant == client.tenant));
+    }
+    Ok(count < client.welcome.grant.limits.sessions)
+}
