@@ -1,4 +1,5 @@
-//! Checks the arrows between the crates, and between the top modules of those above the client.
+//! Checks the arrows between the crates, between the top modules of those above the client, and between the layers of
+//! `metadata`.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,8 @@ const CRATES: [(&str, &str, &[&str]); 18] = [
 const BASE: [&str; 7] = ["multicast", "metadata", "net", "datastore", "cluster", "partition-replica", "fs-client"];
 const PURE: [&str; 5] = ["multicast", "metadata", "replica", "client-core", "maintenance-core"];
 const DOES_IO: [&str; 6] = ["tokio", "quinn", "rocksdb", "fuser", "object_store", "rand"];
+/// The top modules of `metadata`. Each may use only those before it.
+const METADATA_LAYERS: [&str; 6] = ["error", "wire", "rows", "read", "execute", "check"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
@@ -154,4 +157,68 @@ fn first_segments(rest: &str) -> Vec<String> {
         Some(list) => list.split('}').next().unwrap().split(',').map(first).collect(),
         None => vec![first(rest)],
     }
+}
+
+#[test]
+fn layers_of_metadata_use_only_earlier_ones() {
+    let mut files = sources(&root().join("common/metadata/src"));
+    files.remove(Path::new("lib.rs")).unwrap();
+    let breaches: Vec<_> = files
+        .iter()
+        .flat_map(|(file, text)| forbidden_names(file, text).into_iter().map(move |name| (file, name)))
+        .collect();
+    assert!(breaches.is_empty(), "these files name something other than an earlier layer: {breaches:?}");
+}
+
+#[test]
+fn every_way_to_a_later_layer_is_found() {
+    for (file, text, is_allowed) in [
+        ("rows/keys.rs", "use crate::{error::Error, wire::{op, types}, rows};", true),
+        ("rows/keys.rs", "use super::store; pub(crate) fn key() {} // crate::execute", true),
+        ("rows/history/past.rs", "use super::super::keys;", true),
+        ("rows/keys.rs", "#[cfg(test)]\nmod tests {\n    use super::*;\n}", true),
+        ("rows/keys.rs", "use crate::{wire::{op, types}, execute::namespace};", false),
+        ("rows/keys.rs", "fn key() { crate::check::check() }", false),
+        ("rows/keys.rs", "use crate::Namespace;", false),
+        ("rows/keys.rs", "use crate::*;", false),
+        ("rows/keys.rs", "use crate as root;", false),
+        ("rows/keys.rs", "use super::super::execute;", false),
+        ("rows/keys.rs", "use super::{store, super::execute};", false),
+        ("rows/mod.rs", "use super::Namespace;", false),
+    ] {
+        assert_eq!(forbidden_names(Path::new(file), text).is_empty(), is_allowed, "{file}: {text}");
+    }
+}
+
+/// What a file of `metadata` takes from the crate's root, other than its own layer and earlier ones. The root's
+/// re-exports are forbidden as well, because they hide their layer.
+fn forbidden_names(file: &Path, text: &str) -> Vec<String> {
+    let module = file.with_extension("");
+    let module: Vec<_> = module.iter().filter(|name| *name != "mod").collect();
+    let layer = METADATA_LAYERS.iter().position(|layer| module[0] == *layer);
+    let allowed = &METADATA_LAYERS[..=layer.unwrap_or_else(|| panic!("{} is in no layer", file.display()))];
+    let code = text.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
+    let mut found = Vec::new();
+    // Tests are one module deeper than their file.
+    for (part, own) in code.splitn(2, "\nmod tests {").zip(module.len()..) {
+        // `depth` is the distance from the root to which the path has led so far; `None` once it names a module.
+        let (mut depth, mut lists) = (None, Vec::new());
+        for piece in part.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != '*') {
+            match piece.trim_end_matches(|c: char| !c.is_alphanumeric() && c != '_' && c != '*') {
+                "" => {}
+                "crate" => depth = Some(0),
+                "super" => depth = Some(depth.unwrap_or(own).saturating_sub(1)),
+                name if depth.take() == Some(0) && !allowed.contains(&name) => found.push(name.to_owned()),
+                _ => {}
+            }
+            match piece.chars().last() {
+                Some('{') => lists.push(depth),
+                Some(',') => depth = lists.last().copied().flatten(),
+                Some('}') => _ = lists.pop(),
+                Some(')' | ';') => depth = None,
+                _ => {}
+            }
+        }
+    }
+    found
 }

@@ -5,4 +5,4 @@ pub mod leased_copy;
 pub mod namespace;
 mod ops;
 pub mod restore;
-pub(crate) mod verdict;
+mod verdict;

@@ -5,7 +5,6 @@ use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::error::Error;
-use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::read::layout::layout;
 use crate::read::viewer::Viewer;
 use crate::rows::history::{self, AsOf};
@@ -14,7 +13,6 @@ use crate::rows::pieces::{Piece, pieces_of};
 use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, Counters, ListingRow, LockRow, copies, keys, moves, subvolume};
 use crate::wire::access::Access;
-use crate::wire::contribution::{Rank, Refusal};
 use crate::wire::copies::POLICY_XATTR;
 use crate::wire::op::LockRange;
 use crate::wire::outcome::{Errno, OpError};
@@ -58,7 +56,6 @@ pub fn read_as<S: Store + ?Sized>(
 
 pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
-    let refused = |errno| EarlyExit::errno(Rank::Gone, errno);
     let step = match op {
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
         ReadOp::GetAttr { ino } => reader.inode(*ino).map(|row| ReadAnswer::Attr(Box::new(row.attr))),
@@ -83,7 +80,7 @@ pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadO
         }
         ReadOp::Places { blobs } => reader.places(blobs),
         ReadOp::Layout { ino, offset } => reader.layout(*ino, *offset),
-        ReadOp::At { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
+        ReadOp::At { .. } => Err(refused(Errno::Malformed)),
         ReadOp::History => Ok(ReadAnswer::History(Box::new(history::status(store)?))),
         ReadOp::Snapshots => Ok(ReadAnswer::Snapshots(history::snapshots(store)?)),
         ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?.map(ReadAnswer::Moment).map_err(refused),
@@ -103,10 +100,8 @@ pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadO
     };
     match step {
         Ok(answer) => Ok(Ok(answer)),
-        Err(EarlyExit::Refused(refusal)) => Ok(Err(refusal.error)),
-        // Reads never complete partially.
-        Err(EarlyExit::Unfinished) => Ok(Err(OpError::Errno(Errno::Busy))),
-        Err(EarlyExit::Failed(error)) => Err(error),
+        Err(Stop::Refused(error)) => Ok(Err(error)),
+        Err(Stop::Failed(error)) => Err(error),
     }
 }
 
@@ -169,6 +164,25 @@ pub fn garbage_last<S: Store + ?Sized>(store: &S) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: Counters| counters.garbage_last))
 }
 
+/// Why a read ends without an answer.
+enum Stop {
+    Refused(OpError),
+    /// The store failed.
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Stop::Failed(error)
+    }
+}
+
+type Step<T> = Result<T, Stop>;
+
+fn refused(errno: Errno) -> Stop {
+    Stop::Refused(OpError::Errno(errno))
+}
+
 struct Reader<'s, S: ?Sized> {
     store: &'s S,
     group: GroupId,
@@ -179,25 +193,22 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         rows::read(self.store, &keys::inode(ino))
     }
 
-    fn inode(&self, ino: InodeId) -> OpResult<InodeRow> {
+    fn inode(&self, ino: InodeId) -> Step<InodeRow> {
         if let Some(row) = self.find(ino)? {
             return Ok(row);
         }
         match rows::read(self.store, &keys::of_inode(keys::FORWARD, ino))? {
-            Some(home) => {
-                let error = OpError::Moved { ino, home };
-                Err(EarlyExit::Refused(Refusal { rank: Rank::Moved, error }))
-            }
-            None => Err(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)),
+            Some(home) => Err(Stop::Refused(OpError::Moved { ino, home })),
+            None => Err(refused(Errno::StaleHandle)),
         }
     }
 
-    fn of_kind(&self, ino: InodeId, kind: FileKind, otherwise: Errno) -> OpResult<InodeRow> {
+    fn of_kind(&self, ino: InodeId, kind: FileKind, otherwise: Errno) -> Step<InodeRow> {
         let row = self.inode(ino)?;
-        if row.attr.kind == kind { Ok(row) } else { Err(EarlyExit::errno(Rank::Kind, otherwise)) }
+        if row.attr.kind == kind { Ok(row) } else { Err(refused(otherwise)) }
     }
 
-    fn lookup(&self, parent: InodeId, name: &[u8]) -> OpResult<ReadAnswer> {
+    fn lookup(&self, parent: InodeId, name: &[u8]) -> Step<ReadAnswer> {
         self.of_kind(parent, FileKind::Directory, Errno::NotDirectory)?;
         let Some(row) = rows::read::<DirentRow, _>(self.store, &keys::dirent(parent, name))? else {
             return Ok(ReadAnswer::Lookup(None));
@@ -213,7 +224,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(self.find(node.ino)?.map(|row| Box::new(row.attr)))
     }
 
-    fn list(&self, dir: InodeId, after: u64, limit: u32, plus: bool) -> OpResult<ReadAnswer> {
+    fn list(&self, dir: InodeId, after: u64, limit: u32, plus: bool) -> Step<ReadAnswer> {
         self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX);
         let prefix = keys::of_inode(keys::LISTING, dir);
@@ -232,7 +243,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Entries { entries, end })
     }
 
-    fn sorted(&self, dir: InodeId, PageRequest { prefix, from, limit, xattr }: &PageRequest) -> OpResult<ReadAnswer> {
+    fn sorted(&self, dir: InodeId, PageRequest { prefix, from, limit, xattr }: &PageRequest) -> Step<ReadAnswer> {
         self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let (from, limit) = (from.max(prefix), usize::try_from(*limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX));
         if !from.starts_with(prefix) {
@@ -257,18 +268,18 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Sorted { end: entries.len() < limit, entries })
     }
 
-    fn target(&self, ino: InodeId) -> OpResult<ReadAnswer> {
+    fn target(&self, ino: InodeId) -> Step<ReadAnswer> {
         self.of_kind(ino, FileKind::Symlink, Errno::Invalid)?;
         let key = keys::of_inode(keys::SYMLINK, ino);
         let target = rows::read(self.store, &key)?.ok_or(Error::CorruptRow { key })?;
         Ok(ReadAnswer::Target(target))
     }
 
-    fn content(&self, ino: InodeId, offset: u64, len: u64) -> OpResult<ReadAnswer> {
+    fn content(&self, ino: InodeId, offset: u64, len: u64) -> Step<ReadAnswer> {
         let row = self.inode(ino)?;
         if row.attr.kind != FileKind::File {
             let directory = row.attr.kind == FileKind::Directory;
-            return Err(EarlyExit::errno(Rank::Kind, if directory { Errno::IsDirectory } else { Errno::Invalid }));
+            return Err(refused(if directory { Errno::IsDirectory } else { Errno::Invalid }));
         }
         let content = match self.whole_inline(&row)? {
             Some(bytes) => Content::Inline(bytes),
@@ -278,7 +289,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Content { attr: Box::new(row.attr), content })
     }
 
-    fn layout(&self, ino: InodeId, offset: u64) -> OpResult<ReadAnswer> {
+    fn layout(&self, ino: InodeId, offset: u64) -> Step<ReadAnswer> {
         Ok(ReadAnswer::Layout(layout(self.store, &self.inode(ino)?, offset)?))
     }
 
@@ -324,15 +335,15 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(Content::Mixed { extents, inline, more: cut })
     }
 
-    fn xattr(&self, ino: InodeId, name: &[u8]) -> OpResult<ReadAnswer> {
+    fn xattr(&self, ino: InodeId, name: &[u8]) -> Step<ReadAnswer> {
         self.inode(ino)?;
         match self.store.get(&keys::xattr(ino, name))? {
             Some(value) => Ok(ReadAnswer::Xattr(Bytes::from(value))),
-            None => Err(EarlyExit::errno(Rank::NameMissing, Errno::NoXattr)),
+            None => Err(refused(Errno::NoXattr)),
         }
     }
 
-    fn xattrs(&self, ino: InodeId) -> OpResult<ReadAnswer> {
+    fn xattrs(&self, ino: InodeId) -> Step<ReadAnswer> {
         if self.inode(ino)?.attr.xattrs == 0 {
             return Ok(ReadAnswer::Xattrs(Vec::new()));
         }
@@ -342,7 +353,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Xattrs(names.filter(|name| name != POLICY_XATTR).collect()))
     }
 
-    fn ancestors(&self, dir: InodeId) -> OpResult<ReadAnswer> {
+    fn ancestors(&self, dir: InodeId) -> Step<ReadAnswer> {
         let mut row = self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let mut chain = Vec::new();
         loop {
@@ -359,7 +370,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         }
     }
 
-    fn test_lock(&self, ino: InodeId, flock: bool, wanted: LockRow) -> OpResult<ReadAnswer> {
+    fn test_lock(&self, ino: InodeId, flock: bool, wanted: LockRow) -> Step<ReadAnswer> {
         self.inode(ino)?;
         let held: Vec<LockRow> = open_locks(self.store, &keys::locks(ino, flock))?;
         let found: Option<(SessionId, u32, _, LockRange)> =
@@ -367,12 +378,12 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Lock(found))
     }
 
-    fn usage(&self) -> OpResult<ReadAnswer> {
+    fn usage(&self) -> Step<ReadAnswer> {
         let Counters { inodes, bytes, .. } = rows::read(self.store, &keys::counters())?.unwrap_or_default();
         Ok(ReadAnswer::Usage { inodes, bytes })
     }
 
-    fn garbage(&self, limit: u32) -> OpResult<ReadAnswer> {
+    fn garbage(&self, limit: u32) -> Step<ReadAnswer> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).min(GARBAGE_MAX);
         let mut blobs = garbage_after(self.store, false, 0, limit)?.0;
         if blobs.len() < limit {
@@ -382,14 +393,14 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Garbage(blobs))
     }
 
-    fn topology(&self, known: u64) -> OpResult<ReadAnswer> {
+    fn topology(&self, known: u64) -> Step<ReadAnswer> {
         let found: Option<Topology> = rows::read(self.store, &keys::topology())?;
         Ok(ReadAnswer::Topology(found.filter(|found| found.version > known)))
     }
 
-    fn places(&self, blobs: &[BlobId]) -> OpResult<ReadAnswer> {
+    fn places(&self, blobs: &[BlobId]) -> Step<ReadAnswer> {
         if blobs.len() > BATCH_MAX {
-            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
+            return Err(refused(Errno::Malformed));
         }
         let places = |&blob: &BlobId| {
             let row = rows::read::<BlobRow, _>(self.store, &keys::blob(blob))?;
@@ -398,9 +409,9 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Places(blobs.iter().map(places).collect::<Result<_, Error>>()?))
     }
 
-    fn blobs_in_use(&self, blobs: &[BlobId]) -> OpResult<ReadAnswer> {
+    fn blobs_in_use(&self, blobs: &[BlobId]) -> Step<ReadAnswer> {
         if blobs.len() > BATCH_MAX {
-            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
+            return Err(refused(Errno::Malformed));
         }
         let (mut used, mut garbage) = (Vec::new(), Vec::new());
         for &blob in blobs {

@@ -46,8 +46,8 @@ pub(crate) fn unstamped(mut value: Vec<u8>) -> Vec<u8> {
 
 /// An encoded value's stamp; zero if it has none.
 pub(crate) fn stamp_of(value: &[u8]) -> Moment {
-    let stamp = crate::rows::keys::number_at(value, 1).filter(|_| value[0] == STAMPED_VERSION);
-    Moment(stamp.unwrap_or(0))
+    let stamp = value.strip_prefix(&[STAMPED_VERSION]).and_then(<[u8]>::first_chunk::<STAMP_BYTES>);
+    Moment(stamp.map_or(0, |stamp| u64::from_be_bytes(*stamp)))
 }
 
 /// Decodes a row's value.
