@@ -341,7 +341,7 @@ impl Core {
     }
 
     /// Lets this halted voter campaign for a few election timeouts. If it wins, it logs a [`Record::Skip`] and raises
-    /// the group to [`crate::record::SKIP_LEVEL`]. The caller must ensure that every member's program knows that level.
+    /// the group to [`crate::levels::SKIP_LEVEL`]. The caller must ensure that every member's program knows that level.
     ///
     /// **Unsafe** if another replica has executed the entry: its effect is lost, even if it was acknowledged.
     ///

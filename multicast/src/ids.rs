@@ -53,16 +53,9 @@ impl fmt::Display for Incarnation {
 
 /// A group's feature level, which determines the records that its log may hold and their effects. Every member's
 /// program must know it. It is replicated state, raised by a record, so that different program versions execute one log
-/// identically.
+/// identically. [`crate::levels`] lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Level(pub u16);
-
-impl Level {
-    /// The level of the first release.
-    pub const FIRST: Level = Level(1);
-    /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(5);
-}
 
 impl Default for Level {
     fn default() -> Self {

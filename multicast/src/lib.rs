@@ -14,6 +14,7 @@ pub mod error;
 pub mod explore;
 mod hash;
 pub mod ids;
+pub mod levels;
 mod log;
 pub mod machine;
 pub mod membership;

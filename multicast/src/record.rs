@@ -21,9 +21,6 @@ pub const RECORD_VERSION: u8 = 2;
 /// The most bytes that one encoded record may have: room for a `Finish` with the largest contributions.
 pub const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// The level from which a log may hold [`Record::Skip`].
-pub const SKIP_LEVEL: Level = Level(5);
-
 /// A place in a log together with the ballot of the entry there: equal positions mean equal logs up to there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {

@@ -1,11 +1,10 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
 
 use bytes::Bytes;
-use metadata::wire::access::{ACCESS_LEVEL, Access};
-use metadata::wire::compaction::COMPACTION_LEVEL;
-use metadata::wire::copies::{COPIES_LEVEL, CopyStatus, Places};
-use metadata::wire::history::{HISTORY_LEVEL, HistoryStatus};
-use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
+use metadata::wire::access::Access;
+use metadata::wire::copies::{CopyStatus, Places};
+use metadata::wire::history::HistoryStatus;
+use metadata::wire::op::FsOp;
 use metadata::wire::operate::{Directory, Operation};
 use metadata::wire::outcome::Outcome;
 use metadata::wire::protocol::Reply;
@@ -16,6 +15,7 @@ use metadata::wire::validate::BATCH_MAX;
 use metadata::wire::values::Topology;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
+use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, TOPOLOGY_LEVEL};
 
 use super::Client;
 use crate::errno::Errno;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::wire::op::NewNode;
-use metadata::wire::publish::{FinalAttributes, PUBLISH_LEVEL};
+use metadata::wire::publish::FinalAttributes;
 use metadata::wire::types::{Attr, InodeId};
 use multicast::ids::GroupId;
+use multicast::levels::PUBLISH_LEVEL;
 
 use super::file::{check_is_file, gone_as_stale};
 use super::paths::check_is_directory;

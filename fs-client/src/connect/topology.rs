@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::config::live::LiveConfig;
-use cluster::config::topology::{REVOCATION_LEVEL, Topology};
+use cluster::config::topology::Topology;
 use cluster::config::{Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use metadata::wire::op::{FsOp, TOPOLOGY_LEVEL};
+use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::values;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
+use multicast::levels::{REVOCATION_LEVEL, TOPOLOGY_LEVEL};
 use net::Trust;
 use tokio::time::sleep;
 

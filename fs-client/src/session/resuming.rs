@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use client_core::journal::Journals;
 use client_core::session::Session;
-use metadata::wire::journal::JOURNAL_LEVEL;
 use metadata::wire::op::FsOp;
 use multicast::ids::{GroupId, SessionId, VectorClock};
+use multicast::levels::JOURNAL_LEVEL;
 use parking_lot::Mutex;
 
 use super::Engine;

@@ -7,7 +7,8 @@
 use super::{Replicator, Role};
 use crate::core::SkipRefused;
 use crate::ids::LogIndex;
-use crate::record::{Record, SKIP_LEVEL};
+use crate::levels::SKIP_LEVEL;
+use crate::record::Record;
 use crate::time::Time;
 
 /// Election timeouts after which a request to skip lapses. What the operator has checked may not hold for longer.

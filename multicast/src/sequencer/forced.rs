@@ -13,12 +13,10 @@
 use super::exchange::answer_rejected;
 use super::peers::Peer;
 use super::{CallContext, Sequencer};
-use crate::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId};
+use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId};
+use crate::levels::DEPENDS_ON_LEVEL;
 use crate::message::{Message, UNASKED};
 use crate::record::{Record, Refusal, Rejection};
-
-/// The level from which all nodes know [`Message::DependsOn`].
-const DEPENDS_ON_LEVEL: Level = Level(5);
 
 /// Most padding entries that may be uncommitted. The other group repeats its message until the log is long enough.
 const PADDING_MAX: u64 = 16_384;

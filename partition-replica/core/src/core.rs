@@ -7,7 +7,6 @@ mod quarantine;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use metadata::wire::access::ACCESS_LEVEL;
 use metadata::wire::footprint::key_inode;
 use metadata::wire::protocol::Reply;
 use metadata::wire::types::InodeId;
@@ -15,6 +14,7 @@ use metadata::{Error, Namespace, Overlay, Store};
 use multicast::command::{Command, Key};
 use multicast::core::{Core, SessionChange};
 use multicast::ids::{CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId};
+use multicast::levels::ACCESS_LEVEL;
 use multicast::{
     Applied, Change, ChangeRefused, Decline, Entry, Event, ForceRefused, InstallRefused, Level, MemberChange,
     Membership, Message, OrderState, Time, Writes,
@@ -721,7 +721,7 @@ fn is_locked(order: &OrderState, ino: InodeId) -> bool {
 }
 
 fn needs_ticks(store: &impl Store, order: &OrderState) -> Result<bool, Error> {
-    let is_locked = |ino| order.level() >= metadata::wire::holders::HOLDERS_LEVEL && is_locked(order, ino);
+    let is_locked = |ino| order.level() >= multicast::levels::HOLDERS_LEVEL && is_locked(order, ino);
     match metadata::execute::namespace::needs_ticks(store, is_locked) {
         // Here the error would stop the node. The tick meets the same row, and halts only this replica.
         Err(Error::CorruptRow { .. }) => Ok(true),

@@ -7,11 +7,12 @@ use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use metadata::read::viewer::Viewer;
-use metadata::wire::access::{ACCESS_LEVEL, Admission, SessionOwner};
+use metadata::wire::access::{Admission, SessionOwner};
 use metadata::wire::codec;
 use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
+use multicast::levels::ACCESS_LEVEL;
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

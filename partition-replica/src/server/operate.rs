@@ -6,7 +6,7 @@ use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Op
 use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
-use multicast::record::SKIP_LEVEL;
+use multicast::levels::SKIP_LEVEL;
 
 use super::client::Ticket;
 use crate::group::mailbox::Input;

@@ -10,8 +10,8 @@ use fs_client::fs::{Compaction, Scope};
 use fs_client::{Client, Errno, Error};
 use futures::StreamExt;
 use maintenance::compactor::is_in_use;
-use metadata::wire::compaction::COMPACTION_LEVEL;
 use metadata::wire::types::{FileKind, NodeRef};
+use multicast::levels::COMPACTION_LEVEL;
 use serde::Serialize;
 
 /// Files that are looked at together. Most need one read and no more.

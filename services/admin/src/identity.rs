@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use cluster::config::Cluster;
-use cluster::config::topology::{REVOCATION_LEVEL, Topology};
+use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
+use multicast::levels::REVOCATION_LEVEL;
 use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
 use serde_json::{Value, json};

@@ -18,11 +18,12 @@ use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
 use metadata::check::survey::Survey;
 use metadata::check::{ScanFact, SpillStore};
-use metadata::wire::copies::{COPIES_LEVEL, Places, StoredBlob, TASKS_MAX};
+use metadata::wire::copies::{Places, StoredBlob, TASKS_MAX};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
+use multicast::levels::COPIES_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use crate::spill::Spill;

@@ -7,7 +7,6 @@ use metadata::read::answer::orphans_held;
 use metadata::rows::holders::undecided;
 use metadata::rows::left_for_later;
 use metadata::wire::footprint::key_inode;
-use metadata::wire::holders::HOLDERS_LEVEL;
 use metadata::wire::op::{FsOp, LockKind, LockRange};
 use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::publish::Publish;
@@ -15,6 +14,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::types::InodeId;
 use multicast::OrderState;
 use multicast::ids::{CommandId, SessionId};
+use multicast::levels::HOLDERS_LEVEL;
 
 use super::ledger::Execution;
 

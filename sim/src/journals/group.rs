@@ -14,6 +14,7 @@ use metadata::wire::types::TimeNs;
 use metadata::{MemStore, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, SessionId, Timestamp, VectorClock};
+use multicast::levels::JOURNAL_LEVEL;
 use multicast::record::Contribution;
 use multicast::{Applied, Change, Context, Contributions, LockedKeys, Machine, OrderState, Record};
 
@@ -64,7 +65,7 @@ impl Planted<'_, '_> {
     fn context<'c>(&self, context: &Context<'c>, command: &Command) -> Context<'c> {
         let is_batch = matches!(decode_op(&command.payload), Ok(FsOp::Batch(_)));
         match self.bug {
-            Some(JournalBug::IgnoreLeases) if !is_batch => Context { level: Level(2), ..*context },
+            Some(JournalBug::IgnoreLeases) if !is_batch => Context { level: Level(JOURNAL_LEVEL.0 - 1), ..*context },
             Some(JournalBug::GrantBesidePrepared) => Context { locked: LockedKeys::default(), ..*context },
             _ => *context,
         }

@@ -1,10 +1,11 @@
 //! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
 
-use metadata::wire::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
+use metadata::wire::history::{CatalogChange, HistoryStatus};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
+use multicast::levels::HISTORY_LEVEL;
 
 use super::{Application, TRIES_MAX};
 

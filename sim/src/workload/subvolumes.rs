@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::subvolume::{Amount, Label, LedgerChange, Quota, Rebalance, SUBVOLUME_LEVEL};
+use metadata::wire::subvolume::{Amount, Label, LedgerChange, Quota, Rebalance};
 use metadata::wire::types::NodeRef;
 use multicast::ids::GroupId;
+use multicast::levels::SUBVOLUME_LEVEL;
 
 use super::Application;
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use datastore::{BucketConfig, KeyId};
-use metadata::wire::access::ACCESS_LEVEL;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
+use multicast::levels::ACCESS_LEVEL;
 use toml::Spanned;
 
 use super::error::Source;

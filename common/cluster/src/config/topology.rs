@@ -18,8 +18,6 @@ use super::{Access, Cluster, Group, Node, Placement, Region, Volume, located, pl
 
 /// The copy in a node's data directory, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
-/// From this level on the topology has revocations and removed cache nodes, and older programs may not change it.
-pub const REVOCATION_LEVEL: Level = Level(5);
 /// Room for 6,000 serial numbers. The rest of the document must stay changeable however many are revoked.
 const REVOKED_BYTES_MAX: usize = TOPOLOGY_BYTES_MAX / 2;
 

@@ -59,7 +59,7 @@ pub fn candidates<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, E
     })
 }
 
-/// The files of many short pieces, from an inode number on. Finds those that were written below [`COMPACTION_LEVEL`](crate::wire::compaction::COMPACTION_LEVEL).
+/// The files of many short pieces, from an inode number on. Finds those that were written below [`COMPACTION_LEVEL`](multicast::levels::COMPACTION_LEVEL).
 pub fn fragmented<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, Error> {
     page(store, keys::INODE, from, |ino, key, value| {
         let row: InodeRow = rows::decode(key, value)?;

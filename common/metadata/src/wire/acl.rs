@@ -3,12 +3,7 @@
 //! The kernel of each mount enforces them. The file system's duties are done here, atomically with the operation: mode
 //! bits and ACL agree after either changes, and a new inode inherits its directory's default ACL.
 
-use multicast::Level;
-
 use crate::wire::outcome::Errno;
-
-/// From this level on, groups keep ACLs and modes consistent.
-pub const ACL_LEVEL: Level = Level(2);
 
 /// The xattr name of an inode's access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";

@@ -6,7 +6,6 @@
 //!
 //! Writes note in a [`Candidate`](crate::rows::compaction::Candidate) row that their file may need this. Those rows are hints, except for the count of tails.
 
-use multicast::ids::Level;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -14,8 +13,6 @@ use crate::wire::copies::StoredBlob;
 use crate::wire::types::{BlobId, NodeRef};
 use crate::wire::values::Source;
 
-/// Groups know tails, candidates and rewrites from this level on.
-pub const COMPACTION_LEVEL: Level = Level(5);
 /// Most inline bytes of a file with tails. No volume's inline limit is higher, so moves and released mounts cope.
 pub const TAIL_BYTES_MAX: u32 = 64 << 10;
 /// Most inline rows of a file with tails.

@@ -8,15 +8,12 @@
 //! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy
 //! that is made twice does no harm.
 
-use multicast::ids::Level;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::row_codec;
 use crate::wire::types::{BlobId, BlobRange, InodeId, TimeNs};
 
-/// Groups keep copies from this level on.
-pub const COPIES_LEVEL: Level = Level(4);
 /// Most regions of a policy.
 pub const REGIONS_MAX: usize = 64;
 /// Most tasks of one claim, and most reports of one update.

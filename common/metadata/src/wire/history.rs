@@ -1,14 +1,12 @@
 //! The settings, snapshots and listed changes of [history](crate::rows::history).
 
 use bytes::Bytes;
+use multicast::Moment;
 use multicast::ids::GroupId;
-use multicast::{Level, Moment};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::types::{InodeId, TimeNs};
 
-/// Groups keep history from this level on.
-pub const HISTORY_LEVEL: Level = Level(5);
 /// Most snapshots.
 pub const SNAPSHOTS_MAX: usize = 4096;
 /// Longest name of a snapshot, in bytes.

@@ -1,6 +1,6 @@
 //! Who holds a removed inode.
 //!
-//! Opening a file asks no group, so a group does not know who has it open. Below [`HOLDERS_LEVEL`] every session
+//! Opening a file asks no group, so a group does not know who has it open. Below [`HOLDERS_LEVEL`](multicast::levels::HOLDERS_LEVEL) every session
 //! therefore holds every removed inode, and releases it with an update. From that level on:
 //!
 //! 1. A removal leaves the inode *undecided*.
@@ -10,14 +10,10 @@
 //!
 //! A session that sends no holding in time, because it is cut off or of an older release, becomes a holder of all.
 
-use multicast::ids::{Level, LogIndex, SessionId};
+use multicast::ids::{LogIndex, SessionId};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::types::InodeId;
-
-/// From this level on, the primary decides who holds a removed inode, and work without a footprint leaves the inodes of
-/// prepared commands alone.
-pub const HOLDERS_LEVEL: Level = Level(5);
 
 /// A primary's finding on who holds some undecided inodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use multicast::ids::{GroupId, Level, LogIndex};
+use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
@@ -16,10 +16,6 @@ use crate::wire::outcome::OpError;
 use crate::wire::read::ReadOp;
 use crate::wire::types::{InodeId, NodeRef, TimeNs};
 
-/// Groups have journals from this level on.
-pub const JOURNAL_LEVEL: Level = Level(3);
-/// From this level on a group honours [`LeaseRequest::RENEWAL`].
-pub const RENEWAL_LEVEL: Level = Level(5);
 /// Most entries of one batch. Other clients wait while it executes.
 pub const ENTRIES_MAX: usize = 512;
 /// Most requests for leases in one batch.
@@ -64,7 +60,7 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// The holder cannot commit until its bucket has room, and a revocation would lose closed files. The recalls so far
-    /// do not count against it. Below [`RENEWAL_LEVEL`] this is a request for nothing.
+    /// do not count against it. Below [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for nothing.
     pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
 
     /// Lets the batch's other requests have inodes of subvolumes. The copy of an older mount would accept renames across

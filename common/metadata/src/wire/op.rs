@@ -2,15 +2,19 @@
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
+use multicast::levels::{
+    ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, NAMELESS_LEVEL,
+    NEXT_ERA_LEVEL, PUBLISH_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
+};
 use serde::{Deserialize, Serialize};
 
-use crate::wire::access::{ACCESS_LEVEL, AccessChange};
-use crate::wire::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
-use crate::wire::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
-use crate::wire::history::{CatalogChange, HISTORY_LEVEL, Retention};
-use crate::wire::journal::{Batch, JOURNAL_LEVEL};
-use crate::wire::publish::{PUBLISH_LEVEL, Publish};
-use crate::wire::subvolume::{Label, LedgerChange, SUBVOLUME_LEVEL, ShareChange};
+use crate::wire::access::AccessChange;
+use crate::wire::compaction::{Rewrite, Wear};
+use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, StoredBlob};
+use crate::wire::history::{CatalogChange, Retention};
+use crate::wire::journal::Batch;
+use crate::wire::publish::Publish;
+use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
 use crate::wire::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
 /// The kind of a new inode, with its kind-specific data.
@@ -225,12 +229,6 @@ pub struct LockRange {
 /// A flag in a new inode's mode: the umask was not applied, because the directory has a default ACL. If it has none
 /// when the update executes, the outcome is `Stale`.
 pub const UNMASKED: u16 = 0o10000;
-
-/// The global group stores the topology from this level on.
-pub const TOPOLOGY_LEVEL: Level = Level(2);
-
-/// Groups know [`FsOp::WriteAndSet`] from this level on.
-pub const WRITE_AND_SET_LEVEL: Level = Level(3);
 
 /// An update. The enclosing command identifies the session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -580,11 +578,11 @@ impl FsOp {
             FsOp::Publish(_) => PUBLISH_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
-            FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }
-            | FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
-            | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. }
-            | FsOp::CreateNameless { .. }
-            | FsOp::Accessed { .. } => Level(2),
+            FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => WHITEOUT_LEVEL,
+            FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
+            | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. } => NEXT_ERA_LEVEL,
+            FsOp::CreateNameless { .. } => NAMELESS_LEVEL,
+            FsOp::Accessed { .. } => ATIME_LEVEL,
             FsOp::SetTopology { .. } => TOPOLOGY_LEVEL,
             FsOp::Create { .. }
             | FsOp::Link { .. }

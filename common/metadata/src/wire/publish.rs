@@ -1,14 +1,10 @@
 //! Whole files under conditions, and names in their order: what the S3 gateway and bulk copies need.
 
 use bytes::Bytes;
-use multicast::ids::Level;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::op::{Change, SetAttr};
 use crate::wire::types::{Attr, Dirent, NodeRef};
-
-/// Groups know [`Publish`] and [`crate::wire::read::ReadOp::Sorted`] from this level on.
-pub const PUBLISH_LEVEL: Level = Level(5);
 
 /// A page of [`SortedEntry`] ends when its xattrs have reached this size.
 pub const PAGE_XATTR_BYTES: usize = 512 << 10;

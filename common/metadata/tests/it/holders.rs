@@ -7,7 +7,7 @@ use metadata::rows::holders::undecided;
 use metadata::rows::left_for_later;
 use metadata::wire::codec::{decode_outcome, encode_decision};
 use metadata::wire::footprint::key_inode;
-use metadata::wire::holders::{Decision, HOLDERS_LEVEL};
+use metadata::wire::holders::Decision;
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::Outcome;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -15,6 +15,7 @@ use metadata::wire::types::{Attr, NodeRef};
 use metadata::{Changes, Namespace, Overlay};
 use multicast::command::Command;
 use multicast::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
+use multicast::levels::HOLDERS_LEVEL;
 use multicast::record::{Contribution, Refusal, Rejection};
 use multicast::{OrderState, Record};
 

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
-use multicast::Level;
 use multicast::ids::GroupId;
+use multicast::levels::ATIME_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -84,7 +84,7 @@ pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
             for (home, files) in files {
                 // Access times are not worth waiting for a cut region, or registering a session.
                 let is_there = fs.volume.is_session_open(home) && fs.volume.is_within_reach(home);
-                if !is_there || fs.volume.level(home) < Level(2) {
+                if !is_there || fs.volume.level(home) < ATIME_LEVEL {
                     continue;
                 }
                 let (fs, op) = (fs.clone(), FsOp::Accessed { home, files: files.into_iter().collect() });

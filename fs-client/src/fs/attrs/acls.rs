@@ -2,9 +2,10 @@
 //! directory has no default ACL, and clears the set-group-id bit where chmod(2) would.
 
 use bytes::Bytes;
-use metadata::wire::acl::{self, ACL_LEVEL};
+use metadata::wire::acl;
 use metadata::wire::op::{NewNode, SetAttr, UNMASKED};
 use metadata::wire::types::{Attr, NodeRef};
+use multicast::levels::ACL_LEVEL;
 
 use super::Attrs;
 use crate::errno::Errno;

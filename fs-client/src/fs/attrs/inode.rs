@@ -9,7 +9,7 @@ use metadata::wire::op::{FsOp, SetAttr, SetTime, XattrCondition};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef, TimeNs};
-use multicast::Level;
+use multicast::levels::NEXT_ERA_LEVEL;
 
 use super::Attrs;
 use super::changed_files::ChangedFiles;
@@ -182,7 +182,7 @@ impl<'a> Attrs<'a> {
             loop {
                 let node = facts.at_home(node);
                 let mut set = set.clone();
-                if self.fs.volume.level(node.home) < Level(2) {
+                if self.fs.volume.level(node.home) < NEXT_ERA_LEVEL {
                     // Clamp times that are too late for the group's format.
                     for time in [&mut set.atime, &mut set.mtime].into_iter().flatten() {
                         if let SetTime::Next(_) = time {

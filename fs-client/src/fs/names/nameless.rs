@@ -6,7 +6,7 @@ use std::sync::Arc;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
-use multicast::Level;
+use multicast::levels::NAMELESS_LEVEL;
 
 use super::Names;
 use super::entries::gone;
@@ -46,7 +46,7 @@ impl Names<'_> {
         loop {
             let parent = facts.at_home(dir);
             self.fs.ensure_session(parent.home).await;
-            if self.fs.volume.level(parent.home) < Level(2) {
+            if self.fs.volume.level(parent.home) < NAMELESS_LEVEL {
                 return Err(Errno::EOPNOTSUPP);
             }
             let mode = self.fs.attrs().mode_in(parent, entry).await.map_err(gone)?;

@@ -10,13 +10,14 @@ use client_core::compaction::{self, Batch, PIECES_MAX, Regions, Scope};
 use datastore::{BlobStore, Region};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
-use metadata::wire::compaction::{COMPACTION_LEVEL, Layout, Rewrite};
+use metadata::wire::compaction::{Layout, Rewrite};
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::NodeRef;
 use metadata::wire::values::Source;
+use multicast::levels::COMPACTION_LEVEL;
 
 use super::Writes;
 use crate::blob_ids;

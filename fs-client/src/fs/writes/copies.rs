@@ -13,14 +13,13 @@ use bytes::Bytes;
 use datastore::{BlobStore, Fallback, Region};
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
-use metadata::wire::copies::{
-    COPIES_LEVEL, CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX,
-};
+use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::GroupId;
+use multicast::levels::COPIES_LEVEL;
 
 use super::Writes;
 use crate::blob_ids;

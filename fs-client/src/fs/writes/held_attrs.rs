@@ -4,8 +4,9 @@
 use std::sync::atomic::Ordering;
 
 use metadata::wire::acl;
-use metadata::wire::op::{Change, FsOp, SetAttr, SetTime, WRITE_AND_SET_LEVEL};
+use metadata::wire::op::{Change, FsOp, SetAttr, SetTime};
 use metadata::wire::types::{Attr, NodeRef};
+use multicast::levels::WRITE_AND_SET_LEVEL;
 
 use super::Writes;
 use super::state::Delivery;

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use client_core::compaction::Scope;
-use metadata::wire::compaction::{COMPACTION_LEVEL, TAIL_BYTES_MAX, TAIL_ROWS_MAX};
+use metadata::wire::compaction::{TAIL_BYTES_MAX, TAIL_ROWS_MAX};
+use multicast::levels::COMPACTION_LEVEL;
 
 use super::Writes;
 use super::compaction::Compaction;

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use metadata::wire::history::{Bookmark, HISTORY_LEVEL, Snapshot};
+use metadata::wire::history::{Bookmark, Snapshot};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{self, Done, OpError, Outcome};
 use metadata::wire::publish::SortedEntry;
@@ -19,6 +19,7 @@ use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use metadata::wire::values::COOKIE_RESERVED_MAX;
 use multicast::Moment;
 use multicast::ids::GroupId;
+use multicast::levels::HISTORY_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

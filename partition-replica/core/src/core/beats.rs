@@ -2,8 +2,8 @@
 //! A group whose timestamps are far ahead needs them too, for its [file times](metadata::execute::file_time).
 
 use metadata::execute::file_time::LEAD_NS_MAX;
-use metadata::wire::history::HISTORY_LEVEL;
 use multicast::Time;
+use multicast::levels::HISTORY_LEVEL;
 
 use super::ReplicaCore;
 use crate::client::Ticket;

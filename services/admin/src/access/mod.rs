@@ -12,9 +12,10 @@ use fs_client::connect::cache_ring::Member;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
-use metadata::wire::access::{ACCESS_LEVEL, Access, AccessChange, Secret};
+use metadata::wire::access::{Access, AccessChange, Secret};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
+use multicast::levels::ACCESS_LEVEL;
 use partition_replica::NodeStatus;
 use tokio::time::{sleep, timeout};
 

@@ -21,9 +21,9 @@ use maintenance::backup::SEGMENT_INTERVAL;
 use maintenance::backup::archive::{Archive, bucket_failure};
 use maintenance::backup::names::Lineage;
 use metadata::rows::store::{BatchStore, Overlay};
-use metadata::wire::history::HISTORY_LEVEL;
 use multicast::OrderState;
 use multicast::ids::{GroupId, Level};
+use multicast::levels::HISTORY_LEVEL;
 use tokio::time::{Instant, sleep_until};
 
 use super::STATUS_TIMEOUT;

@@ -7,9 +7,10 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::members::Members;
 use fs_client::{Client, connect};
-use metadata::wire::copies::{COPIES_LEVEL, InodePolicy};
+use metadata::wire::copies::InodePolicy;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
+use multicast::levels::COPIES_LEVEL;
 use parking_lot::Mutex;
 
 use super::{GroupPolicy, copies, set_policy};

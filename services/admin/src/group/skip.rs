@@ -7,7 +7,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ids::{LogIndex, ReplicaId};
-use multicast::record::SKIP_LEVEL;
+use multicast::levels::SKIP_LEVEL;
 use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};
 use tokio::time::Instant;
 

@@ -15,9 +15,10 @@ use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
 use maintenance::retention;
-use metadata::wire::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
+use metadata::wire::history::{CatalogChange, HistoryStatus, Period, Retention};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
+use multicast::levels::HISTORY_LEVEL;
 use serde::Serialize;
 
 /// The shortest window, which a snapshot's moment must not leave while its command runs.

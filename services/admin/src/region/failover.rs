@@ -10,8 +10,8 @@ use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::wire::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
+use multicast::levels::COPIES_LEVEL;
 use partition_replica::status::ReplicaRole;
 use serde_json::{Value, json};
 

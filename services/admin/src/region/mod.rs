@@ -15,8 +15,8 @@ use std::time::Duration;
 use cluster::config::{self, Access, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::BucketConfig;
-use metadata::wire::copies::COPIES_LEVEL;
 use multicast::Level;
+use multicast::levels::COPIES_LEVEL;
 
 /// Time for mounts to notice a change of their region, and to flush.
 const GRACE: Duration = Duration::from_secs(15);

@@ -4,8 +4,8 @@ use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::wire::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
+use multicast::levels::COPIES_LEVEL;
 
 use super::{GRACE, fate_of, risk};
 use crate::data;

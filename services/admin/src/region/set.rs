@@ -14,16 +14,14 @@ use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::scrub::{Findings, Scrub};
 use metadata::wire::types::BlobId;
-use multicast::Level;
 use multicast::ids::GroupId;
+use multicast::levels::REPLACEMENT_LEVEL;
 
 use super::rescue::rescue;
 use super::{GRACE, base, check_access, chosen_bucket, fate_of, risk, shown};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
 
-/// Older nodes would keep using the old bucket.
-const REPLACEMENT_LEVEL: Level = Level(5);
 /// Nodes poll the topology every second, and refuse or accept a region's writes by what they last saw.
 const POLL_WAIT: Duration = Duration::from_secs(2);
 

@@ -18,8 +18,9 @@ use futures::{StreamExt, TryStreamExt};
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota, SUBVOLUME_LEVEL};
+use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota};
 use metadata::wire::types::{InodeId, NodeRef};
+use multicast::levels::SUBVOLUME_LEVEL;
 use serde::Serialize;
 
 /// A listing goes without a group that takes longer for one answer.

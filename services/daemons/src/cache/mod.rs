@@ -13,7 +13,7 @@ use fs_client::Client;
 use fs_client::connect::cache_protocol::{Reply, Request, Usage};
 use fs_client::connect::cache_ring::Member;
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::wire::copies::COPIES_LEVEL;
+use multicast::levels::COPIES_LEVEL;
 use net::{ClusterCa, Role};
 
 pub use server::{Plan, run};

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 
 use multicast::ids::SessionId;
+use multicast::levels::RENEWAL_LEVEL;
 
 use crate::error::Error;
 use crate::execute::namespace::{Namespace, Surroundings};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, JournalRow, keys};
 use crate::wire::codec;
-use crate::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest, Numbers, RENEWAL_LEVEL};
+use crate::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest, Numbers};
 use crate::wire::op::FsOp;
 use crate::wire::outcome::{Errno, OpError, Outcome};
 use crate::wire::subvolume::Amount;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use multicast::ids::{GroupId, Level};
+use multicast::ids::GroupId;
+use multicast::levels::ABSENCE_LEVEL;
 
 use super::copies::Reference;
 use crate::error::Error;
@@ -17,9 +18,6 @@ use crate::wire::outcome::Errno;
 use crate::wire::subvolume::Amount;
 use crate::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{ExtentRow, InodeRow, Source};
-
-/// From this level on, a group checks that it does not have an arriving inode.
-const ABSENCE_LEVEL: Level = Level(5);
 
 /// Most extents of a file that moves at once.
 pub const MOVE_EXTENTS_MAX: u64 = 1024;

@@ -1,5 +1,7 @@
 //! Keeps the rows of [compaction](crate::wire::compaction), and executes rewrites.
 
+use multicast::levels::COMPACTION_LEVEL;
+
 use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -8,9 +10,7 @@ use crate::rows::compaction::{self, Candidate, is_busy, regions};
 use crate::rows::pieces::{Piece, pieces_from};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, BlobRow, keys};
-use crate::wire::compaction::{
-    COMPACTION_LEVEL, Found, GROUP_TAIL_BYTES_MAX, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear,
-};
+use crate::wire::compaction::{Found, GROUP_TAIL_BYTES_MAX, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
 use crate::wire::outcome::Done;
 use crate::wire::types::{BlobRange, InodeId};
 use crate::wire::values::{ExtentRow, InodeRow, Source};

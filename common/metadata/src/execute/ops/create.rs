@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, SessionId};
+use multicast::levels::{ACL_LEVEL, COPIES_LEVEL};
 
 use super::xattr::stored_bytes;
 use crate::error::Error;
@@ -9,10 +10,10 @@ use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
-use crate::wire::acl::{self, ACL_LEVEL, Acl, InheritedAcls};
+use crate::wire::acl::{self, Acl, InheritedAcls};
 use crate::wire::birth::{Birth, BirthShard};
 use crate::wire::contribution::{Contribution, Inherited, ParentFacts, Rank};
-use crate::wire::copies::{COPIES_LEVEL, InodePolicy, POLICY_XATTR};
+use crate::wire::copies::{InodePolicy, POLICY_XATTR};
 use crate::wire::op::{FsOp, NewNode, UNMASKED};
 use crate::wire::outcome::{Done, Errno, Fact};
 use crate::wire::publish::NewContent;

@@ -87,7 +87,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(attr)
     }
 
-    /// Below [`crate::wire::holders::HOLDERS_LEVEL`], the end of its session deletes a nameless file even under a prepared
+    /// Below [`multicast::levels::HOLDERS_LEVEL`], the end of its session deletes a nameless file even under a prepared
     /// link. The other group creates the name regardless, so the inode must exist. Its contents are gone: it comes back
     /// empty and without permissions, so that programs notice.
     fn restore_empty(&mut self, linked: &Attr) -> Result<(), Error> {

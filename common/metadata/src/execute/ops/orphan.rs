@@ -4,6 +4,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use multicast::LockedKeys;
 use multicast::ids::SessionId;
+use multicast::levels::HOLDERS_LEVEL;
 
 use super::content::FileEdit;
 use crate::error::Error;
@@ -14,7 +15,7 @@ use crate::rows::store::StoreMut;
 use crate::rows::{self, DeferredDelete, LockRow, Undecided, keys};
 use crate::wire::access::Scope;
 use crate::wire::footprint::{key_home, key_inode, key_locks};
-use crate::wire::holders::{Decision, HOLDERS_LEVEL};
+use crate::wire::holders::Decision;
 use crate::wire::outcome::Done;
 use crate::wire::subvolume::Amount;
 use crate::wire::types::{FileKind, InodeId};

@@ -1,6 +1,7 @@
 //! rename(2) and renameat2(2).
 
-use multicast::ids::{GroupId, Level, SessionId};
+use multicast::ids::{GroupId, SessionId};
+use multicast::levels::REPARENT_LEVEL;
 
 use super::entry::stale_name;
 use super::link::unlinked;
@@ -339,7 +340,7 @@ impl<S: StoreMut> Namespace<S> {
         // rename within one parent must not write `parent`: it has locked the name but not the parent key, so a later
         // rename may already have moved the directory.
         let mut row = self.owned_inode(node.ino)?;
-        if reparents || agreement.level < Level(2) {
+        if reparents || agreement.level < REPARENT_LEVEL {
             row.attr.parent = attr.parent;
         }
         self.touch(agreement.time).changed(&mut row.attr);

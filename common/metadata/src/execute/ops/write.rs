@@ -1,5 +1,7 @@
 //! New content: write(2), fallocate(2), copy_file_range(2).
 
+use multicast::levels::ACCESS_LEVEL;
+
 use super::content::FileEdit;
 use super::setattr::{kill_privileges, require_file};
 use crate::execute::namespace::Namespace;
@@ -7,7 +9,6 @@ use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::pieces::pieces_from;
 use crate::rows::store::StoreMut;
 use crate::rows::{BlobRow, keys};
-use crate::wire::access::ACCESS_LEVEL;
 use crate::wire::contribution::Rank;
 use crate::wire::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::wire::outcome::{Done, Errno, Fact};

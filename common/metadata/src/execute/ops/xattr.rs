@@ -1,13 +1,14 @@
 //! setxattr(2), removexattr(2).
 
 use bytes::Bytes;
+use multicast::levels::ACL_LEVEL;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::keys;
 use crate::rows::store::StoreMut;
-use crate::wire::acl::{self, ACL_LEVEL, Acl};
+use crate::wire::acl::{self, Acl};
 use crate::wire::contribution::Rank;
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::{Done, Errno};

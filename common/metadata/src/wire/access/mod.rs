@@ -14,7 +14,6 @@ mod owner;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use multicast::ids::Level;
 use serde::{Deserialize, Serialize};
 
 pub use admission::{Admission, Denial, Introduction, Refusal, Voucher, Welcome};
@@ -24,8 +23,6 @@ pub use owner::{Scope, SessionOwner};
 use crate::wire::subvolume::Label;
 use crate::wire::types::TimeNs;
 
-/// Groups have tenants, encrypted subvolumes and the owners of sessions from this level on.
-pub const ACCESS_LEVEL: Level = Level(5);
 /// The longest encoded access document.
 pub const ACCESS_BYTES_MAX: usize = 512 << 10;
 /// The longest name of a machine.

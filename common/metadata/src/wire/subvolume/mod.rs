@@ -13,7 +13,7 @@ mod rebalance;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use multicast::ids::{GroupId, Level};
+use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
 pub use amount::{Amount, Quota};
@@ -22,8 +22,6 @@ pub use rebalance::Rebalance;
 use crate::wire::op::{Change, FsOp, RenameMode};
 use crate::wire::types::{Attr, InodeId, NodeRef};
 
-/// Groups have subvolumes from this level on.
-pub const SUBVOLUME_LEVEL: Level = Level(5);
 /// Most accounts in one answer.
 pub const ACCOUNTS_MAX: usize = 256;
 /// The most that a journal's uncommitted entries add to subvolumes. They cannot be refused, so a group with less room

@@ -1,0 +1,72 @@
+//! What each [`Level`] adds. The table is in this crate, the lowest that needs it, although most entries concern the
+//! crates above.
+//!
+//! Levels 1 to 5 are released and frozen: a change to what one of them does would make replicas diverge. All that is
+//! new until the next release shares level 6. Its first entry also raises [`Level::NEWEST`], and with it the newest
+//! dialect and the newest format of node data.
+
+use crate::ids::Level;
+
+impl Level {
+    /// The level of the first release, commit 9ab002d.
+    pub const FIRST: Level = Level(1);
+    /// The highest level that this program knows.
+    pub const NEWEST: Level = Level(5);
+}
+
+// Level 2, released by commit 6f1e936.
+
+/// The global group stores the topology.
+pub const TOPOLOGY_LEVEL: Level = Level(2);
+/// Groups keep ACLs and modes consistent.
+pub const ACL_LEVEL: Level = Level(2);
+/// Files can be created without a name (`O_TMPFILE`).
+pub const NAMELESS_LEVEL: Level = Level(2);
+/// A rename can leave a whiteout.
+pub const WHITEOUT_LEVEL: Level = Level(2);
+/// Mounts report access times.
+pub const ATIME_LEVEL: Level = Level(2);
+/// File times can lie in the next era, 2^64 ns later.
+pub const NEXT_ERA_LEVEL: Level = Level(2);
+/// A rename within one parent no longer writes a directory's `parent`, which could undo a later move.
+pub const REPARENT_LEVEL: Level = Level(2);
+
+// Level 3, released by commit 6f1e936.
+
+/// Journals and their leases.
+pub const JOURNAL_LEVEL: Level = Level(3);
+/// One update writes a file's data and sets its attributes.
+pub const WRITE_AND_SET_LEVEL: Level = Level(3);
+
+// Level 4, released by commit 6f1e936.
+
+/// Data policies and copies of blobs, and with them scrubs, mirrors, cache nodes and failover.
+pub const COPIES_LEVEL: Level = Level(4);
+
+// Level 5, released by commit 6f4ab90.
+
+/// A log may hold [`Record::Skip`](crate::Record::Skip).
+pub const SKIP_LEVEL: Level = Level(5);
+/// All nodes know [`Message::DependsOn`](crate::Message::DependsOn).
+pub const DEPENDS_ON_LEVEL: Level = Level(5);
+/// The primary decides who holds a removed inode, and work without a footprint leaves the inodes of prepared commands
+/// alone.
+pub const HOLDERS_LEVEL: Level = Level(5);
+/// A journal keeps its leases while a full bucket prevents it from committing.
+pub const RENEWAL_LEVEL: Level = Level(5);
+/// A group checks that it does not have an arriving inode.
+pub const ABSENCE_LEVEL: Level = Level(5);
+/// The topology has revocations and removed cache nodes, and older programs may not change it.
+pub const REVOCATION_LEVEL: Level = Level(5);
+/// A region's bucket can be replaced. Older nodes would keep using the old one.
+pub const REPLACEMENT_LEVEL: Level = Level(5);
+/// Tails, candidates for compaction, and rewrites.
+pub const COMPACTION_LEVEL: Level = Level(5);
+/// Beats, and with them history, snapshots, diffs, the backup and file times that recover from a wrong clock.
+pub const HISTORY_LEVEL: Level = Level(5);
+/// Subvolumes and quotas.
+pub const SUBVOLUME_LEVEL: Level = Level(5);
+/// Whole files under conditions, and listings in the order of their names.
+pub const PUBLISH_LEVEL: Level = Level(5);
+/// Tenants, encrypted subvolumes and the owners of sessions.
+pub const ACCESS_LEVEL: Level = Level(5);
