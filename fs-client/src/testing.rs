@@ -78,7 +78,7 @@ pub enum Fate {
 }
 
 struct State {
-    groups: BTreeMap<GroupId, (Namespace<MemStore>, u64)>,
+    groups: BTreeMap<GroupId, (MemStore, u64)>,
     clients: Vec<(SessionId, Arc<Cache>, Arc<OrphanBox>, Streams)>,
     replies: BTreeMap<CommandId, (GroupId, LogIndex, Outcome)>,
     now: i64,
@@ -104,7 +104,7 @@ impl MemCluster {
         let groups = (0..groups).map(|number| {
             let (group, mut store) = (GroupId(number), MemStore::new());
             genesis(&mut store, group, &seed).unwrap();
-            (group, (Namespace::open(group, store).unwrap(), 0))
+            (group, (store, 0))
         });
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         let (clients, replies) = (Vec::new(), BTreeMap::new());
@@ -179,8 +179,8 @@ impl MemCluster {
         });
         let orphans = Arc::new(OrphanBox::default());
         let mut streams = Streams::new();
-        for (&group, (namespace, index)) in &mut state.groups {
-            namespace.session_opened(session);
+        for (&group, (store, index)) in &mut state.groups {
+            Namespace::open(group, store).unwrap().session_opened(session);
             streams.insert(group, cache.begin_stream(group, LogIndex(*index)));
         }
         state.clients.push((session, cache.clone(), orphans.clone(), streams.clone()));
@@ -224,13 +224,14 @@ impl State {
         let mut contributions = multicast::Contributions::new();
         if command.is_multi_group() {
             for group in command.groups() {
-                let (namespace, _) = self.groups.get_mut(&group).unwrap();
-                contributions.insert(group, namespace.contribute(&command));
+                let (store, _) = self.groups.get_mut(&group).unwrap();
+                contributions.insert(group, Namespace::open(group, store).unwrap().contribute(&command));
             }
         }
         let mut answer = None;
         for group in command.groups() {
-            let (namespace, index) = self.groups.get_mut(&group).unwrap();
+            let (store, index) = self.groups.get_mut(&group).unwrap();
+            let mut namespace = Namespace::open(group, store).unwrap();
             *index += 1;
             let bytes = namespace.execute(TimeNs(self.now), &command, &contributions);
             namespace.decide_without_holdings();
@@ -337,8 +338,8 @@ impl Volume for MemVolume {
                 return Err(Error::Timeout { group, elapsed_ms: 0, why: "nobody answers".into() });
             }
             let state = self.cluster.state.lock();
-            let Some((namespace, index)) = state.groups.get(&group) else { return Err(Errno::EIO.into()) };
-            let result = read(namespace.store(), group, &op).unwrap();
+            let Some((store, index)) = state.groups.get(&group) else { return Err(Errno::EIO.into()) };
+            let result = read(store, group, &op).unwrap();
             let question = fill::Question { group, op: &op, asked: LogIndex(*index) };
             fill::read(&self.cache, self.streams[&group], &question, &result, LogIndex(*index));
             self.progress.see(group, LogIndex(*index));

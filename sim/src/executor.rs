@@ -2,10 +2,10 @@
 
 use ::replica::Apply;
 use bytes::Bytes;
+use metadata::Namespace;
 use metadata::wire::codec;
 use metadata::wire::op::{FsOp, LockKind};
 use metadata::wire::subvolume::Quota;
-use metadata::{Namespace, Overlay, Store, StoreMut};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId};
 use multicast::{Applied, Context, Contributions, Core, LockedKeys, Machine, Moment, Time};
@@ -37,12 +37,7 @@ pub struct RecordingApplier<'a> {
 }
 
 impl Apply for RecordingApplier<'_> {
-    fn apply_next<B: Store>(
-        &mut self,
-        core: &mut Core,
-        now: Time,
-        namespace: &mut Namespace<Overlay<'_, B>>,
-    ) -> Option<Applied> {
+    fn apply_next(&mut self, core: &mut Core, now: Time, namespace: &mut Namespace<'_>) -> Option<Applied> {
         namespace.set_step_rows(STEP_ROWS);
         let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
         let mut executor =
@@ -83,8 +78,8 @@ impl Apply for RecordingApplier<'_> {
 }
 
 /// The machine of one replica.
-struct Executor<'a, S> {
-    namespace: &'a mut Namespace<S>,
+struct Executor<'a, 's> {
+    namespace: &'a mut Namespace<'s>,
     own_time: Time,
     bug: Option<Bug>,
     odd: bool,
@@ -94,7 +89,7 @@ struct Executor<'a, S> {
     moment: Moment,
 }
 
-impl<S: StoreMut> Executor<'_, S> {
+impl Executor<'_, '_> {
     /// Restores the keys that a planted bug stripped from a command, because the namespace checks them.
     fn restored(&self, command: &Command) -> Command {
         let mut command = command.clone();
@@ -138,7 +133,7 @@ impl<S: StoreMut> Executor<'_, S> {
     }
 }
 
-impl<S: StoreMut> Machine for Executor<'_, S> {
+impl Machine for Executor<'_, '_> {
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
         Machine::contribute(self.namespace, context, &self.restored(command))
     }
@@ -194,10 +189,10 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use metadata::MemStore;
     use metadata::rows::genesis::{Genesis, genesis};
     use metadata::wire::op::NewNode;
     use metadata::wire::types::TimeNs;
+    use metadata::{MemStore, Overlay};
     use multicast::ids::{Level, LogIndex, Timestamp, VectorClock};
 
     use super::*;
@@ -227,7 +222,8 @@ mod tests {
             payload: codec::encode_op(&op),
         };
         let contribute = |is_contended| {
-            let mut namespace = Namespace::open(group, Overlay::new(&store).unwrap()).unwrap();
+            let mut overlay = Overlay::new(&store).unwrap();
+            let mut namespace = Namespace::open(group, &mut overlay).unwrap();
             let (index, timestamp, level) = (LogIndex(1), Timestamp(1), Level::NEWEST);
             let context = Context {
                 group,

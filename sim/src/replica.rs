@@ -538,8 +538,8 @@ impl VolatileState {
         for entry in &writes.append {
             let Ok(Record::Single { command, timestamp }) = Record::decode(&entry.record) else { continue };
             let Some(ticket) = self.early.remove(&command.id) else { continue };
-            let Ok(overlay) = Overlay::new(&self.store) else { continue };
-            let Ok(mut namespace) = Namespace::open(group, overlay) else { continue };
+            let Ok(mut overlay) = Overlay::new(&self.store) else { continue };
+            let Ok(mut namespace) = Namespace::open(group, &mut overlay) else { continue };
             let now = TimeNs(i64::try_from(timestamp.0).unwrap_or(i64::MAX));
             let outcome: Bytes = namespace.execute(now, &command, &Contributions::new());
             if let Ok(outcome) = codec::decode_outcome(&outcome) {

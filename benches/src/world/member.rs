@@ -10,7 +10,7 @@ use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::protocol::{Event, Reply, Request, ToClient};
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::TimeNs;
-use metadata::{MemStore, Overlay, Store};
+use metadata::{MemStore, Overlay};
 use multicast::command::Command;
 use multicast::core::{Core, DeferrableInputs, Durable, SessionChange};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -146,12 +146,7 @@ impl AppliedBatch {
 }
 
 impl Apply for AppliedBatch {
-    fn apply_next<B: Store>(
-        &mut self,
-        core: &mut Core,
-        now: Time,
-        namespace: &mut Namespace<Overlay<'_, B>>,
-    ) -> Option<Applied> {
+    fn apply_next(&mut self, core: &mut Core, now: Time, namespace: &mut Namespace<'_>) -> Option<Applied> {
         let applied = core.apply_next(now, namespace)?;
         if let Change::Executed(command) = &applied.change {
             self.updates.push(command.clone());

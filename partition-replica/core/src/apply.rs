@@ -1,7 +1,7 @@
 //! A batch of committed entries: executed in memory, written atomically by the driver, and published to clients.
 
 use metadata::wire::types::InodeId;
-use metadata::{Namespace, Overlay, Store, WriteSet};
+use metadata::{Namespace, WriteSet};
 use multicast::ids::{LogIndex, SessionId};
 use multicast::{Applied, Change, Core, Time};
 
@@ -10,12 +10,7 @@ use crate::cacheable::BatchKeys;
 /// A hook around the execution of one entry. Nodes use [`Plain`]; the simulator observes and injects bugs here.
 pub trait Apply {
     /// Lets the core execute its next entry, if there is one.
-    fn apply_next<B: Store>(
-        &mut self,
-        core: &mut Core,
-        now: Time,
-        namespace: &mut Namespace<Overlay<'_, B>>,
-    ) -> Option<Applied> {
+    fn apply_next(&mut self, core: &mut Core, now: Time, namespace: &mut Namespace<'_>) -> Option<Applied> {
         core.apply_next(now, namespace)
     }
 }

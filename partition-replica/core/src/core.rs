@@ -358,7 +358,7 @@ impl<T: Ticket> ReplicaCore<T> {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn handle_turn(&mut self, now: Time, store: &impl Store) -> Result<(), Error> {
+    pub fn handle_turn(&mut self, now: Time, store: &dyn Store) -> Result<(), Error> {
         if self.needs_copy() {
             self.ask_copy(now);
         }
@@ -384,7 +384,7 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 
     /// Appends the entries that deferred deletes and undecided orphans need, also in an idle group.
-    fn continue_deferred(&mut self, now: Time, store: &impl Store) -> Result<(), Error> {
+    fn continue_deferred(&mut self, now: Time, store: &dyn Store) -> Result<(), Error> {
         let undecided = match &mut self.undecided {
             Some(undecided) => undecided,
             None => self.undecided.insert(Undecided::new(
@@ -501,16 +501,17 @@ impl<T: Ticket> ReplicaCore<T> {
     /// # Errors
     /// If the state is unreadable or corrupt. After that, or a panic, the driver must stop the replica or, if there is
     /// a [`ReplicaCore::failed_entry`], call [`ReplicaCore::halt`].
-    pub fn execute<B: Store>(
+    pub fn execute(
         &mut self,
         now: Time,
-        store: &B,
+        store: &dyn Store,
         apply: &mut impl Apply,
     ) -> Result<Option<AppliedBatch>, Error> {
         if self.quarantine.is_some() || self.has_missed_skip(now) || !self.ordering.can_apply() {
             return Ok(None);
         }
-        let mut namespace = Namespace::open(self.config.group, Overlay::new(store)?)?;
+        let mut overlay = Overlay::new(store)?;
+        let mut namespace = Namespace::open(self.config.group, &mut overlay)?;
         let mut batch = Batch::default();
         while batch.entries.len() < self.config.batch_entries_max {
             let applied = if self.ordering.is_next_skipped() {
@@ -541,7 +542,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         self.needs_beats = namespace.corrects_time() || metadata::rows::history::needs_beats(namespace.store())?;
         let order_rows = self.ordering.order_mut().drain_changes();
-        let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
+        let (writes, applied) = (overlay.into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
         Ok(Some(AppliedBatch { writes, order_rows, applied, batch }))
     }
@@ -720,7 +721,7 @@ fn is_locked(order: &OrderState, ino: InodeId) -> bool {
     order.blocked(key_inode(ino), LogIndex(u64::MAX)).is_some()
 }
 
-fn needs_ticks(store: &impl Store, order: &OrderState) -> Result<bool, Error> {
+fn needs_ticks(store: &dyn Store, order: &OrderState) -> Result<bool, Error> {
     let is_locked = |ino| order.level() >= multicast::levels::HOLDERS_LEVEL && is_locked(order, ino);
     match metadata::execute::namespace::needs_ticks(store, is_locked) {
         // Here the error would stop the node. The tick meets the same row, and halts only this replica.

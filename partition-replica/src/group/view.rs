@@ -549,7 +549,8 @@ pub(super) mod tests {
     }
 
     fn execute(view: &View, session: u64, op: &FsOp) -> Done {
-        let mut namespace = Namespace::open(GROUP, Overlay::new(&view.state).unwrap()).unwrap();
+        let mut overlay = Overlay::new(&view.state).unwrap();
+        let mut namespace = Namespace::open(GROUP, &mut overlay).unwrap();
         let command = Command {
             id: CommandId { session: SessionId(session), sequence: 1 },
             acknowledged_below: 0,
@@ -561,7 +562,7 @@ pub(super) mod tests {
         namespace.session_opened(SessionId(2));
         let outcome = namespace.execute(TimeNs(2), &command, &Contributions::new());
         namespace.decide_without_holdings();
-        let writes = namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         view.state.write(writes, &[], view.header().applied).unwrap();
         metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap()
     }
@@ -612,12 +613,13 @@ pub(super) mod tests {
             destinations: op.destinations(),
             payload: metadata::wire::codec::encode_op(&op),
         };
-        let mut namespace = Namespace::open(GROUP, Overlay::new(&view.state).unwrap()).unwrap();
+        let mut overlay = Overlay::new(&view.state).unwrap();
+        let mut namespace = Namespace::open(GROUP, &mut overlay).unwrap();
         let outcome = namespace.execute(TimeNs(2), &command, &Contributions::new());
         let Ok(Ok(Done::Node { attr, .. })) = metadata::wire::codec::decode_outcome(&outcome) else {
             panic!("not created")
         };
-        view.state.write(namespace.into_store().into_writes(), &[], LogIndex(4)).unwrap();
+        view.state.write(overlay.into_writes(), &[], LogIndex(4)).unwrap();
         advance(view, 5, &[(metadata::wire::footprint::key_inode(attr.ino), 5)], &[]);
 
         let client = Client::test(1);

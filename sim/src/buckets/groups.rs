@@ -83,20 +83,17 @@ impl Groups {
         &self.stores[usize::from(group.0)]
     }
 
-    pub fn on<T>(
-        &mut self,
-        group: GroupId,
-        act: impl FnOnce(&mut Namespace<Overlay<'_, MemStore>>) -> T,
-    ) -> Checked<T> {
+    pub fn on<T>(&mut self, group: GroupId, act: impl FnOnce(&mut Namespace<'_>) -> T) -> Checked<T> {
         let store = &mut self.stores[usize::from(group.0)];
-        let mut namespace = Overlay::new(&*store).and_then(|overlay| Namespace::open(group, overlay)).map_err(text)?;
+        let mut overlay = Overlay::new(&*store).map_err(text)?;
+        let mut namespace = Namespace::open(group, &mut overlay).map_err(text)?;
         namespace.set_step_rows(self.step_rows);
         namespace.set_moment(self.moment);
         let result = act(&mut namespace);
         if let Some(error) = namespace.failure() {
             return Err(format!("group {group} has stopped: {error}"));
         }
-        let writes = namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         store.apply(writes);
         Ok(result)
     }

@@ -54,7 +54,7 @@ impl Held {
         &mut self,
         execution: Option<&Execution>,
         order: &OrderState,
-        state: &impl Store,
+        state: &dyn Store,
         handles: &Handles,
         has_contributed: impl Fn(CommandId) -> bool,
     ) -> Result<(), String> {
@@ -74,7 +74,7 @@ impl Held {
         self.check_locks(order, state)
     }
 
-    fn play_orphans(&mut self, execution: &Execution, order: &OrderState, state: &impl Store) {
+    fn play_orphans(&mut self, execution: &Execution, order: &OrderState, state: &dyn Store) {
         let session = execution.command.id.session;
         let (target, keep_open) = match (&*execution.op, &execution.outcome) {
             (FsOp::Unlink { target, keep_open, .. } | FsOp::Rmdir { target, keep_open, .. }, Ok(_)) => {
@@ -103,7 +103,7 @@ impl Held {
         }
     }
 
-    fn check_orphans(&mut self, order: &OrderState, state: &impl Store, handles: &Handles) -> Result<(), String> {
+    fn check_orphans(&mut self, order: &OrderState, state: &dyn Store, handles: &Handles) -> Result<(), String> {
         for (ino, sessions) in std::mem::take(&mut self.orphans) {
             let user = sessions.iter().copied().find(|&session| handles.contains(&(ino, session)));
             match fate(order, state, ino) {
@@ -151,7 +151,7 @@ impl Held {
     }
 
     /// Asks the state about each byte that is locked, or was until this entry, as `F_GETLK` of a stranger would.
-    fn check_locks(&mut self, order: &OrderState, state: &impl Store) -> Result<(), String> {
+    fn check_locks(&mut self, order: &OrderState, state: &dyn Store) -> Result<(), String> {
         for (&(ino, flock, offset), locks) in &mut self.locks {
             let (range, kind) = (LockRange { start: offset, end: offset }, LockKind::Write);
             let test = ReadOp::TestLock { ino, owner: u64::MAX, flock, range, kind, session: SessionId(0) };
@@ -171,11 +171,11 @@ impl Held {
 }
 
 /// True if the state lists the session among the orphan's holders, or cannot be read.
-fn may_hold(state: &impl Store, session: SessionId, ino: InodeId) -> bool {
+fn may_hold(state: &dyn Store, session: SessionId, ino: InodeId) -> bool {
     orphans_held(state, session, None, usize::MAX).map_or(true, |(held, _)| held.contains(&ino))
 }
 
-fn check_release(execution: &Execution, state: &impl Store) -> Result<(), String> {
+fn check_release(execution: &Execution, state: &dyn Store) -> Result<(), String> {
     let (FsOp::ReleaseOrphans { inodes, .. }, Ok(_)) = (&*execution.op, &execution.outcome) else { return Ok(()) };
     let session = execution.command.id.session;
     let (held, _) = orphans_held(state, session, None, usize::MAX).unwrap_or_default();
@@ -187,7 +187,7 @@ fn check_release(execution: &Execution, state: &impl Store) -> Result<(), String
 fn check_relied_on(
     orphans: impl Iterator<Item = InodeId>,
     order: &OrderState,
-    state: &impl Store,
+    state: &dyn Store,
     has_contributed: impl Fn(CommandId) -> bool,
 ) -> Result<(), String> {
     for ino in orphans.filter(|_| order.level() >= HOLDERS_LEVEL) {
@@ -202,7 +202,7 @@ fn check_relied_on(
 }
 
 /// True if the state has no deferred delete and no undecided orphan.
-pub fn is_idle(state: &impl Store) -> bool {
+pub fn is_idle(state: &dyn Store) -> bool {
     left_for_later(state).is_ok_and(|left| left == 0) && undecided(state).is_ok_and(|inodes| inodes.is_empty())
 }
 
@@ -212,7 +212,7 @@ enum Fate {
     Gone,
 }
 
-fn fate(order: &OrderState, state: &impl Store, ino: InodeId) -> Option<Fate> {
+fn fate(order: &OrderState, state: &dyn Store, ino: InodeId) -> Option<Fate> {
     Some(match read(order, state, &ReadOp::GetAttr { ino })? {
         Ok(ReadAnswer::Attr(attr)) if attr.nlink == 0 => Fate::Orphan,
         Ok(_) | Err(OpError::Moved { .. }) => Fate::Named,
@@ -221,6 +221,6 @@ fn fate(order: &OrderState, state: &impl Store, ino: InodeId) -> Option<Fate> {
 }
 
 /// `None` if a fault has corrupted a row on the replica that is the first to apply the entry.
-fn read(order: &OrderState, state: &impl Store, op: &ReadOp) -> Option<ReadResult> {
+fn read(order: &OrderState, state: &dyn Store, op: &ReadOp) -> Option<ReadResult> {
     metadata::read::answer::read(state, order.group(), op).ok()
 }

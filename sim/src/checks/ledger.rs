@@ -192,7 +192,7 @@ pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
 
 impl Ledger {
     /// A replica has applied an entry. True if it is the first to do so.
-    pub fn applied<S: Store>(&mut self, entry: &Entry<'_>, state: &S) -> bool {
+    pub fn applied(&mut self, entry: &Entry<'_>, state: &dyn Store) -> bool {
         let at = (entry.group, entry.index);
         if let Some(record) = entry.record {
             let known = *self.records.entry(at).or_insert(record);
@@ -230,7 +230,7 @@ impl Ledger {
     }
 
     /// Checks orphans and locks in the state that a group's newest entry has left.
-    pub fn check_held(&mut self, order: &OrderState, state: &impl Store) {
+    pub fn check_held(&mut self, order: &OrderState, state: &dyn Store) {
         if self.has_lost_entries {
             return;
         }
@@ -300,7 +300,7 @@ impl Ledger {
         }
     }
 
-    fn execute<S: Store>(&mut self, entry: &Entry<'_>, command: &Arc<Command>, state: &S) {
+    fn execute(&mut self, entry: &Entry<'_>, command: &Arc<Command>, state: &dyn Store) {
         let reply = entry.applied.reply.as_ref().and_then(|reply| reply.result.as_ref().ok());
         let outcome = reply.and_then(|bytes: &Bytes| codec::decode_outcome(bytes).ok());
         let op = codec::decode_op(&command.payload);

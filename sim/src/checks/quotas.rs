@@ -19,7 +19,7 @@ pub struct Quotas {
 
 impl Quotas {
     /// A group has executed an update, which has left `state`.
-    pub fn follow(&mut self, group: GroupId, op: &FsOp, outcome: &Outcome, state: &impl Store) -> Result<(), String> {
+    pub fn follow(&mut self, group: GroupId, op: &FsOp, outcome: &Outcome, state: &dyn Store) -> Result<(), String> {
         if let (FsOp::Ledger { label, change }, Ok(Done::Ledger(after))) = (op, outcome)
             && let Some(before) = self.ledgers.insert(*label, Ledger::clone(after))
             && let LedgerChange::Issue(reports) = change

@@ -231,7 +231,8 @@ impl Checks {
     /// Executes the entries one by one: each must be the next of its mount, and give what its caller was told.
     fn replay(&mut self, index: LogIndex, before: &MemStore, command: &Command, batch: &Batch) -> Checked {
         let (group, mount) = (batch.home, mount_of(command.id.session));
-        let mut namespace = Namespace::open(group, before.clone()).map_err(|error| error.to_string())?;
+        let mut store = before.clone();
+        let mut namespace = Namespace::open(group, &mut store).map_err(|error| error.to_string())?;
         let entries = &mut self.mounts[mount].entries;
         let mut next =
             entries.iter().rposition(|entry| entry.group == group && entry.is_committed).map_or(0, |at| at + 1);

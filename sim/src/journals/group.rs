@@ -56,7 +56,7 @@ impl Group {
 
 /// The namespace with the planted bug, if that is one of groups.
 struct Planted<'a, 'b> {
-    namespace: Namespace<Overlay<'a, MemStore>>,
+    namespace: Namespace<'a>,
     bug: Option<JournalBug>,
     contribution: &'b mut Bytes,
 }
@@ -111,15 +111,15 @@ impl World {
     fn apply(&mut self, id: GroupId, record: &Record) -> Checked<(Applied, Bytes)> {
         let (bug, group) = (self.bug, &mut self.groups[usize::from(id.0)]);
         let mut contribution = Bytes::new();
-        let opened = Overlay::new(&group.store).and_then(|overlay| Namespace::open(id, overlay));
-        let namespace = opened.map_err(|error| error.to_string())?;
+        let mut overlay = Overlay::new(&group.store).map_err(|error| error.to_string())?;
+        let namespace = Namespace::open(id, &mut overlay).map_err(|error| error.to_string())?;
         let mut machine = Planted { namespace, bug, contribution: &mut contribution };
         let applied = group.order.apply(group.order.applied().next(), record, &mut machine);
         if let Some(error) = machine.namespace.failure() {
             return Err(format!("group {id} has stopped: {error}"));
         }
         let revoked = machine.namespace.take_changes().revoked;
-        let writes = machine.namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         if let (Change::Executed(command), Some(outcome)) = (&applied.change, outcome_of(&applied)) {
             self.checks.executed((id, applied.index), &group.store, command, &outcome)?;
         }

@@ -128,21 +128,17 @@ impl Volume {
         self.execute(&command(NEIGHBOUR, op))?.swap_remove(0).map_err(|error| format!("{op:?} has failed: {error:?}"))
     }
 
-    pub fn on<T>(
-        &mut self,
-        group: GroupId,
-        work: impl FnOnce(&mut Namespace<Overlay<'_, MemStore>>) -> T,
-    ) -> Checked<T> {
+    pub fn on<T>(&mut self, group: GroupId, work: impl FnOnce(&mut Namespace<'_>) -> T) -> Checked<T> {
         let store = &mut self.stores[usize::from(group.0)];
-        let mut namespace =
-            Overlay::new(&*store).and_then(|rows| Namespace::open(group, rows)).map_err(|error| error.to_string())?;
+        let mut overlay = Overlay::new(&*store).map_err(|error| error.to_string())?;
+        let mut namespace = Namespace::open(group, &mut overlay).map_err(|error| error.to_string())?;
         namespace.set_level(Level::NEWEST);
         namespace.set_moment(self.moment);
         let result = work(&mut namespace);
         if let Some(error) = namespace.failure() {
             return Err(format!("group {group} has stopped: {error}"));
         }
-        store.apply(namespace.into_store().into_writes());
+        store.apply(overlay.into_writes());
         Ok(result)
     }
 

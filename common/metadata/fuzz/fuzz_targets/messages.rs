@@ -34,7 +34,7 @@ fuzz_target!(|data: &[u8]| {
     let mut store = MemStore::new();
     let seed = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
     genesis(&mut store, GroupId::GLOBAL, &seed).expect("an empty store takes a volume");
-    let mut namespace = Namespace::open(GroupId::GLOBAL, store).expect("a new volume opens");
+    let mut namespace = Namespace::open(GroupId::GLOBAL, &mut store).expect("a new volume opens");
     namespace.session_opened(SessionId(1));
     let part = namespace.contribute(&command);
     let outcome = namespace.execute(TimeNs(2), &command, &Contributions::from_iter([(GroupId::GLOBAL, part)]));

@@ -32,6 +32,6 @@ fuzz_target!(|input: (Vec<(Vec<u8>, Vec<u8>)>, u64)| {
     for question in &questions {
         let _ = answer::read(&store, group, question);
     }
-    let _ = Namespace::open(group, store.clone());
+    let _ = Namespace::open(group, &mut store);
     let _ = check::check(&BTreeMap::from([(group, store)]));
 });

@@ -12,8 +12,8 @@ use crate::rows::{self, BlobRow, keys};
 use crate::wire::copies::{Direction, PendingCopy, Policy};
 
 /// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
-fn each<T: DeserializeOwned, S: Store + ?Sized>(
-    store: &S,
+fn each<T: DeserializeOwned>(
+    store: &dyn Store,
     kind: u8,
     mut look: impl FnMut(&[u8], T) -> Result<Option<()>, Error>,
 ) -> Result<(), Error> {
@@ -31,16 +31,13 @@ fn each<T: DeserializeOwned, S: Store + ?Sized>(
     }
 }
 
-pub(super) fn check<S: Store + ?Sized>(
-    store: &S,
-    see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
-) -> Result<(), Error> {
+pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(), Error>) -> Result<(), Error> {
     let status = match copies::status(store) {
         Err(Error::CorruptRow { .. }) => return Ok(()),
         status => status?,
     };
     let mut wrong = |about, what: String| see(ScanFact::Wrong { about, what }).map(Some);
-    let copies_of = |blob| rows::read::<BlobCopies, _>(store, &keys::copies(blob)).map(Option::unwrap_or_default);
+    let copies_of = |blob| rows::read::<BlobCopies>(store, &keys::copies(blob)).map(Option::unwrap_or_default);
 
     if let Some(Policy { regions, unscanned: None }) = &status.policy {
         each(store, keys::BLOB, |key, row: BlobRow| {

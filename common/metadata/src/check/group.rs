@@ -54,9 +54,9 @@ struct Sums {
 }
 
 /// Scans all rows of a group, reading `rows_at_once` of each kind at a time.
-pub(super) fn check<S: Store + ?Sized>(
+pub(super) fn check(
     group: GroupId,
-    store: &S,
+    store: &dyn Store,
     rows_at_once: usize,
     see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {

@@ -173,9 +173,9 @@ pub enum ScanFact {
 ///
 /// # Errors
 /// If the rows cannot be read, or `see` fails.
-pub fn check_group<S: Store + ?Sized>(
+pub fn check_group(
     group: GroupId,
-    store: &S,
+    store: &dyn Store,
     see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {
     group::check(group, store, ROWS_AT_ONCE, see)?;

@@ -34,7 +34,7 @@ type See<'a> = &'a mut dyn FnMut(ScanFact) -> Result<(), Error>;
 ///
 /// # Errors
 /// If a row cannot be read, or `see` fails.
-pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Result<(), Error> {
+pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Error> {
     if asked.names {
         each(store, keys::DIRENT, see, |(dir, name), row: DirentRow, see| {
             see(ScanFact::Name { dir, name: name.to_vec().into(), node: row.node })
@@ -68,7 +68,7 @@ pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Resu
     })
 }
 
-fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, blobs: bool, all: bool, see: See<'_>) -> Result<(), Error> {
+fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) -> Result<(), Error> {
     let (ino, mut from) = (attr.ino, 0);
     while from < attr.size {
         let page = pieces_from(store, ino, from, PAGE)?;
@@ -89,7 +89,7 @@ fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, blobs: bool, all: bool, see
     Ok(())
 }
 
-fn past_pieces<S: Store + ?Sized>(store: &S, see: See<'_>) -> Result<(), Error> {
+fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
     let (prefix, mut start) = (past::prefix(&[keys::EXTENT]), Vec::new());
     loop {
         let page = store.scan(&prefix, &start, PAGE)?;
@@ -110,8 +110,8 @@ fn past_pieces<S: Store + ?Sized>(store: &S, see: See<'_>) -> Result<(), Error> 
 }
 
 /// Reads each row of a kind whose key begins with an inode; `look` also gets the rest of the key.
-fn each<T: DeserializeOwned, S: Store + ?Sized>(
-    store: &S,
+fn each<T: DeserializeOwned>(
+    store: &dyn Store,
     kind: u8,
     see: See<'_>,
     mut look: impl FnMut((InodeId, &[u8]), T, See<'_>) -> Result<(), Error>,

@@ -25,8 +25,8 @@ pub(super) const OF_INODES: [u8; 14] = [
 ];
 
 /// Reads rows of one kind in order, each once.
-pub(super) struct Cursor<'s, S: ?Sized> {
-    store: &'s S,
+pub(super) struct Cursor<'s> {
+    store: &'s dyn Store,
     kind: u8,
     next: Option<Vec<u8>>,
     rows: VecDeque<Row>,
@@ -42,8 +42,8 @@ pub(super) struct Tally {
     pub rows: u64,
 }
 
-impl<'s, S: Store + ?Sized> Cursor<'s, S> {
-    pub(super) fn new(store: &'s S, kind: u8, rows_at_once: usize) -> Self {
+impl<'s> Cursor<'s> {
+    pub(super) fn new(store: &'s dyn Store, kind: u8, rows_at_once: usize) -> Self {
         Cursor { store, kind, next: Some(vec![kind]), rows: VecDeque::new(), rows_at_once }
     }
 
@@ -81,10 +81,7 @@ fn inode_of(key: &[u8]) -> u64 {
 
 /// All rows of the next inodes, kind after kind. None at the end. Holds no more than a page of each kind, or the rows
 /// of one inode if these are more.
-pub(super) fn next_window<S: Store + ?Sized>(
-    cursors: &mut [Cursor<'_, S>],
-    tally: &mut Tally,
-) -> Result<Option<Vec<Row>>, Error> {
+pub(super) fn next_window(cursors: &mut [Cursor<'_>], tally: &mut Tally) -> Result<Option<Vec<Row>>, Error> {
     for cursor in cursors.iter_mut().filter(|cursor| cursor.rows.is_empty()) {
         cursor.fill(tally)?;
     }

@@ -7,7 +7,6 @@ use multicast::Context;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, Correction, keys};
 use crate::wire::types::{Attr, TimeNs};
 use crate::wire::values::InodeRow;
@@ -15,7 +14,7 @@ use crate::wire::values::InodeRow;
 /// A time that is further ahead of the nodes' clocks comes from a wrong clock.
 pub const LEAD_NS_MAX: u64 = 60_000_000_000;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// True while file times come from beats.
     #[must_use]
     pub fn corrects_time(&self) -> bool {

@@ -9,12 +9,14 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::read::answer::read;
 use crate::rows::store::{MemStore, StoreMut};
+use crate::rows::{self, Volume, keys};
 use crate::wire::journal::{BatchOutcome, Numbers};
 use crate::wire::op::{Change, FsOp};
 use crate::wire::outcome::Outcome;
 use crate::wire::read::{ReadOp, ReadResult};
 use crate::wire::subvolume::ENTRY_GROWTH_MAX;
 use crate::wire::types::{Attr, FileKind, InodeId, TimeNs};
+use crate::wire::values::InodeRow;
 
 /// A file with more extents is not written here: the group would free them in steps, at times of its own.
 const EXTENTS_MAX: u64 = 512;
@@ -27,7 +29,8 @@ const SHARED_BYTES_MAX: u64 = 1 << 20;
 /// The rows of one journal's inodes, with all its entries executed.
 #[derive(Debug)]
 pub struct LeasedCopy {
-    namespace: Namespace<MemStore>,
+    store: MemStore,
+    volume: Volume,
     session: SessionId,
     inodes: BTreeMap<InodeId, Held>,
     numbers: Numbers,
@@ -47,24 +50,24 @@ impl LeasedCopy {
     pub fn new(group: GroupId, session: SessionId, first: &BatchOutcome) -> Result<LeasedCopy, Error> {
         let mut store = MemStore::new();
         first.rows.iter().try_for_each(|(key, value)| store.put(key.to_vec(), value.to_vec()))?;
-        let mut namespace = Namespace::open(group, store)?;
+        let mut namespace = Namespace::open(group, &mut store)?;
         namespace.session_opened(session);
-        namespace.is_in_journal = true;
+        let volume = namespace.volume;
         let (inodes, numbers) = (BTreeMap::new(), Numbers::default());
-        let mut copy = LeasedCopy { namespace, session, inodes, numbers, last_born: None };
+        let mut copy = LeasedCopy { store, volume, session, inodes, numbers, last_born: None };
         copy.adopt(first)?;
         Ok(copy)
     }
 
     /// Adds the leases and inode numbers of a later batch.
     pub fn extend(&mut self, outcome: &BatchOutcome) -> Result<(), Error> {
-        outcome.rows.iter().try_for_each(|(key, value)| self.namespace.put(key.to_vec(), value.to_vec()))?;
+        outcome.rows.iter().try_for_each(|(key, value)| self.store.put(key.to_vec(), value.to_vec()))?;
         self.adopt(outcome)
     }
 
     fn adopt(&mut self, outcome: &BatchOutcome) -> Result<(), Error> {
         for &ino in &outcome.granted {
-            let attr = self.namespace.owned_inode(ino)?.attr;
+            let attr = self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })?.attr;
             let has_content = attr.kind == FileKind::File && attr.allocated > 0;
             self.inodes.insert(ino, if has_content { Held::WithoutContent } else { Held::Whole });
         }
@@ -102,7 +105,7 @@ impl LeasedCopy {
             && changes.len() <= CHANGES_MAX
             && self.growth(op) <= ENTRY_GROWTH_MAX
             && shared.map(|change| change.range().1).fold(0, u64::saturating_add) <= SHARED_BYTES_MAX
-            && self.namespace.inode(node.ino).is_ok_and(|row| row.is_none_or(|row| row.extents <= EXTENTS_MAX))
+            && self.inode(node.ino).is_ok_and(|row| row.is_none_or(|row| row.extents <= EXTENTS_MAX))
     }
 
     /// The most bytes that an update adds to a subvolume.
@@ -116,8 +119,9 @@ impl LeasedCopy {
 
     /// Executes an update whose inodes the copy holds. A refused one changes nothing.
     pub fn execute(&mut self, time: TimeNs, op: &FsOp) -> Result<Outcome, Error> {
-        let (outcome, born) = self.namespace.run_leased(time, self.session, op, &mut self.numbers)?;
-        self.namespace.take_changes();
+        let mut namespace = Namespace::new(self.volume, &mut self.store);
+        namespace.is_in_journal = true;
+        let (outcome, born) = namespace.run_leased(time, self.session, op, &mut self.numbers)?;
         if let Some(ino) = born {
             self.inodes.insert(ino, Held::Whole);
             self.last_born = born;
@@ -138,12 +142,16 @@ impl LeasedCopy {
 
     /// Answers a read that [`LeasedCopy::can_answer`]. Names come with attributes only if the copy holds their inodes.
     pub fn read(&self, op: &ReadOp) -> Result<ReadResult, Error> {
-        read(self.namespace.store(), self.namespace.group, op)
+        read(&self.store, self.volume.group, op)
     }
 
     /// The attributes of an inode that the copy holds, unless it is deleted.
     #[must_use]
     pub fn attr(&self, ino: InodeId) -> Option<Attr> {
-        self.namespace.inode(ino).ok().flatten().map(|row| row.attr)
+        self.inode(ino).ok().flatten().map(|row| row.attr)
+    }
+
+    fn inode(&self, ino: InodeId) -> Result<Option<InodeRow>, Error> {
+        rows::read(&self.store, &keys::inode(ino))
     }
 }

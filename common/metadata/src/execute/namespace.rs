@@ -66,11 +66,11 @@ pub(crate) type Undo = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 ///
 /// Execution is total: whatever a payload says, there is an outcome. Only the store can fail: then
 /// [`Namespace::failure`] says so, and nothing of this batch may be written.
-#[derive(Debug)]
-pub struct Namespace<S> {
+pub struct Namespace<'s> {
     pub(crate) group: GroupId,
     pub(crate) volume: Volume,
-    pub(crate) store: S,
+    /// Not a type parameter, because every user would compile the whole namespace again.
+    pub(crate) store: &'s mut dyn StoreMut,
     pub(crate) changes: Changes,
     pub(crate) failure: Option<Error>,
     /// The undo log, present while an update may still be refused after it has written.
@@ -103,17 +103,26 @@ pub struct Namespace<S> {
     pub(crate) scope: Option<Scope>,
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl<'s> Namespace<'s> {
     /// Opens the namespace in a store that was initialised by [`genesis`](crate::rows::genesis::genesis).
-    pub fn open(group: GroupId, store: S) -> Result<Self, Error> {
-        let volume = volume(&store)?;
+    pub fn open(group: GroupId, store: &'s mut dyn StoreMut) -> Result<Self, Error> {
+        let volume = volume(store)?;
         if volume.group != group {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
         Ok(Namespace {
-            correction: rows::read(&store, &keys::correction())?,
-            is_recording: history::recorder(&store)?.is_some_and(|recorder| recorder.since.is_some()),
-            group,
+            correction: rows::read(store, &keys::correction())?,
+            is_recording: history::recorder(store)?.is_some_and(|recorder| recorder.since.is_some()),
+            ..Namespace::new(volume, store)
+        })
+    }
+
+    /// A namespace without history and without a correction of time. Reads nothing.
+    pub(super) fn new(volume: Volume, store: &'s mut dyn StoreMut) -> Self {
+        Namespace {
+            correction: None,
+            is_recording: false,
+            group: volume.group,
             volume,
             store,
             changes: Changes::default(),
@@ -130,7 +139,7 @@ impl<S: StoreMut> Namespace<S> {
             index: LogIndex::ZERO,
             moment: Moment::ZERO,
             group_moment: Moment::ZERO,
-        })
+        }
     }
 
     /// Sets the moment, for drivers without a log.
@@ -279,7 +288,7 @@ impl<S: StoreMut> Namespace<S> {
     /// Makes every session a holder of every undecided inode, as a primary does that gets no holdings. For drivers
     /// without a log.
     pub fn decide_without_holdings(&mut self) {
-        let done = holders::undecided(&self.store).and_then(|undecided| {
+        let done = holders::undecided(self.store).and_then(|undecided| {
             let inodes = undecided.into_iter().map(|(_, ino)| (ino, Vec::new())).collect();
             let decision = Decision { through: self.index, silent: self.sessions(usize::MAX)?, inodes };
             self.apply_decision(LockedKeys::default(), &decision)
@@ -303,15 +312,9 @@ impl<S: StoreMut> Namespace<S> {
         self.failure.as_ref()
     }
 
-    /// The underlying store.
-    #[must_use]
-    pub fn store(&self) -> &S {
-        &self.store
-    }
-
     /// The store, with what was written.
     #[must_use]
-    pub fn into_store(self) -> S {
+    pub fn store(&self) -> &dyn StoreMut {
         self.store
     }
 
@@ -561,14 +564,14 @@ impl<S: StoreMut> Namespace<S> {
 
 /// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
 /// as long as a region is cut off.
-pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
+pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
     let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
     let recorder = history::recorder(store)?.unwrap_or_default();
     let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
     Ok(is_scanning || recorder.position.is_some() || is_indexing || crate::execute::ops::can_drain(store, is_locked)?)
 }
 
-impl<S> Namespace<S> {
+impl Namespace<'_> {
     fn enter(&mut self, context: &Context) {
         self.level = context.level;
         self.index = context.index;
@@ -582,7 +585,7 @@ fn logged_time(context: &Context) -> TimeNs {
     TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX))
 }
 
-impl<S: StoreMut> Machine for Namespace<S> {
+impl Machine for Namespace<'_> {
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
         self.enter(context);
         self.contribute_beside(context.is_contended, command)
@@ -636,9 +639,9 @@ impl<S: StoreMut> Machine for Namespace<S> {
 }
 
 /// Access to rows, for the families of operations.
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn read<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
-        rows::read(&self.store, key)
+        rows::read(self.store, key)
     }
 
     pub(crate) fn put(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {

@@ -8,8 +8,9 @@ use crate::execute::namespace::Namespace;
 use crate::rows::store::{BatchStore, Overlay};
 
 /// Applies the next committed records of a group's log, as a replica does.
-pub fn replay(store: &mut impl BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
-    let mut namespace = Namespace::open(order.group(), Overlay::new(&*store)?)?;
+pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
+    let mut overlay = Overlay::new(&*store)?;
+    let mut namespace = Namespace::open(order.group(), &mut overlay)?;
     for record in records {
         order.apply(order.applied().next(), record, &mut namespace);
         if let Some(error) = namespace.failure() {
@@ -17,6 +18,6 @@ pub fn replay(store: &mut impl BatchStore, order: &mut OrderState, records: &[Re
         }
     }
     order.drain_changes();
-    let writes = namespace.into_store().into_writes();
+    let writes = overlay.into_writes();
     store.write(writes)
 }

@@ -34,17 +34,12 @@ pub const GARBAGE_MAX: usize = 1024;
 const INLINE_WHOLE_MAX: u64 = 64 << 10;
 
 /// Answers a read.
-pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+pub fn read(store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     read_as(store, group, op, Viewer::Trusted)
 }
 
 /// Answers a read with what its sender may see.
-pub fn read_as<S: Store + ?Sized>(
-    store: &S,
-    group: GroupId,
-    op: &ReadOp,
-    viewer: Viewer<'_>,
-) -> Result<ReadResult, Error> {
+pub fn read_as(store: &dyn Store, group: GroupId, op: &ReadOp, viewer: Viewer<'_>) -> Result<ReadResult, Error> {
     match op.past() {
         Some((moment, op)) if history::is_readable(store, moment)? => {
             viewer.read(&AsOf::new(store, moment), group, &op)
@@ -54,7 +49,7 @@ pub fn read_as<S: Store + ?Sized>(
     }
 }
 
-pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
     let step = match op {
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
@@ -107,8 +102,8 @@ pub(crate) fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadO
 
 /// Orphans that a session holds, above `after`, by number; looks at no more than `rows` orphans and says where it
 /// stopped if there are more.
-pub fn orphans_held<S: Store + ?Sized>(
-    store: &S,
+pub fn orphans_held(
+    store: &dyn Store,
     session: SessionId,
     after: Option<InodeId>,
     rows: usize,
@@ -129,8 +124,8 @@ pub fn orphans_held<S: Store + ?Sized>(
 /// Lists blobs that this group no longer references, oldest first, after garbage number `after`; also returns the last
 /// number if there may be more. `doubtful` selects those that other groups may reference, which can stay listed for
 /// years, instead of those of this group alone.
-pub fn garbage_after<S: Store + ?Sized>(
-    store: &S,
+pub fn garbage_after(
+    store: &dyn Store,
     doubtful: bool,
     after: u64,
     limit: usize,
@@ -144,8 +139,8 @@ pub fn garbage_after<S: Store + ?Sized>(
 ///
 /// # Errors
 /// If a row cannot be read.
-pub fn numbered_garbage<S: Store + ?Sized>(
-    store: &S,
+pub fn numbered_garbage(
+    store: &dyn Store,
     doubtful: bool,
     after: u64,
     limit: usize,
@@ -160,7 +155,7 @@ pub fn numbered_garbage<S: Store + ?Sized>(
 ///
 /// # Errors
 /// If the row cannot be read.
-pub fn garbage_last<S: Store + ?Sized>(store: &S) -> Result<u64, Error> {
+pub fn garbage_last(store: &dyn Store) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: Counters| counters.garbage_last))
 }
 
@@ -183,12 +178,12 @@ fn refused(errno: Errno) -> Stop {
     Stop::Refused(OpError::Errno(errno))
 }
 
-struct Reader<'s, S: ?Sized> {
-    store: &'s S,
+struct Reader<'s> {
+    store: &'s dyn Store,
     group: GroupId,
 }
 
-impl<S: Store + ?Sized> Reader<'_, S> {
+impl Reader<'_> {
     fn find(&self, ino: InodeId) -> Result<Option<InodeRow>, Error> {
         rows::read(self.store, &keys::inode(ino))
     }
@@ -210,7 +205,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
 
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Step<ReadAnswer> {
         self.of_kind(parent, FileKind::Directory, Errno::NotDirectory)?;
-        let Some(row) = rows::read::<DirentRow, _>(self.store, &keys::dirent(parent, name))? else {
+        let Some(row) = rows::read::<DirentRow>(self.store, &keys::dirent(parent, name))? else {
             return Ok(ReadAnswer::Lookup(None));
         };
         let attr = self.attached(row.node)?;
@@ -403,7 +398,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
             return Err(refused(Errno::Malformed));
         }
         let places = |&blob: &BlobId| {
-            let row = rows::read::<BlobRow, _>(self.store, &keys::blob(blob))?;
+            let row = rows::read::<BlobRow>(self.store, &keys::blob(blob))?;
             row.filter(|row| row.references > 0).map(|_| copies::places(self.store, blob)).transpose()
         };
         Ok(ReadAnswer::Places(blobs.iter().map(places).collect::<Result<_, Error>>()?))
@@ -415,7 +410,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         }
         let (mut used, mut garbage) = (Vec::new(), Vec::new());
         for &blob in blobs {
-            match rows::read::<BlobRow, _>(self.store, &keys::blob(blob))? {
+            match rows::read::<BlobRow>(self.store, &keys::blob(blob))? {
                 Some(row) if row.references > 0 => used.push(blob),
                 Some(_) => garbage.push(blob),
                 None => {}

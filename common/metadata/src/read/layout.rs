@@ -12,7 +12,7 @@ use crate::wire::compaction::{Layout, StoredPiece};
 use crate::wire::values::{InodeRow, Source};
 
 /// A file's first pieces that end after `offset`.
-pub(crate) fn layout<S: Store + ?Sized>(store: &S, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
+pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
     let ino = row.attr.ino;
     let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
     let more = page.len() == EXTENTS_MAX;

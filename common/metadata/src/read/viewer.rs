@@ -31,7 +31,7 @@ pub enum Viewer<'a> {
 
 impl Viewer<'_> {
     /// `store` is the state that the read is about, past or present.
-    pub(crate) fn read<S: Store + ?Sized>(self, store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+    pub(crate) fn read(self, store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
         match self {
             Viewer::Trusted => read_rows(store, group, op),
             Viewer::Outdated => Ok(match read_rows(store, group, op)? {
@@ -52,17 +52,17 @@ impl Viewer<'_> {
     }
 }
 
-fn attr_in(store: &(impl Store + ?Sized), ino: InodeId) -> Result<Option<Attr>, Error> {
+fn attr_in(store: &dyn Store, ino: InodeId) -> Result<Option<Attr>, Error> {
     Ok(rows::read(store, &keys::inode(ino))?.map(|row: InodeRow| row.attr))
 }
 
-struct TenantReader<'a, S: ?Sized> {
-    store: &'a S,
+struct TenantReader<'a> {
+    store: &'a dyn Store,
     group: GroupId,
     grant: &'a Grant,
 }
 
-impl<S: Store + ?Sized> TenantReader<'_, S> {
+impl TenantReader<'_> {
     fn read(&self, op: &ReadOp) -> Result<ReadResult, Error> {
         let unfiltered = || read_rows(self.store, self.group, op);
         match op {

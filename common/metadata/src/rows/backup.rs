@@ -18,19 +18,19 @@ use crate::wire::types::TimeNs;
 use crate::wire::values::Topology;
 
 /// Reads the progress of the backup.
-pub fn status(store: &(impl Store + ?Sized)) -> Result<Option<Backup>, Error> {
+pub fn status(store: &dyn Store) -> Result<Option<Backup>, Error> {
     rows::read(store, &keys::backup())
 }
 
 /// For how many seconds the backup has been on without a first restorable state, or else that state's age at `now`.
-pub fn age_seconds(store: &(impl Store + ?Sized), backup: &Backup, now: TimeNs) -> Result<u64, Error> {
+pub fn age_seconds(store: &dyn Store, backup: &Backup, now: TimeNs) -> Result<u64, Error> {
     let in_beats = history::catalog(store)?.beats.saturating_sub(backup.beats);
     let by_clock = backup.time.and_then(|time| u64::try_from(now.0.saturating_sub(time.0) / 1_000_000_000).ok());
     Ok(by_clock.unwrap_or(in_beats))
 }
 
 /// Gives a restored global group the topology of its new cluster.
-pub fn set_topology(store: &mut impl StoreMut, topology: &Topology) -> Result<(), Error> {
+pub fn set_topology(store: &mut dyn StoreMut, topology: &Topology) -> Result<(), Error> {
     store.put(keys::topology(), rows::encode(topology))
 }
 
@@ -77,7 +77,7 @@ impl Target {
     }
 
     /// The time of the state, by the global group's calendar.
-    pub fn time(&self, global: &impl Store) -> Result<Option<TimeNs>, Error> {
+    pub fn time(&self, global: &dyn Store) -> Result<Option<TimeNs>, Error> {
         history::time_of(global, &history::catalog(global)?, self.moment)
     }
 }

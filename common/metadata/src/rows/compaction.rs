@@ -51,7 +51,7 @@ pub struct Page {
 }
 
 /// The files with a [`Candidate`] row, from an inode number on.
-pub fn candidates<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, Error> {
+pub fn candidates(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     page(store, keys::CANDIDATE, from, |ino, key, value| {
         let row: Option<InodeRow> = rows::read(store, &keys::inode(ino))?;
         let (pieces, bytes) = row.map_or((0, 0), |row| (row.extents, row.attr.allocated));
@@ -60,7 +60,7 @@ pub fn candidates<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, E
 }
 
 /// The files of many short pieces, from an inode number on. Finds those that were written below [`COMPACTION_LEVEL`](multicast::levels::COMPACTION_LEVEL).
-pub fn fragmented<S: Store + ?Sized>(store: &S, from: InodeId) -> Result<Page, Error> {
+pub fn fragmented(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     page(store, keys::INODE, from, |ino, key, value| {
         let row: InodeRow = rows::decode(key, value)?;
         let listed = Listed { ino, candidate: Candidate::default(), pieces: row.extents, bytes: row.attr.allocated };
@@ -73,8 +73,8 @@ pub(crate) fn is_fragmented(row: &InodeRow) -> bool {
     row.extents > 2 + row.attr.allocated / (2 * SHORT_BYTES)
 }
 
-fn page<S: Store + ?Sized>(
-    store: &S,
+fn page(
+    store: &dyn Store,
     kind: u8,
     from: InodeId,
     list: impl Fn(InodeId, &[u8], &[u8]) -> Result<Option<Listed>, Error>,
@@ -91,14 +91,14 @@ fn page<S: Store + ?Sized>(
 }
 
 /// A journal's copy of the rows must stay equal to the group's, and truncated pieces must not come back.
-pub(crate) fn is_busy<S: Store + ?Sized>(store: &S, ino: InodeId) -> Result<bool, Error> {
+pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
     let leases: Option<LeaseBlock> = rows::read(store, &keys::leases(LeaseBlock::number(ino)))?;
     Ok(leases.is_some_and(|leases| leases.holder(ino).is_some())
         || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
 }
 
 /// The regions that must have each of a file's blobs.
-pub(crate) fn regions<S: Store + ?Sized>(store: &S, row: &InodeRow) -> Result<Vec<u16>, Error> {
+pub(crate) fn regions(store: &dyn Store, row: &InodeRow) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
     let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
     let all: BTreeSet<u16> = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own).collect();

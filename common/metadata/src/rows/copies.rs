@@ -37,7 +37,7 @@ impl BlobCopies {
 }
 
 /// Reads a group's policy and totals.
-pub fn status<S: Store + ?Sized>(store: &S) -> Result<CopyStatus, Error> {
+pub fn status(store: &dyn Store) -> Result<CopyStatus, Error> {
     let mut backlogs = Vec::new();
     for (key, value) in store.scan(&[keys::BACKLOG], &[], REGIONS_MAX * REGIONS_MAX)? {
         let backlog = rows::decode(&key, &value)?;
@@ -47,7 +47,7 @@ pub fn status<S: Store + ?Sized>(store: &S) -> Result<CopyStatus, Error> {
 }
 
 /// The regions of a blob that the group refers to.
-pub(crate) fn places<S: Store + ?Sized>(store: &S, blob: BlobId) -> Result<Places, Error> {
+pub(crate) fn places(store: &dyn Store, blob: BlobId) -> Result<Places, Error> {
     let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
     let mut places = Places::default();
     places.stored.extend(known.get(blob.origin).is_none().then_some(blob.origin));
@@ -61,27 +61,23 @@ pub(crate) fn places<S: Store + ?Sized>(store: &S, blob: BlobId) -> Result<Place
     Ok(places)
 }
 
-pub(crate) fn policy<S: Store + ?Sized>(store: &S) -> Result<Option<Policy>, Error> {
+pub(crate) fn policy(store: &dyn Store) -> Result<Option<Policy>, Error> {
     rows::read(store, &keys::policy())
 }
 
-pub(crate) fn backlog<S: Store + ?Sized>(store: &S, direction: Direction) -> Result<Backlog, Error> {
+pub(crate) fn backlog(store: &dyn Store, direction: Direction) -> Result<Backlog, Error> {
     Ok(rows::read(store, &keys::backlog(direction))?.unwrap_or_default())
 }
 
 /// The first pending copies of a queue, for operators.
-pub(crate) fn first_pending<S: Store + ?Sized>(
-    store: &S,
-    direction: Direction,
-    queue: Queue,
-) -> Result<Vec<PendingCopy>, Error> {
+pub(crate) fn first_pending(store: &dyn Store, direction: Direction, queue: Queue) -> Result<Vec<PendingCopy>, Error> {
     let listed = queued(store, direction, queue, backlog(store, direction)?.queue(queue), LISTED_MAX)?;
     Ok(listed.into_iter().map(|(_, copy)| copy).collect())
 }
 
 /// The first `limit` pending copies of a queue.
-pub fn queued<S: Store + ?Sized>(
-    store: &S,
+pub fn queued(
+    store: &dyn Store,
     direction: Direction,
     queue: Queue,
     head: QueueHead,

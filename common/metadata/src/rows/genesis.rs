@@ -28,7 +28,7 @@ pub struct Genesis {
 
 /// Writes the first rows of `group` into an empty store: in the global group the root directory, elsewhere none but the
 /// volume's own.
-pub fn genesis<S: StoreMut>(store: &mut S, group: GroupId, genesis: &Genesis) -> Result<(), Error> {
+pub fn genesis(store: &mut dyn StoreMut, group: GroupId, genesis: &Genesis) -> Result<(), Error> {
     let volume = Volume { group, inline_bytes_max: genesis.inline_bytes_max };
     store.put(keys::volume(), rows::encode(&volume))?;
     let mut counters = Counters::default();

@@ -9,7 +9,7 @@ use crate::wire::types::InodeId;
 
 /// All undecided inodes, each with the index since which it is so. An undecodable row is left out: it only keeps a
 /// removed file's space, while an error would stop every node that becomes primary.
-pub fn undecided(store: &(impl Store + ?Sized)) -> Result<Vec<(LogIndex, InodeId)>, Error> {
+pub fn undecided(store: &dyn Store) -> Result<Vec<(LogIndex, InodeId)>, Error> {
     let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
         let Undecided { since, .. } = rows::decode(&key, &value).ok()?;
         Some((since, InodeId(keys::number_at(&key, 1)?)))

@@ -6,7 +6,7 @@ use crate::rows::{self, LockRow, keys};
 use crate::wire::op::{LockKind, LockRange};
 
 /// The locks of one space on one inode; those of closed sessions that are not drained yet do not count.
-pub(crate) fn open_locks<S: Store + ?Sized>(store: &S, key: &[u8]) -> Result<Vec<LockRow>, Error> {
+pub(crate) fn open_locks(store: &dyn Store, key: &[u8]) -> Result<Vec<LockRow>, Error> {
     let mut held: Vec<LockRow> = rows::read(store, key)?.unwrap_or_default();
     if !held.is_empty() && store.get(&keys::unfinished())?.is_some() {
         let mut open = Vec::with_capacity(held.len());

@@ -241,7 +241,7 @@ impl Correction {
 }
 
 /// Reads and decodes one row.
-pub(crate) fn read<T: DeserializeOwned, S: Store + ?Sized>(store: &S, key: &[u8]) -> Result<Option<T>, Error> {
+pub(crate) fn read<T: DeserializeOwned>(store: &dyn Store, key: &[u8]) -> Result<Option<T>, Error> {
     match store.get(key)? {
         None => Ok(None),
         Some(bytes) => decode(key, &bytes).map(Some),
@@ -249,21 +249,21 @@ pub(crate) fn read<T: DeserializeOwned, S: Store + ?Sized>(store: &S, key: &[u8]
 }
 
 /// How many inodes and closed sessions have rows that await deferred deletion.
-pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+pub fn left_for_later(store: &dyn Store) -> Result<u64, Error> {
     Ok(read(store, &keys::unfinished())?.map_or(0, |unfinished: Unfinished| unfinished.count))
 }
 
 /// The bytes of all files, without their holes.
-pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+pub fn used_bytes(store: &dyn Store) -> Result<u64, Error> {
     Ok(read(store, &keys::counters())?.map_or(0, |counters: Counters| counters.bytes))
 }
 
 /// Reads the volume-wide settings.
-pub fn volume<S: Store + ?Sized>(store: &S) -> Result<Volume, Error> {
+pub fn volume(store: &dyn Store) -> Result<Volume, Error> {
     read(store, &keys::volume())?.ok_or(Error::NoVolume)
 }
 
 /// Reads the checksums of the files with blobs that have arrived and departed.
-pub(crate) fn moves<S: Store + ?Sized>(store: &S) -> Result<Moves, Error> {
+pub(crate) fn moves(store: &dyn Store) -> Result<Moves, Error> {
     Ok(read(store, &keys::moves())?.unwrap_or_default())
 }

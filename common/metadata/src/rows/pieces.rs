@@ -38,12 +38,7 @@ impl Piece {
 }
 
 /// The pieces that end after `offset`, in order, at most `limit`.
-pub(crate) fn pieces_from<S: Store + ?Sized>(
-    store: &S,
-    ino: InodeId,
-    offset: u64,
-    limit: usize,
-) -> Result<Vec<Piece>, Error> {
+pub(crate) fn pieces_from(store: &dyn Store, ino: InodeId, offset: u64, limit: usize) -> Result<Vec<Piece>, Error> {
     let prefix = keys::of_inode(keys::EXTENT, ino);
     let rows = store.scan(&prefix, &keys::extent(ino, offset.saturating_add(1)), limit)?;
     rows.into_iter().map(|(key, value)| piece_of(key, &value)).collect()
@@ -52,12 +47,7 @@ pub(crate) fn pieces_from<S: Store + ?Sized>(
 /// Like [`pieces_from`], given the inode row. Most files have one piece that ends at the file's size, and a point
 /// lookup is much cheaper than a scan. `row.extents` includes truncated pieces that await deletion, so a piece found
 /// this way is the only one.
-pub(crate) fn pieces_of<S: Store + ?Sized>(
-    store: &S,
-    row: &InodeRow,
-    offset: u64,
-    limit: usize,
-) -> Result<Vec<Piece>, Error> {
+pub(crate) fn pieces_of(store: &dyn Store, row: &InodeRow, offset: u64, limit: usize) -> Result<Vec<Piece>, Error> {
     let Attr { ino, size, allocated, .. } = row.attr;
     if row.extents == 1 && allocated == size {
         let key = keys::extent(ino, size);

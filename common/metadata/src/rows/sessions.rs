@@ -8,13 +8,13 @@ use crate::rows::store::Store;
 use crate::wire::access::{Admission, SessionOwner};
 
 /// `None` if the session has ended, or was opened below level 5.
-pub fn owner_of(store: &(impl Store + ?Sized), session: SessionId) -> Result<Option<SessionOwner>, Error> {
+pub fn owner_of(store: &dyn Store, session: SessionId) -> Result<Option<SessionOwner>, Error> {
     let key = keys::session(session);
     SessionOwner::decode(&key, &store.get(&key)?.unwrap_or_default())
 }
 
 /// False if a new session would take the client's tenant beyond its limit in this group.
-pub fn has_room_for_session(store: &(impl Store + ?Sized), client: &Admission) -> Result<bool, Error> {
+pub fn has_room_for_session(store: &dyn Store, client: &Admission) -> Result<bool, Error> {
     if owner_of(store, client.welcome.session)?.is_some() {
         return Ok(true);
     }

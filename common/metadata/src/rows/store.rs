@@ -37,6 +37,9 @@ pub trait StoreMut: Store {
 
     /// Removes `key`, if it is there.
     fn delete(&mut self, key: &[u8]) -> Result<(), Error>;
+
+    /// The digest of the rows, with all that was written.
+    fn digest(&self) -> u128;
 }
 
 /// A store that takes what an [`Overlay`] has collected.
@@ -119,6 +122,12 @@ impl StoreMut for MemStore {
         self.rows.remove(key);
         Ok(())
     }
+
+    fn digest(&self) -> u128 {
+        let mut check = DigestCheck::default();
+        self.rows().for_each(|(key, value)| check.add(key, value));
+        check.sum
+    }
 }
 
 /// A view of a store with changes on top that the store does not have yet. Made for one batch of log entries: what it
@@ -126,9 +135,8 @@ impl StoreMut for MemStore {
 ///
 /// The overlay maintains the state digest: the wrapping sum of every row's hash, so that it does not depend on the
 /// order of writes and costs no more than what was written. The digest's own row is not part of it.
-#[derive(Debug)]
-pub struct Overlay<'a, B: ?Sized> {
-    base: &'a B,
+pub struct Overlay<'a> {
+    base: &'a dyn Store,
     base_digest: u128,
     cells: RefCell<BTreeMap<Vec<u8>, Cell>>,
     /// Ranges that scans have found empty, though the base has many rows there: removal in steps always begins at the
@@ -154,27 +162,11 @@ impl Cell {
     }
 }
 
-impl<'a, B: Store + ?Sized> Overlay<'a, B> {
+impl<'a> Overlay<'a> {
     /// An overlay without changes.
-    pub fn new(base: &'a B) -> Result<Self, Error> {
+    pub fn new(base: &'a dyn Store) -> Result<Self, Error> {
         let base_digest = stored_digest(base)?;
         Ok(Overlay { base, base_digest, cells: RefCell::default(), emptied: RefCell::default() })
-    }
-
-    /// The digest of the base's rows with the changes.
-    #[must_use]
-    pub fn digest(&self) -> u128 {
-        let mut digest = self.base_digest;
-        for (key, cell) in self.cells.borrow().iter() {
-            let Some(written) = &cell.written else { continue };
-            if let Some(old) = &cell.before {
-                digest = digest.wrapping_sub(row_hash(key, old));
-            }
-            if let Some(new) = written {
-                digest = digest.wrapping_add(row_hash(key, new));
-            }
-        }
-        digest
     }
 
     /// The writes to apply to the base, including the digest row. Unchanged rows are left out.
@@ -196,7 +188,7 @@ impl<'a, B: Store + ?Sized> Overlay<'a, B> {
         &mut self,
         key: Vec<u8>,
         value: Option<Vec<u8>>,
-        before: impl FnOnce(&B, &[u8]) -> Result<Option<Vec<u8>>, Error>,
+        before: impl FnOnce(&dyn Store, &[u8]) -> Result<Option<Vec<u8>>, Error>,
     ) -> Result<(), Error> {
         if value.is_some() {
             self.emptied.get_mut().retain(|range| !range.contains(&key));
@@ -212,7 +204,7 @@ impl<'a, B: Store + ?Sized> Overlay<'a, B> {
     }
 }
 
-impl<B: Store + ?Sized> Store for Overlay<'_, B> {
+impl Store for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         if let Some(cell) = self.cells.borrow().get(key) {
             return Ok(cell.value().clone());
@@ -252,7 +244,7 @@ impl<B: Store + ?Sized> Store for Overlay<'_, B> {
     }
 }
 
-impl<B: Store + ?Sized> StoreMut for Overlay<'_, B> {
+impl StoreMut for Overlay<'_> {
     fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
         self.write(key, Some(value), |base, key| base.get(key))
     }
@@ -264,10 +256,24 @@ impl<B: Store + ?Sized> StoreMut for Overlay<'_, B> {
     fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
         self.write(key.to_vec(), None, |base, key| base.get(key))
     }
+
+    fn digest(&self) -> u128 {
+        let mut digest = self.base_digest;
+        for (key, cell) in self.cells.borrow().iter() {
+            let Some(written) = &cell.written else { continue };
+            if let Some(old) = &cell.before {
+                digest = digest.wrapping_sub(row_hash(key, old));
+            }
+            if let Some(new) = written {
+                digest = digest.wrapping_add(row_hash(key, new));
+            }
+        }
+        digest
+    }
 }
 
 /// The digest that the store's last batch left; zero for an empty store.
-pub fn stored_digest<S: Store + ?Sized>(store: &S) -> Result<u128, Error> {
+pub fn stored_digest(store: &dyn Store) -> Result<u128, Error> {
     let key = keys::digest();
     match store.get(&key)? {
         None => Ok(0),

@@ -15,7 +15,7 @@ use crate::wire::values::InodeRow;
 const UNDECIDED_MAX: usize = 256;
 
 /// Reads a group's rows of a subvolume.
-pub fn status(store: &(impl Store + ?Sized), label: Label) -> Result<SubvolumeStatus, Error> {
+pub fn status(store: &dyn Store, label: Label) -> Result<SubvolumeStatus, Error> {
     let account: Option<Account> = rows::read(store, &keys::account(label))?;
     let undecided = if account.is_some() { store.scan(&[keys::UNDECIDED], &[], UNDECIDED_MAX)? } else { Vec::new() };
     let mut is_freeing = false;
@@ -27,14 +27,14 @@ pub fn status(store: &(impl Store + ?Sized), label: Label) -> Result<SubvolumeSt
 }
 
 /// Up to [`ACCOUNTS_MAX`] of a group's accounts, from a label on.
-pub fn accounts(store: &(impl Store + ?Sized), from: Label) -> Result<Vec<(Label, Account)>, Error> {
+pub fn accounts(store: &dyn Store, from: Label) -> Result<Vec<(Label, Account)>, Error> {
     let page = store.scan(&[keys::ACCOUNT], &keys::account(from), ACCOUNTS_MAX)?;
     page.iter().map(|(key, value)| Ok((keys::label_of(key)?, rows::decode(key, value)?))).collect()
 }
 
 /// Rebuilds a group's accounts from its inodes, and voids all shares. If that is done to **all** groups, in states that
 /// have each inode once, the next [`Rebalance`](crate::wire::subvolume::Rebalance) of a subvolume issues its quota anew.
-pub fn recount(store: &mut impl StoreMut) -> Result<(), Error> {
+pub fn recount(store: &mut dyn StoreMut) -> Result<(), Error> {
     let mut accounts: BTreeMap<Vec<u8>, Account> = BTreeMap::new();
     for_each_row(store, keys::ACCOUNT, |key, _: Account| _ = accounts.insert(key, Account::default()))?;
     let mut count = |attr: &Attr, inodes| {
@@ -56,7 +56,7 @@ pub fn recount(store: &mut impl StoreMut) -> Result<(), Error> {
 }
 
 fn for_each_row<T: DeserializeOwned>(
-    store: &impl Store,
+    store: &dyn Store,
     kind: u8,
     mut see: impl FnMut(Vec<u8>, T),
 ) -> Result<(), Error> {

@@ -50,12 +50,13 @@ impl Logged {
 
     fn apply(&mut self, record: impl FnOnce(Timestamp) -> Record) -> Option<Outcome> {
         let (index, store) = (self.order.applied().next(), self.cluster.stores.get_mut(&HOME).unwrap());
-        let mut namespace = Namespace::open(HOME, Overlay::new(store).unwrap()).unwrap();
+        let mut overlay = Overlay::new(store).unwrap();
+        let mut namespace = Namespace::open(HOME, &mut overlay).unwrap();
         namespace.set_step_rows(self.cluster.step_rows);
         let applied = self.order.apply(index, &record(Timestamp(10_000 + index.0)), &mut namespace);
         assert_eq!(namespace.failure(), None);
         self.changes = namespace.take_changes();
-        let writes = namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         store.apply(writes);
         decode_outcome(&applied.reply?.result.ok()?).ok()
     }

@@ -71,6 +71,7 @@ proptest! {
             prop_assert_eq!(digest, own);
             base.apply(overlay.into_writes());
             prop_assert_eq!(stored_digest(&base).unwrap(), own);
+            prop_assert_eq!(base.digest(), own);
         }
     }
 }
@@ -148,7 +149,7 @@ fn digest_depends_on_the_state_alone() {
         let mut cluster = Cluster::new(1);
         let session = SessionId(1);
         cluster.open_session(session);
-        let make = |namespace: &mut Namespace<Overlay<'_, MemStore>>, command: &_, at| {
+        let make = |namespace: &mut Namespace<'_>, command: &_, at| {
             namespace.execute(TimeNs(at), command, &Contributions::new());
         };
         let commands: Vec<_> = (0..20)
@@ -212,8 +213,8 @@ fn failing_store_is_told_and_never_answered_over() {
     let mut succeeded = false;
     for reads in 0..40 {
         let store = Failing { store: cluster.stores[&GroupId(0)].clone(), reads_left: Cell::new(reads) };
-        let Ok(overlay) = Overlay::new(&store) else { continue };
-        let Ok(mut namespace) = Namespace::open(GroupId(0), overlay) else { continue };
+        let Ok(mut overlay) = Overlay::new(&store) else { continue };
+        let Ok(mut namespace) = Namespace::open(GroupId(0), &mut overlay) else { continue };
         let outcome = namespace.execute(TimeNs(9), &command, &Contributions::new());
         match namespace.failure() {
             Some(error) => assert_eq!(*error, Error::StoreFailed("the disk is on fire".into())),
@@ -260,7 +261,8 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
     let missed_by = |cluster: &mut Cluster, op: &FsOp| {
         let command = cluster.command(session, op);
         let base = Noting { store: cluster.stores[&GroupId(0)].clone(), missed: RefCell::default() };
-        let mut namespace = Namespace::open(GroupId(0), Overlay::new(&base).unwrap()).unwrap();
+        let mut overlay = Overlay::new(&base).unwrap();
+        let mut namespace = Namespace::open(GroupId(0), &mut overlay).unwrap();
         let outcome = namespace.execute(TimeNs(9), &command, &Contributions::new());
         assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
         base.missed.into_inner()
@@ -281,8 +283,8 @@ fn corrupt_row_is_an_error_that_names_it() {
     cluster.stores.get_mut(&GroupId(0)).unwrap().put(key.clone(), vec![1, 2, 3]).unwrap();
     let op = support::create_op(ROOT, "x", NewNode::File, GroupId(0));
     let command = cluster.command(SessionId(1), &op);
-    let overlay = Overlay::new(&cluster.stores[&GroupId(0)]).unwrap();
-    let mut namespace = Namespace::open(GroupId(0), overlay).unwrap();
+    let mut overlay = Overlay::new(&cluster.stores[&GroupId(0)]).unwrap();
+    let mut namespace = Namespace::open(GroupId(0), &mut overlay).unwrap();
     namespace.execute(TimeNs(9), &command, &Contributions::new());
     assert_eq!(namespace.failure(), Some(&Error::CorruptRow { key }));
 }
@@ -290,9 +292,8 @@ fn corrupt_row_is_an_error_that_names_it() {
 #[test]
 fn namespace_refuses_another_groups_store() {
     let cluster = Cluster::new(2);
-    let overlay = Overlay::new(&cluster.stores[&GroupId(1)]).unwrap();
-    let error = Namespace::open(GroupId(0), overlay).unwrap_err();
+    let mut overlay = Overlay::new(&cluster.stores[&GroupId(1)]).unwrap();
+    let error = Namespace::open(GroupId(0), &mut overlay).err().unwrap();
     assert_eq!(error, Error::OtherGroup { found: GroupId(1), expected: GroupId(0) });
-    let empty = MemStore::new();
-    assert_eq!(Namespace::open(GroupId(0), Overlay::new(&empty).unwrap()).unwrap_err(), Error::NoVolume);
+    assert_eq!(Namespace::open(GroupId(0), &mut MemStore::new()).err(), Some(Error::NoVolume));
 }

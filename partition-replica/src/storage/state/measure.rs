@@ -38,7 +38,8 @@ fn measure_memory_of_many_inodes() {
     let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: group };
     let mut most = 0;
     for batch in 0..inodes / 500 {
-        let mut namespace = Namespace::open(group, Overlay::new(&state).unwrap()).unwrap();
+        let mut overlay = Overlay::new(&state).unwrap();
+        let mut namespace = Namespace::open(group, &mut overlay).unwrap();
         for count in 0..500 {
             let name = format!("file-{batch}-{count}").into();
             let (node, home) = (NewNode::File, group);
@@ -53,7 +54,7 @@ fn measure_memory_of_many_inodes() {
             let outcome = namespace.execute(TimeNs(5), &command, &multicast::Contributions::new());
             assert!(codec::decode_outcome(&outcome).unwrap().is_ok());
         }
-        state.write(namespace.into_store().into_writes(), &[], LogIndex(batch as u64 + 1)).unwrap();
+        state.write(overlay.into_writes(), &[], LogIndex(batch as u64 + 1)).unwrap();
         // Reads all over the place fill the caches.
         for inode in (1..=batch as u64 * 500).step_by(1009) {
             let op = metadata::wire::read::ReadOp::GetAttr { ino: InodeId(inode) };
@@ -94,7 +95,8 @@ fn measure_execution_of_creates() {
         let rounds = 20_480 / batch;
         for round in 0..rounds {
             let started = Instant::now();
-            let mut namespace = Namespace::open(group, Overlay::new(&state).unwrap()).unwrap();
+            let mut overlay = Overlay::new(&state).unwrap();
+            let mut namespace = Namespace::open(group, &mut overlay).unwrap();
             for count in 0..batch {
                 let op = FsOp::Create {
                     parent,
@@ -115,7 +117,7 @@ fn measure_execution_of_creates() {
                 let outcome = namespace.execute(TimeNs(5), &command, &multicast::Contributions::new());
                 assert!(codec::decode_outcome(&outcome).unwrap().is_ok());
             }
-            let writes = namespace.into_store().into_writes();
+            let writes = overlay.into_writes();
             execute += started.elapsed().as_micros();
             let started = Instant::now();
             state.write(writes, &[], LogIndex(1)).unwrap();

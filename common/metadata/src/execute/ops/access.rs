@@ -2,13 +2,12 @@
 
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::access::{ACCESS_BYTES_MAX, Access, AccessChange};
 use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn change_access(&mut self, change: &AccessChange) -> OpResult<Done> {
         let refused = |errno| EarlyExit::errno(Rank::Limit, errno);
         let mut present: Access = self.read(&keys::access())?.unwrap_or_default();

@@ -10,7 +10,6 @@ use multicast::levels::RENEWAL_LEVEL;
 
 use crate::error::Error;
 use crate::execute::namespace::{Namespace, Surroundings};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, JournalRow, keys};
 use crate::wire::codec;
 use crate::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest, Numbers};
@@ -25,7 +24,7 @@ const NUMBERS: u64 = 8192;
 /// A journal whose leases fill this many rows gets no further numbers, which bounds the work of ending it.
 const BLOCKS_MAX: usize = 1024;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn run_batch(
         &mut self,
         now: TimeNs,

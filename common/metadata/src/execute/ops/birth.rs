@@ -3,11 +3,10 @@
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::keys;
-use crate::rows::store::StoreMut;
 use crate::wire::birth::{Birth, BirthShard};
 use crate::wire::types::InodeId;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// The next number of a shard; it counts as given out once [`Namespace::note_birth`] has recorded it.
     pub(crate) fn next_birth(&self, shard: BirthShard) -> Result<Birth, Error> {
         Ok(Birth { shard, number: self.last_birth(shard)? + 1 })

@@ -10,7 +10,7 @@ use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, note};
-use crate::rows::store::{Row, StoreMut};
+use crate::rows::store::Row;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::TAIL_ROWS_MAX;
 use crate::wire::contribution::{Contribution, InodeBundle, Rank};
@@ -24,7 +24,7 @@ pub const MOVE_EXTENTS_MAX: u64 = 1024;
 /// Most bytes of xattrs of an inode that moves at once.
 pub const MOVE_XATTR_BYTES_MAX: u32 = 64 << 10;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Collects all rows of an inode for a move. `None` unless it has one name, no locks, and is small enough.
     pub(super) fn bundle(&self, ino: InodeId, to: GroupId) -> Result<Option<InodeBundle>, Error> {
         let row = self.owned_inode(ino)?;

@@ -8,7 +8,6 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::history::{self, Beat};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, backup, keys};
 use crate::wire::backup::Backup;
 use crate::wire::contribution::Rank;
@@ -22,15 +21,15 @@ fn refuse<T>(errno: Errno) -> OpResult<T> {
     Err(EarlyExit::errno(Rank::Limit, errno))
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn change_catalog(&mut self, change: &CatalogChange) -> OpResult<Done> {
-        let (mut catalog, mut retention) = (history::catalog(&self.store)?, history::retention(&self.store)?);
+        let (mut catalog, mut retention) = (history::catalog(self.store)?, history::retention(self.store)?);
         match change {
             CatalogChange::SetWindow { seconds } => (catalog.window_s, retention.is_on) = (Some(*seconds), true),
             CatalogChange::SwitchOff if !retention.snapshots.is_empty() || catalog.schedule != [0; 3] => {
                 return refuse(Errno::Busy);
             }
-            CatalogChange::SwitchOff if backup::status(&self.store)?.is_some() => return refuse(Errno::Busy),
+            CatalogChange::SwitchOff if backup::status(self.store)?.is_some() => return refuse(Errno::Busy),
             CatalogChange::SwitchOff => (catalog.window_s, catalog.is_complete, retention.is_on) = (None, false, false),
             CatalogChange::DropSnapshot { name } => match self.read(&keys::snapshot(name))? {
                 Some(snapshot) => self.drop_snapshot(&snapshot)?,
@@ -46,11 +45,11 @@ impl<S: StoreMut> Namespace<S> {
             _ if !catalog.is_complete => return refuse(Errno::StaleHandle),
             CatalogChange::SetBackup(true) => {
                 let backup =
-                    backup::status(&self.store)?.unwrap_or(Backup { beats: catalog.beats, ..Backup::default() });
+                    backup::status(self.store)?.unwrap_or(Backup { beats: catalog.beats, ..Backup::default() });
                 self.put(keys::backup(), rows::encode(&backup))?;
             }
             CatalogChange::BackedUp { group, moment, groups } => {
-                let Some(mut backup) = backup::status(&self.store)? else { return refuse(Errno::StaleHandle) };
+                let Some(mut backup) = backup::status(self.store)? else { return refuse(Errno::StaleHandle) };
                 let known = backup.groups.entry(*group).or_default();
                 *known = (*moment).max(*known);
                 self.advance_backup(backup, groups, &catalog, retention.horizon)?;
@@ -80,8 +79,8 @@ impl<S: StoreMut> Namespace<S> {
         let point = groups.iter().map(|group| backup.groups.get(group).copied().unwrap_or_default()).min();
         if let Some(point) = point.filter(|point| *point > backup.point.max(horizon)) {
             backup.point = point;
-            backup.time = history::time_of(&self.store, catalog, point)?;
-            backup.beats = history::beats_through(&self.store, catalog, point)?;
+            backup.time = history::time_of(self.store, catalog, point)?;
+            backup.beats = history::beats_through(self.store, catalog, point)?;
             backup.deleted.retain(|(_, deleted)| *deleted > point);
         }
         self.put(keys::backup(), rows::encode(&backup))
@@ -89,7 +88,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// A restore would bring the snapshot back until the backup has its deletion, so its moment is kept until then.
     fn drop_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
-        if let Some(mut backup) = backup::status(&self.store)? {
+        if let Some(mut backup) = backup::status(self.store)? {
             backup.deleted.push((snapshot.moment, self.moment));
             self.put(keys::backup(), rows::encode(&backup))?;
         }
@@ -113,11 +112,11 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Notes a beat in the calendar, advances the horizon, and takes and deletes the snapshots that are due.
     pub(crate) fn beat_catalog(&mut self) -> Result<(), Error> {
-        let mut catalog = history::catalog(&self.store)?;
+        let mut catalog = history::catalog(self.store)?;
         if catalog.window_s.is_none() {
             return Ok(());
         }
-        let mut retention = history::retention(&self.store)?;
+        let mut retention = history::retention(self.store)?;
         let beat = Beat { moment: self.moment, time: self.now };
         self.put(keys::numbered(keys::CALENDAR, catalog.beats), rows::encode(&beat))?;
         catalog.beats += 1;
@@ -129,9 +128,9 @@ impl<S: StoreMut> Namespace<S> {
             self.take_scheduled(period, &mut catalog, &mut retention)?;
         }
         // A restored cluster gets a whole window too.
-        let window_end = backup::status(&self.store)?.map_or(catalog.beats, |backup| backup.beats);
+        let window_end = backup::status(self.store)?.map_or(catalog.beats, |backup| backup.beats);
         for number in (catalog.first_beat..catalog.first_kept(window_end)).take(self.step_rows) {
-            retention.horizon = retention.horizon.max(history::beat(&self.store, number)?.moment.previous());
+            retention.horizon = retention.horizon.max(history::beat(self.store, number)?.moment.previous());
             self.remove(&keys::numbered(keys::CALENDAR, number))?;
             catalog.first_beat = number + 1;
         }
@@ -140,7 +139,7 @@ impl<S: StoreMut> Namespace<S> {
 
     fn expire_snapshots(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         catalog.next_expiry = None;
-        for snapshot in history::snapshots(&self.store)? {
+        for snapshot in history::snapshots(self.store)? {
             match snapshot.expires {
                 Some(expiry) if expiry < catalog.beats => self.drop_snapshot(&snapshot)?,
                 expires => catalog.next_expiry = catalog.next_expiry.into_iter().chain(expires).min(),
@@ -171,7 +170,7 @@ impl<S: StoreMut> Namespace<S> {
             Snapshot { name, moment: self.moment.previous(), time: self.now, expires: None, period: Some(period) };
         // With a full catalog or a name that is taken, this period has no snapshot, and the older ones stay.
         if self.add_snapshot(&snapshot, retention)?.is_ok() {
-            let all = history::snapshots(&self.store)?;
+            let all = history::snapshots(self.store)?;
             for old in all.iter().rev().filter(|snapshot| snapshot.period == Some(period)).skip(keep) {
                 self.drop_snapshot(old)?;
             }
@@ -181,8 +180,8 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn snapshot_moments(&self) -> Result<Vec<Moment>, Error> {
-        let deleted = backup::status(&self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
-        let mut all: Vec<_> = history::snapshots(&self.store)?.iter().map(|live| live.moment).chain(deleted).collect();
+        let deleted = backup::status(self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
+        let mut all: Vec<_> = history::snapshots(self.store)?.iter().map(|live| live.moment).chain(deleted).collect();
         all.sort_unstable();
         Ok(all)
     }

@@ -28,13 +28,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, BlobRow, Retired, keys, moves};
 use crate::wire::outcome::Done;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
 use crate::wire::values::Moves;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Retires those of these blobs that nothing here refers to, and removes their rows.
     pub(crate) fn collected(&mut self, blobs: &[BlobId]) -> OpResult<Done> {
         for &blob in blobs {
@@ -71,14 +70,14 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Records the departure of a file with blobs.
     pub(super) fn note_departure(&mut self, ino: InodeId, now: TimeNs) -> Result<(), Error> {
-        let moves = moves(&self.store)?;
+        let moves = moves(self.store)?;
         let departed = moves.departed.wrapping_add(mark(ino, now));
         self.put(keys::moves(), rows::encode(&Moves { departed, ..moves }))
     }
 
     /// Records the arrival of a file with blobs.
     pub(super) fn note_arrival(&mut self, ino: InodeId, now: TimeNs) -> Result<(), Error> {
-        let moves = moves(&self.store)?;
+        let moves = moves(self.store)?;
         let arrived = moves.arrived.wrapping_add(mark(ino, now));
         self.put(keys::moves(), rows::encode(&Moves { arrived, ..moves }))
     }

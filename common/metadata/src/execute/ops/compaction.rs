@@ -8,7 +8,6 @@ use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
 use crate::rows::compaction::{self, Candidate, is_busy, regions};
 use crate::rows::pieces::{Piece, pieces_from};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::{Found, GROUP_TAIL_BYTES_MAX, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
 use crate::wire::outcome::Done;
@@ -28,7 +27,7 @@ pub(super) struct PieceChanges {
     pub(super) removes_any: bool,
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Brings a file's candidate row up to date. `row` is the file after the changes.
     pub(super) fn note_pieces(&mut self, row: &InodeRow, changes: PieceChanges) -> Result<(), Error> {
         let is_worn = changes.wear != Wear::default() || changes.adds_tail;
@@ -136,10 +135,10 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
-        let wanted = row.as_ref().map(|row| regions(&self.store, row)).transpose()?.unwrap_or_default();
+        let wanted = row.as_ref().map(|row| regions(self.store, row)).transpose()?.unwrap_or_default();
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
             && !self.is_retired(blob.id)?
-            && !is_busy(&self.store, node.ino)?
+            && !is_busy(self.store, node.ino)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
             let whole = BlobRange { blob: blob.id, blob_len: blob.len, crc32c: blob.crc32c, start: 0 };
@@ -170,7 +169,7 @@ impl<S: StoreMut> Namespace<S> {
             let end = range.offset + u64::from(range.len);
             let new = Piece { start: range.offset, end, source: Source::Blob(BlobRange { start, ..blob }) };
             start += range.len;
-            let present = pieces_from(&self.store, ino, range.offset, PIECES_PER_RANGE_MAX)?;
+            let present = pieces_from(self.store, ino, range.offset, PIECES_PER_RANGE_MAX)?;
             for old in present.iter().filter(|old| old.start < end && has_bytes_of(old, range)) {
                 let part = new.cut(old.start, old.end);
                 match parts.last_mut() {

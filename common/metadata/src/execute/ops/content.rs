@@ -9,7 +9,6 @@ use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::pieces::{Piece, pieces_from, pieces_of};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::{SHORT_BYTES, Wear};
 use crate::wire::subvolume::Amount;
@@ -20,8 +19,8 @@ const PAGE: usize = 256;
 
 /// Changes a file's pieces and keeps count of them; [`FileEdit::finish`] settles the blobs' reference counts and the
 /// group's totals, and gives the inode back for its caller to write.
-pub(crate) struct FileEdit<'n, S> {
-    namespace: &'n mut Namespace<S>,
+pub(crate) struct FileEdit<'n, 's> {
+    namespace: &'n mut Namespace<'s>,
     row: InodeRow,
     allocated_before: u64,
     inline_bytes_before: u32,
@@ -35,8 +34,8 @@ pub(crate) struct FileEdit<'n, S> {
     changes: PieceChanges,
 }
 
-impl<'n, S: StoreMut> FileEdit<'n, S> {
-    pub(crate) fn new(namespace: &'n mut Namespace<S>, row: InodeRow) -> Self {
+impl<'n, 's> FileEdit<'n, 's> {
+    pub(crate) fn new(namespace: &'n mut Namespace<'s>, row: InodeRow) -> Self {
         let allocated_before = row.attr.allocated;
         let is_untouched = row.extents == 0 && row.attr.ctime == row.attr.btime;
         let inline_bytes_before = row.inline_bytes;
@@ -66,7 +65,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         let mut taken = 0;
         while self.row.extents > 0 && taken < limit {
             let wanted = PAGE.min(limit - taken);
-            let page = pieces_of(&self.namespace.store, &self.row, from, wanted)?;
+            let page = pieces_of(self.namespace.store, &self.row, from, wanted)?;
             let is_last = page.len() < wanted;
             for piece in page {
                 if piece.start >= end {
@@ -109,7 +108,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
     pub(crate) fn allocate(&mut self, start: u64, end: u64) -> Result<(), Error> {
         let mut from = start;
         while from < end {
-            let page = pieces_from(&self.namespace.store, self.row.attr.ino, from, PAGE)?;
+            let page = pieces_from(self.namespace.store, self.row.attr.ino, from, PAGE)?;
             let Some(last) = page.last().map(|piece| piece.end).filter(|_| page.len() == PAGE) else {
                 return self.fill_between(from, end, page);
             };
@@ -164,7 +163,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         let mut found = Vec::new();
         let mut from = start.saturating_sub(1);
         loop {
-            let page = pieces_of(&self.namespace.store, &self.row, from, PAGE)?;
+            let page = pieces_of(self.namespace.store, &self.row, from, PAGE)?;
             let full = page.len() == PAGE;
             for piece in page {
                 if piece.start > end {
@@ -252,7 +251,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
     }
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Changes how often a blob is referred to here. One that nothing refers to any more becomes garbage; `beyond` says
     /// that another group may refer to it. Returns the new count.
     pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<u64, Error> {

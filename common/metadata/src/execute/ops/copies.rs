@@ -10,7 +10,6 @@ use crate::execute::verdict::OpResult;
 use crate::rows::copies::{self, BlobCopies, RegionCopy};
 use crate::rows::keys::{self, Slot};
 use crate::rows::pieces::pieces_from;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, BlobRow};
 use crate::wire::copies::{
     Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue, StoredBlob,
@@ -41,9 +40,9 @@ pub(super) enum Reference {
     Scanned,
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn set_data(&mut self, regions: &[u16]) -> OpResult<Done> {
-        let before = copies::policy(&self.store)?.unwrap_or_default();
+        let before = copies::policy(self.store)?.unwrap_or_default();
         let unscanned = if before.regions == regions { before.unscanned } else { Some((InodeId(0), 0)) };
         self.put(keys::policy(), rows::encode(&Policy { regions: regions.to_vec(), unscanned }))?;
         if before.regions != regions {
@@ -54,7 +53,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Applies a changed policy to some more extents. Those that are written meanwhile follow it by themselves.
     pub(crate) fn scan_for_copies(&mut self) -> Result<(), Error> {
-        let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(&self.store)? else { return Ok(()) };
+        let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(self.store)? else { return Ok(()) };
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
         let mut page = self.store.scan(&[keys::EXTENT], &keys::extent(ino, end), step + 1)?;
         let mut unscanned = None;
@@ -83,7 +82,7 @@ impl<S: StoreMut> Namespace<S> {
             };
         }
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
-        let page = if row.extents == 0 { Vec::new() } else { pieces_from(&self.store, node.ino, from, step)? };
+        let page = if row.extents == 0 { Vec::new() } else { pieces_from(self.store, node.ino, from, step)? };
         let mut counts: BTreeMap<StoredBlob, u64> = BTreeMap::new();
         for piece in &page {
             if let Source::Blob(range) = piece.source {
@@ -116,7 +115,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Requests the copies of a blob to which an extent of a file with the policy `own` refers.
     pub(super) fn want_copies(&mut self, blob: StoredBlob, own: &InodePolicy, how: Reference) -> Result<(), Error> {
-        let group = copies::policy(&self.store)?;
+        let group = copies::policy(self.store)?;
         if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
             return Ok(());
         }
@@ -161,7 +160,7 @@ impl<S: StoreMut> Namespace<S> {
 
     fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
-        let task = CopyTask { number: copies::backlog(&self.store, direction)?.last_number + 1, blob, may_exist };
+        let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist };
         let (queue, pause_ms) = queue;
         self.enqueue(
             direction,
@@ -233,10 +232,10 @@ impl<S: StoreMut> Namespace<S> {
         }
         let (mut tasks, mut bytes) = (Vec::new(), 0);
         for (queue, part) in SHARES {
-            let head = copies::backlog(&self.store, direction)?.queue(queue);
+            let head = copies::backlog(self.store, direction)?.queue(queue);
             let limit = (TASKS_MAX / part as usize).min(TASKS_MAX - tasks.len());
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
-            for (slot, copy) in copies::queued(&self.store, direction, queue, head, limit)? {
+            for (slot, copy) in copies::queued(self.store, direction, queue, head, limit)? {
                 let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
                 let queued_after = TimeNs(slot.due.0.saturating_sub_unsigned(PAUSE_MAX_MS * 1_000_000));
                 if (slot.due > self.now && !self.is_wrong_time(queued_after)) || !fits {
@@ -248,9 +247,9 @@ impl<S: StoreMut> Namespace<S> {
                 tasks.push(copy.task);
             }
         }
-        let mut backlog = copies::backlog(&self.store, direction)?;
+        let mut backlog = copies::backlog(self.store, direction)?;
         for (queue, head) in Queue::ALL.into_iter().zip(&mut backlog.queues) {
-            if let Some((first, _)) = copies::queued(&self.store, direction, queue, *head, 1)?.pop() {
+            if let Some((first, _)) = copies::queued(self.store, direction, queue, *head, 1)?.pop() {
                 head.due = first.due;
             }
         }
@@ -289,7 +288,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn change_backlog(&mut self, direction: Direction, change: impl FnOnce(&mut Backlog)) -> Result<(), Error> {
-        let mut backlog = copies::backlog(&self.store, direction)?;
+        let mut backlog = copies::backlog(self.store, direction)?;
         change(&mut backlog);
         self.put(keys::backlog(direction), rows::encode(&backlog))
     }

@@ -8,7 +8,6 @@ use super::xattr::stored_bytes;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::acl::{self, Acl, InheritedAcls};
 use crate::wire::birth::{Birth, BirthShard};
@@ -23,7 +22,7 @@ use crate::wire::values::InodeRow;
 
 const SET_GROUP_ID: u16 = 0o2000;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn check_create(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
         let FsOp::Create { parent, name, node, mode, home, .. } = op else { return Ok(()) };
         if parent.home == self.group {

@@ -14,7 +14,7 @@ use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::{Store, StoreMut};
+use crate::rows::store::Store;
 use crate::rows::{self, DeferredDelete, Unfinished, keys, left_for_later};
 use crate::wire::footprint::{key_inode, key_locks};
 use crate::wire::types::InodeId;
@@ -23,7 +23,7 @@ use crate::wire::values::InodeRow;
 /// Most rows deleted at once for each orphan of a closed session, which may have held many.
 const AT_ONCE: usize = 2;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(super) fn deferred(&self, ino: InodeId) -> Result<Option<DeferredDelete>, Error> {
         // Usually nothing is deferred, which one row shows that every update reads anyway.
         if self.store.get(&keys::unfinished())?.is_none() {
@@ -78,7 +78,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut left = self.step_rows;
         while left > 0 {
-            let Some((ino, deferred)) = next_deferred(&self.store, |ino| self.is_locked(locked, ino))? else { break };
+            let Some((ino, deferred)) = next_deferred(self.store, |ino| self.is_locked(locked, ino))? else { break };
             let removed = self.drain_deferred(ino, deferred, left)?;
             left = left.saturating_sub(removed + 1);
         }
@@ -205,14 +205,14 @@ impl<S: StoreMut> Namespace<S> {
 }
 
 /// True if a step would make progress.
-pub(crate) fn can_drain(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
+pub(crate) fn can_drain(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
     Ok(left_for_later(store)? > 0
         && (next_deferred(store, is_locked)?.is_some() || !store.scan(&[keys::CLOSING], &[], 1)?.is_empty()))
 }
 
 /// The first deferred delete of an inode that is not locked.
 fn next_deferred(
-    store: &(impl Store + ?Sized),
+    store: &dyn Store,
     is_locked: impl Fn(InodeId) -> bool,
 ) -> Result<Option<(InodeId, DeferredDelete)>, Error> {
     let mut from = Vec::new();

@@ -6,7 +6,6 @@ use crate::error::Error;
 use crate::execute::file_time::Touch;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, ListingRow, keys};
 use crate::wire::contribution::{Rank, Refusal};
 use crate::wire::history::Touched;
@@ -15,7 +14,7 @@ use crate::wire::outcome::{Errno, Fact, OpError};
 use crate::wire::types::{Dirent, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{DirentRow, InodeRow};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(super) fn dirent(&self, parent: InodeId, name: &[u8]) -> Result<Option<DirentRow>, Error> {
         self.read(&keys::dirent(parent, name))
     }

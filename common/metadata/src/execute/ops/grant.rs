@@ -8,7 +8,7 @@ use multicast::ids::SessionId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::store::{Row, StoreMut};
+use crate::rows::store::Row;
 use crate::rows::{self, JournalRow, ListingRow, keys};
 use crate::wire::footprint::{key_inode, key_transfer};
 use crate::wire::journal::{Batch, BatchOutcome, LeaseRequest};
@@ -37,7 +37,7 @@ struct Granting<'a> {
     knows_subvolumes: bool,
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Decides on a batch's requests.
     pub(super) fn grant(
         &mut self,

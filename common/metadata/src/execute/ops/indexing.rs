@@ -7,7 +7,7 @@ use crate::execute::namespace::Namespace;
 use crate::rows::history;
 use crate::rows::history::index::{self, Index};
 use crate::rows::history::past::{self, Version};
-use crate::rows::store::{StoreMut, key_after};
+use crate::rows::store::key_after;
 use crate::rows::{self, keys};
 use crate::wire::history::Touched;
 use crate::wire::row_codec::ROW_VERSION;
@@ -17,7 +17,7 @@ const ENTRIES_PER_ROW: u64 = 32;
 /// A longer row is not appended to.
 const SHARED_ROW_BYTES_MAX: usize = 8 << 10;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Notes a change by the executing command.
     pub(crate) fn note_touched(&mut self, item: impl FnOnce() -> Touched) {
         if self.is_recording {
@@ -79,8 +79,8 @@ impl<S: StoreMut> Namespace<S> {
         if !self.is_recording {
             return Ok(());
         }
-        let Some(mut state) = index::state(&self.store)? else { return self.begin_index(self.moment) };
-        let horizon = history::retention(&self.store)?.horizon;
+        let Some(mut state) = index::state(self.store)? else { return self.begin_index(self.moment) };
+        let horizon = history::retention(self.store)?.horizon;
         // Not from the first key, where the store would have to pass all that it has deleted lately.
         let mut from = keys::touches(state.since, 0);
         for _ in 0..self.step_rows {
@@ -97,7 +97,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Continues building the index, or removing it if history is off.
     pub(crate) fn step_index(&mut self) -> Result<(), Error> {
-        let Some(Index { since, position }) = index::state(&self.store)? else { return Ok(()) };
+        let Some(Index { since, position }) = index::state(self.store)? else { return Ok(()) };
         if !self.is_recording {
             return self.remove_index();
         }

@@ -4,7 +4,6 @@ use multicast::ids::SessionId;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, Contested, JournalRow, LeaseBlock, Recall, keys};
 use crate::wire::op::FsOp;
 use crate::wire::types::{InodeId, TimeNs};
@@ -20,7 +19,7 @@ const CONTESTED_NS: i64 = 10_000_000_000;
 /// Most contested inodes; the oldest are forgotten.
 const CONTESTED_MAX: usize = 256;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// The session that holds a lease on the inode.
     pub(crate) fn holder(&self, ino: InodeId) -> Result<Option<SessionId>, Error> {
         let block: Option<LeaseBlock> = self.read(&keys::leases(LeaseBlock::number(ino)))?;

@@ -7,7 +7,6 @@ use crate::execute::file_time::Touch;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::keys;
-use crate::rows::store::StoreMut;
 use crate::wire::contribution::{Contribution, ParentFacts, Rank};
 use crate::wire::footprint::key_inode;
 use crate::wire::outcome::{Done, Errno};
@@ -15,7 +14,7 @@ use crate::wire::subvolume::{Amount, Label};
 use crate::wire::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
 use crate::wire::values::{COOKIE_RESERVED_MAX, InodeRow};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn check_link(
         &self,
         node: NodeRef,

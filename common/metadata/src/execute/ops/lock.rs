@@ -6,7 +6,6 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::locks::{conflict, open_locks, overlaps};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, LockRow, keys};
 use crate::wire::contribution::{Rank, Refusal};
 use crate::wire::op::{FsOp, LockRange};
@@ -16,7 +15,7 @@ use crate::wire::types::InodeId;
 /// Most locks of one space on one inode.
 pub const LOCKS_MAX: usize = 1024;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn lock(&mut self, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::Lock { node, owner, flock, range, kind, pid } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
@@ -30,8 +29,7 @@ impl<S: StoreMut> Namespace<S> {
                 return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
             }
             let wanted = LockRow { range: *range, session, owner: *owner, kind, pid: *pid };
-            if let Some(LockRow { session, pid, kind, range, .. }) = conflict(&open_locks(&self.store, &key)?, &wanted)
-            {
+            if let Some(LockRow { session, pid, kind, range, .. }) = conflict(&open_locks(self.store, &key)?, &wanted) {
                 let error = OpError::LockHeld { session, pid, kind, range };
                 return Err(EarlyExit::Refused(Refusal { rank: Rank::Gone, error }));
             }

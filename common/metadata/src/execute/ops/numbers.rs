@@ -9,7 +9,6 @@ use multicast::ids::SessionId;
 
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, NumberBlock, Reserved, keys};
 use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
@@ -21,7 +20,7 @@ const NUMBERS: u32 = 512;
 /// before they are created.
 const BLOCKS_MAX: usize = 8;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
         // The reservations of an unknown session would never be removed.
         if self.store.get(&keys::session(session))?.is_none() {

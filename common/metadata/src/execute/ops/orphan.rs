@@ -11,7 +11,6 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
 use crate::rows::sessions::owner_of;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, DeferredDelete, LockRow, Undecided, keys};
 use crate::wire::access::Scope;
 use crate::wire::footprint::{key_home, key_inode, key_locks};
@@ -21,7 +20,7 @@ use crate::wire::subvolume::Amount;
 use crate::wire::types::{FileKind, InodeId};
 use crate::wire::values::InodeRow;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Orphans an inode that has lost its last name. The removing session holds it only if it says so; see
     /// [`crate::wire::holders`] for the others.
     pub(super) fn orphan(&mut self, row: InodeRow, session: SessionId, holder: Option<SessionId>) -> Result<(), Error> {
@@ -91,7 +90,7 @@ impl<S: StoreMut> Namespace<S> {
         for session in std::mem::take(sessions) {
             let scope = match scopes.entry(session) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => free.insert(owner_of(&self.store, session)?.and_then(|owner| owner.scope)),
+                Entry::Vacant(free) => free.insert(owner_of(self.store, session)?.and_then(|owner| owner.scope)),
             };
             let may_read = scope.as_ref().zip(label).is_none_or(|(scope, label)| scope.rights.contains_key(&label));
             sessions.extend(may_read.then_some(session));

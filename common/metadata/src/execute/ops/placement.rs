@@ -6,12 +6,11 @@ use super::transfer::is_copied_alike;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
-use crate::rows::store::StoreMut;
 use crate::wire::contribution::Contribution;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::wire::types::{FileKind, NodeRef, TimeNs};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn set_placement(&mut self, now: TimeNs, dir: NodeRef, placement: GroupId) -> OpResult<Done> {
         let mut row = self.directory(dir)?;
         if row.attr.placement != placement {

@@ -7,14 +7,13 @@ use super::link::unlinked;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
-use crate::rows::store::StoreMut;
 use crate::wire::contribution::{Contribution, ParentFacts, Rank};
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::publish::{NewContent, Publish, Replaced};
 use crate::wire::types::{Attr, NodeRef, TimeNs};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn check_publish(&self, publish: &Publish, part: &mut Contribution) -> Result<(), Error> {
         if publish.parent.home == self.group {
             let dir = note(&mut part.refusals, self.check_expected_name(publish))?;

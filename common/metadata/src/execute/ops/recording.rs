@@ -7,7 +7,6 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::history::past::{self, Version};
 use crate::rows::history::{self, PastRow};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, copies, keys};
 use crate::wire::copies::InodePolicy;
 use crate::wire::history::{Recorder, Retention};
@@ -17,7 +16,7 @@ use crate::wire::values::{COOKIE_RESERVED_MAX, InodeRow};
 /// The pauses between the pruner's passes keep its average below this many rows per second.
 const PRUNED_PER_BEAT: u64 = 2000;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Saves the row that is about to get `value`, or to be removed. Returns the stamp for the new value.
     pub(crate) fn save(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<Moment, Error> {
         let (old, is_xattr) = (self.store.get(key)?, key[0] == keys::XATTR);
@@ -49,7 +48,7 @@ impl<S: StoreMut> Namespace<S> {
             self.add_references(range.blob, 1, false)?;
             recorder.content_bytes = recorder.content_bytes.saturating_add(len);
             // The extent may be escaping both the scan of live extents and that of past ones.
-            if copies::policy(&self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
+            if copies::policy(self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
                 self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
             }
         }
@@ -100,7 +99,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Follows a retention, unless this group has a newer one.
     pub(crate) fn retain(&mut self, retention: &Retention) -> Result<(), Error> {
-        let known = history::retention(&self.store)?;
+        let known = history::retention(self.store)?;
         if retention.version <= known.version {
             return Ok(());
         }
@@ -120,10 +119,10 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Begins a pass of the pruner if that may drop something.
     pub(crate) fn begin_pass_if_due(&mut self) -> Result<(), Error> {
-        let Some(mut recorder) = history::recorder(&self.store)?.filter(|found| found.position.is_none()) else {
+        let Some(mut recorder) = history::recorder(self.store)?.filter(|found| found.position.is_none()) else {
             return Ok(());
         };
-        let retention = history::retention(&self.store)?;
+        let retention = history::retention(self.store)?;
         if recorder.pause_beats > 0 {
             recorder.pause_beats -= 1;
         } else if recorder.due.is_some_and(|due| due <= retention.horizon || !retention.is_on) {
@@ -134,7 +133,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Has the pruner apply a new data policy to the past extents.
     pub(super) fn apply_policy_to_history(&mut self) -> Result<(), Error> {
-        let Some(mut recorder) = history::recorder(&self.store)? else { return Ok(()) };
+        let Some(mut recorder) = history::recorder(self.store)? else { return Ok(()) };
         recorder.begin_pass();
         recorder.applies_policy = true;
         self.put_recorder(&recorder)
@@ -142,9 +141,9 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Continues the pruner's pass by one step.
     pub(crate) fn prune(&mut self) -> Result<(), Error> {
-        let Some(mut recorder) = history::recorder(&self.store)? else { return Ok(()) };
+        let Some(mut recorder) = history::recorder(self.store)? else { return Ok(()) };
         let Some(from) = recorder.position.take() else { return Ok(()) };
-        let retention = history::retention(&self.store)?;
+        let retention = history::retention(self.store)?;
         let page = self.store.scan(&[keys::PAST], &from, self.step_rows)?;
         let mut previous: Option<Version> = None;
         for (key, value) in &page {
@@ -190,7 +189,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     pub(super) fn recorder(&self) -> Result<Recorder, Error> {
-        Ok(history::recorder(&self.store)?.unwrap_or_default())
+        Ok(history::recorder(self.store)?.unwrap_or_default())
     }
 
     pub(super) fn put_recorder(&mut self, recorder: &Recorder) -> Result<(), Error> {

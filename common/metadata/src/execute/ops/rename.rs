@@ -9,7 +9,6 @@ use crate::error::Error;
 use crate::execute::file_time::Touch;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
-use crate::rows::store::StoreMut;
 use crate::wire::contribution::{Contribution, Facts, ParentFacts, Rank, Refusal};
 use crate::wire::op::{Ancestor, FsOp, RenameMode};
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
@@ -98,7 +97,7 @@ fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
     if wanted && can { parent.home } else { node.home }
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn check_rename(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
         let (Some(rename), Some(chains)) = (Rename::of(op), rename_chains(op)) else { return Ok(()) };
         self.check_from(&rename, part)?;

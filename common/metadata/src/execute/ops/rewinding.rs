@@ -13,7 +13,7 @@ use crate::execute::namespace::Namespace;
 use crate::rows::backup::{self, Target};
 use crate::rows::history::past::{self, Version};
 use crate::rows::history::{self, PastRow, index};
-use crate::rows::store::{BatchStore, Overlay, StoreMut, key_after};
+use crate::rows::store::{BatchStore, Overlay, key_after};
 use crate::rows::{self, Counters, copies, keys, subvolume};
 use crate::wire::backup::Backup;
 use crate::wire::copies::Policy;
@@ -45,7 +45,7 @@ const TRANSIENT: [u8; 14] = [
 
 /// Rewinds a group, whose state must have closed the target's moment. Calls `progress` with numbers of rows.
 pub fn rewind(
-    store: &mut impl BatchStore,
+    store: &mut dyn BatchStore,
     group: GroupId,
     target: &Target,
     progress: &mut dyn FnMut(u64),
@@ -92,33 +92,34 @@ pub fn rewind(
             0 => namespace.remove(&keys::tail_bytes())?,
             _ => namespace.put(keys::tail_bytes(), rows::encode(&tail_bytes))?,
         }
-        subvolume::recount(&mut namespace.store)
+        subvolume::recount(namespace.store)
     })
 }
 
 /// Changes a store in bounded writes.
-struct Pass<'a, S> {
-    store: &'a mut S,
+struct Pass<'a> {
+    store: &'a mut dyn BatchStore,
     group: GroupId,
     /// The moment of the changes; `None` if they leave no history.
     recording_at: Option<Moment>,
     progress: &'a mut dyn FnMut(u64),
 }
 
-impl<S: BatchStore> Pass<'_, S> {
-    fn once(&mut self, change: impl FnOnce(&mut Namespace<Overlay<'_, S>>) -> Result<(), Error>) -> Result<(), Error> {
-        let mut namespace = Namespace::open(self.group, Overlay::new(&*self.store)?)?;
+impl Pass<'_> {
+    fn once(&mut self, change: impl FnOnce(&mut Namespace<'_>) -> Result<(), Error>) -> Result<(), Error> {
+        let mut overlay = Overlay::new(&*self.store)?;
+        let mut namespace = Namespace::open(self.group, &mut overlay)?;
         namespace.is_recording = self.recording_at.is_some();
         namespace.set_moment(self.recording_at.unwrap_or_default());
         change(&mut namespace)?;
-        let writes = namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         self.store.write(writes)
     }
 
     fn each(
         &mut self,
         kind: u8,
-        mut change: impl FnMut(&mut Namespace<Overlay<'_, S>>, &[u8], &[u8]) -> Result<(), Error>,
+        mut change: impl FnMut(&mut Namespace<'_>, &[u8], &[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut from = Vec::new();
         loop {
@@ -135,7 +136,7 @@ impl<S: BatchStore> Pass<'_, S> {
     }
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Removes a past row that ends after `moment`. The first of its key decides what the live row is.
     fn bring_back(&mut self, key: &[u8], value: &[u8], moment: Moment, previous: &mut Vec<u8>) -> Result<(), Error> {
         let version = Version::decode(key, value)?;
@@ -186,13 +187,13 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut recorder = self.recorder()?;
         // Scans that were under way may have passed rows that are back.
-        if let Some(policy) = copies::policy(&self.store)?
+        if let Some(policy) = copies::policy(self.store)?
             && (policy.unscanned.is_some() || recorder.applies_policy)
         {
             self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
             recorder.applies_policy = true;
         }
-        let built = index::state(&self.store)?.filter(|index| index.position.is_none() && index.since <= target.moment);
+        let built = index::state(self.store)?.filter(|index| index.position.is_none() && index.since <= target.moment);
         if built.is_none() {
             self.begin_index(target.moment)?;
         }
@@ -205,20 +206,20 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn rewind_catalog(&mut self, target: &Target) -> Result<(), Error> {
-        let mut catalog = history::catalog(&self.store)?;
-        let beats = history::beats_through(&self.store, &catalog, target.moment)?;
+        let mut catalog = history::catalog(self.store)?;
+        let beats = history::beats_through(self.store, &catalog, target.moment)?;
         (beats..catalog.beats).try_for_each(|number| self.remove(&keys::numbered(keys::CALENDAR, number)))?;
         catalog.beats = beats;
         for (_, beat) in catalog.scheduled.iter_mut().flatten() {
             *beat = beats.min(*beat);
         }
-        for Snapshot { name, moment, .. } in history::snapshots(&self.store)? {
+        for Snapshot { name, moment, .. } in history::snapshots(self.store)? {
             if target.retention.snapshots.binary_search(&moment).is_err() {
                 self.remove(&keys::snapshot(&name))?;
             }
         }
-        if backup::status(&self.store)?.is_some() {
-            let time = history::time_of(&self.store, &catalog, target.moment)?;
+        if backup::status(self.store)?.is_some() {
+            let time = history::time_of(self.store, &catalog, target.moment)?;
             self.put(keys::backup(), rows::encode(&Backup { point: target.moment, time, beats, ..Backup::default() }))?;
         }
         self.put(keys::catalog(), rows::encode(&catalog))

@@ -6,7 +6,6 @@ use multicast::ids::SessionId;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::sessions::owner_of;
-use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::access::{Right, Scope, SessionOwner, is_privileged};
 use crate::wire::codec;
@@ -15,7 +14,7 @@ use crate::wire::outcome::Errno;
 use crate::wire::subvolume::{Amount, JOURNAL_ROOM, Label};
 use crate::wire::types::{Attr, InodeId};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Records the owner of an open session.
     pub(crate) fn set_owner(&mut self, session: SessionId, encoded: &[u8]) -> Result<(), Error> {
         let key = keys::session(session);
@@ -42,7 +41,7 @@ impl<S: StoreMut> Namespace<S> {
     ) -> Result<T, Error> {
         if codec::is_tenants(&command.payload) {
             self.scope =
-                Some(owner_of(&self.store, command.id.session)?.and_then(|owner| owner.scope).unwrap_or_default());
+                Some(owner_of(self.store, command.id.session)?.and_then(|owner| owner.scope).unwrap_or_default());
         }
         let result = work(self);
         self.scope = None;
@@ -108,7 +107,7 @@ impl<S: StoreMut> Namespace<S> {
     pub(super) fn set_overdraft(&mut self, session: SessionId, overdraft: Amount) -> Result<(), Error> {
         let Some(scope) = self.scope.as_mut().filter(|scope| scope.overdraft != overdraft) else { return Ok(()) };
         scope.overdraft = overdraft;
-        let Some(owner) = owner_of(&self.store, session)? else { return Ok(()) };
+        let Some(owner) = owner_of(self.store, session)? else { return Ok(()) };
         self.put(keys::session(session), rows::encode(&SessionOwner { scope: self.scope.clone(), ..owner }))
     }
 }

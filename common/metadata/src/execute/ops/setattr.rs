@@ -4,14 +4,13 @@ use super::content::FileEdit;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::DeferredDelete;
-use crate::rows::store::StoreMut;
 use crate::wire::contribution::Rank;
 use crate::wire::op::{SetAttr, SetTime};
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::wire::values::InodeRow;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn set_attr(&mut self, now: TimeNs, node: NodeRef, set: &SetAttr) -> OpResult<Done> {
         let mut row = self.subject(node)?;
         if *set == SetAttr::default() {

@@ -5,7 +5,6 @@ use multicast::ids::GroupId;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::contribution::{Facts, Rank};
 use crate::wire::op::FsOp;
@@ -13,7 +12,7 @@ use crate::wire::outcome::{Done, Errno};
 use crate::wire::subvolume::{Account, Amount, JOURNAL_ROOM, Label, Ledger, LedgerChange, ShareChange};
 use crate::wire::types::{Attr, NodeRef};
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Adds to the totals of the group and of the inode's subvolume.
     pub(super) fn account(&mut self, attr: &Attr, change: Amount) -> Result<(), Error> {
         if change == Amount::ZERO {

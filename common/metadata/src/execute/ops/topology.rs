@@ -4,13 +4,12 @@ use bytes::Bytes;
 
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, keys};
 use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::values::Topology;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     /// Compare-and-swap on the version: of two concurrent changes one is refused, and its client reads again.
     pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
         let present: Option<Topology> = self.read(&keys::topology())?;

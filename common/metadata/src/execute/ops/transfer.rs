@@ -18,7 +18,6 @@ use multicast::ids::GroupId;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
-use crate::rows::store::StoreMut;
 use crate::rows::{self, Arriving, DeferredDelete, Departing, ListingRow, keys};
 use crate::wire::contribution::{Chunk, Contribution, InodeBundle, Rank};
 use crate::wire::op::FsOp;
@@ -49,7 +48,7 @@ impl Stage {
     }
 }
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn check_stage(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
         let Some(stage) = Stage::of(op) else { return Ok(()) };
         if stage.dir.home == self.group {

@@ -7,7 +7,6 @@ use super::setattr::{kill_privileges, require_file};
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::pieces::pieces_from;
-use crate::rows::store::StoreMut;
 use crate::rows::{BlobRow, keys};
 use crate::wire::contribution::Rank;
 use crate::wire::op::{Change, FsOp, SetAttr, WriteAt};
@@ -19,7 +18,7 @@ use crate::wire::values::{InodeRow, Source};
 /// Most pieces that one write may replace, in multiples of `step_rows`.
 const WRITE_STEPS: usize = 8;
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn write(&mut self, now: TimeNs, op: &FsOp) -> OpResult<Done> {
         let FsOp::Write { node, at, changes, size_min, mtime, kill_privileges: kill } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
@@ -131,7 +130,7 @@ impl<S: StoreMut> Namespace<S> {
                 Change::Inline { .. } | Change::Tail { .. } => continue,
                 Change::Blob { .. } | Change::Hole { .. } | Change::Zero { .. } if !has_inline => {}
                 _ => {
-                    let pieces = pieces_from(&self.store, row.attr.ino, start, limit)?;
+                    let pieces = pieces_from(self.store, row.attr.ino, start, limit)?;
                     if pieces.len() == limit && pieces.last().is_some_and(|piece| piece.end < end) {
                         return Err(EarlyExit::errno(Rank::Limit, Errno::NotSupported));
                     }
@@ -194,7 +193,7 @@ fn end_of(base: u64, end: u64) -> OpResult<u64> {
     }
 }
 
-fn apply_change<S: StoreMut>(edit: &mut FileEdit<'_, S>, base: u64, change: &Change) -> OpResult<()> {
+fn apply_change(edit: &mut FileEdit<'_, '_>, base: u64, change: &Change) -> OpResult<()> {
     let (offset, len) = change.range();
     let start = base + offset;
     match change {

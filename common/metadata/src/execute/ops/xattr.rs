@@ -7,7 +7,6 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::keys;
-use crate::rows::store::StoreMut;
 use crate::wire::acl::{self, Acl};
 use crate::wire::contribution::Rank;
 use crate::wire::op::XattrCondition;
@@ -19,7 +18,7 @@ use crate::wire::values::InodeRow;
 /// The xattr that holds a file's capabilities.
 const CAPABILITIES: &[u8] = b"security.capability";
 
-impl<S: StoreMut> Namespace<S> {
+impl Namespace<'_> {
     pub(crate) fn set_xattr(
         &mut self,
         now: TimeNs,

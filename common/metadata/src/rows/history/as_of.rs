@@ -12,20 +12,19 @@ use crate::rows::store::{Row, Store};
 const PAGE: usize = 64;
 
 /// A store whose inodes are as they were at the end of a moment. Other rows are the present ones.
-#[derive(Debug)]
-pub struct AsOf<'s, S: ?Sized> {
-    store: &'s S,
+pub struct AsOf<'s> {
+    store: &'s dyn Store,
     moment: Moment,
 }
 
-impl<'s, S: Store + ?Sized> AsOf<'s, S> {
+impl<'s> AsOf<'s> {
     /// The moment must be [readable](super::is_readable).
-    pub fn new(store: &'s S, moment: Moment) -> Self {
+    pub fn new(store: &'s dyn Store, moment: Moment) -> Self {
         AsOf { store, moment }
     }
 }
 
-impl<S: Store + ?Sized> Store for AsOf<'_, S> {
+impl Store for AsOf<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let live = self.store.get(key)?;
         if !past::is_versioned(key) {
@@ -72,16 +71,16 @@ impl<S: Store + ?Sized> Store for AsOf<'_, S> {
 }
 
 /// Goes through the keys that were changed after a moment, each with its first version that ended after it.
-struct Replaced<'a, S: ?Sized> {
-    of: &'a AsOf<'a, S>,
+struct Replaced<'a> {
+    of: &'a AsOf<'a>,
     prefix: Vec<u8>,
     /// Where the next page begins; `None` at the end.
     from: Option<Vec<u8>>,
     found: VecDeque<Version>,
 }
 
-impl<'a, S: Store + ?Sized> Replaced<'a, S> {
-    fn new(of: &'a AsOf<'a, S>, prefix: &[u8], start: &[u8]) -> Self {
+impl<'a> Replaced<'a> {
+    fn new(of: &'a AsOf<'a>, prefix: &[u8], start: &[u8]) -> Self {
         Replaced { of, prefix: past::prefix(prefix), from: Some(past::prefix(start)), found: VecDeque::new() }
     }
 

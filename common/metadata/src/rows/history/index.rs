@@ -48,7 +48,7 @@ impl TouchedPage {
 }
 
 /// Reads the state of the index.
-pub(crate) fn state(store: &(impl Store + ?Sized)) -> Result<Option<Index>, Error> {
+pub(crate) fn state(store: &dyn Store) -> Result<Option<Index>, Error> {
     rows::read(store, &keys::index())
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn decode_touches(key: &[u8], value: &[u8]) -> Result<Vec<Touched>, E
 
 /// What was touched after `from` and up to `to`, from a position on. Outside the window that takes a scan of all names.
 pub(crate) fn touched(
-    store: &(impl Store + ?Sized),
+    store: &dyn Store,
     (from, to): (Moment, Moment),
     position: &[u8],
 ) -> Result<Result<TouchedPage, Errno>, Error> {
@@ -98,7 +98,7 @@ pub(crate) fn touched(
 }
 
 fn read_touches(
-    store: &(impl Store + ?Sized),
+    store: &dyn Store,
     (from, to): (Moment, Moment),
     position: &[u8],
     page: &mut TouchedPage,
@@ -123,7 +123,7 @@ fn read_touches(
 }
 
 /// A row that differs between two kept moments has a version that ends or begins between them.
-fn scan_stamps(store: &(impl Store + ?Sized), position: &[u8], page: &mut TouchedPage) -> Result<(), Error> {
+fn scan_stamps(store: &dyn Store, position: &[u8], page: &mut TouchedPage) -> Result<(), Error> {
     let part = SCANNED.iter().rposition(|prefix| *prefix <= position).unwrap_or(0);
     let rows = store.scan(SCANNED[part], position, PAGE_ITEMS)?;
     let entry = |key: &[u8]| Ok::<_, Error>((keys::inode_of(key)?, Bytes::copy_from_slice(&key[9..])));
@@ -151,7 +151,7 @@ fn scan_stamps(store: &(impl Store + ?Sized), position: &[u8], page: &mut Touche
 
 /// The names that an inode had at a moment in this group's directories. `Busy` while older entries are being indexed.
 pub(crate) fn names(
-    store: &(impl Store + ?Sized),
+    store: &dyn Store,
     ino: InodeId,
     moment: Moment,
 ) -> Result<Result<Vec<(InodeId, Bytes)>, Errno>, Error> {

@@ -32,36 +32,36 @@ pub(crate) struct Beat {
 }
 
 /// The moments that this group keeps.
-pub fn retention(store: &(impl Store + ?Sized)) -> Result<Retention, Error> {
+pub fn retention(store: &dyn Store) -> Result<Retention, Error> {
     Ok(rows::read(store, &keys::retention())?.unwrap_or_default())
 }
 
-pub(crate) fn recorder(store: &(impl Store + ?Sized)) -> Result<Option<Recorder>, Error> {
+pub(crate) fn recorder(store: &dyn Store) -> Result<Option<Recorder>, Error> {
     rows::read(store, &keys::recorder())
 }
 
 /// True if the primary must log a beat every second.
-pub fn needs_beats(store: &(impl Store + ?Sized)) -> Result<bool, Error> {
+pub fn needs_beats(store: &dyn Store) -> Result<bool, Error> {
     Ok(store.get(&keys::recorder())?.is_some())
 }
 
 /// True if the state of a moment can be read in this group.
-pub fn is_readable(store: &(impl Store + ?Sized), moment: Moment) -> Result<bool, Error> {
+pub fn is_readable(store: &dyn Store, moment: Moment) -> Result<bool, Error> {
     let since = recorder(store)?.and_then(|recorder| recorder.since);
     Ok(since.is_some_and(|since| since <= moment) && retention(store)?.keeps(moment))
 }
 
-pub(crate) fn catalog(store: &(impl Store + ?Sized)) -> Result<Catalog, Error> {
+pub(crate) fn catalog(store: &dyn Store) -> Result<Catalog, Error> {
     Ok(rows::read(store, &keys::catalog())?.unwrap_or_default())
 }
 
-pub(crate) fn beat(store: &(impl Store + ?Sized), number: u64) -> Result<Beat, Error> {
+pub(crate) fn beat(store: &dyn Store, number: u64) -> Result<Beat, Error> {
     let key = keys::numbered(keys::CALENDAR, number);
     rows::read(store, &key)?.ok_or(Error::CorruptRow { key })
 }
 
 /// The number of the first beat in the calendar for which `is_before` is false.
-fn find_beat(store: &(impl Store + ?Sized), catalog: &Catalog, is_before: impl Fn(Beat) -> bool) -> Result<u64, Error> {
+fn find_beat(store: &dyn Store, catalog: &Catalog, is_before: impl Fn(Beat) -> bool) -> Result<u64, Error> {
     let (mut first, mut end) = (catalog.first_beat, catalog.beats);
     while first < end {
         let middle = first.midpoint(end);
@@ -71,21 +71,17 @@ fn find_beat(store: &(impl Store + ?Sized), catalog: &Catalog, is_before: impl F
 }
 
 /// The number of the first beat after a moment.
-pub(crate) fn beats_through(store: &(impl Store + ?Sized), catalog: &Catalog, moment: Moment) -> Result<u64, Error> {
+pub(crate) fn beats_through(store: &dyn Store, catalog: &Catalog, moment: Moment) -> Result<u64, Error> {
     find_beat(store, catalog, |beat| beat.moment <= moment)
 }
 
 /// A time up to which the state of a moment has everything; `None` if the calendar begins later.
-pub(crate) fn time_of(
-    store: &(impl Store + ?Sized),
-    catalog: &Catalog,
-    moment: Moment,
-) -> Result<Option<TimeNs>, Error> {
+pub(crate) fn time_of(store: &dyn Store, catalog: &Catalog, moment: Moment) -> Result<Option<TimeNs>, Error> {
     let end = beats_through(store, catalog, moment.next())?;
     (end > catalog.first_beat).then(|| Ok(beat(store, end - 1)?.time)).transpose()
 }
 
-pub(crate) fn status(store: &(impl Store + ?Sized)) -> Result<HistoryStatus, Error> {
+pub(crate) fn status(store: &dyn Store) -> Result<HistoryStatus, Error> {
     let (catalog, retention, recorder) = (catalog(store)?, retention(store)?, recorder(store)?.unwrap_or_default());
     // The calendar may begin before history was last switched on.
     let first = beats_through(store, &catalog, retention.horizon)?;
@@ -94,7 +90,7 @@ pub(crate) fn status(store: &(impl Store + ?Sized)) -> Result<HistoryStatus, Err
 }
 
 /// All snapshots, the oldest first.
-pub(crate) fn snapshots(store: &(impl Store + ?Sized)) -> Result<Vec<Snapshot>, Error> {
+pub(crate) fn snapshots(store: &dyn Store) -> Result<Vec<Snapshot>, Error> {
     let found = store.scan(&[keys::SNAPSHOT], &[], SNAPSHOTS_MAX)?;
     let mut all = found.iter().map(|(key, value)| rows::decode(key, value)).collect::<Result<Vec<Snapshot>, _>>()?;
     all.sort_by_key(|snapshot| snapshot.moment);
@@ -102,7 +98,7 @@ pub(crate) fn snapshots(store: &(impl Store + ?Sized)) -> Result<Vec<Snapshot>, 
 }
 
 /// The moment of a bookmark.
-pub(crate) fn resolve(store: &(impl Store + ?Sized), bookmark: &Bookmark) -> Result<Result<Moment, Errno>, Error> {
+pub(crate) fn resolve(store: &dyn Store, bookmark: &Bookmark) -> Result<Result<Moment, Errno>, Error> {
     let second = match bookmark {
         Bookmark::Second(second) => *second,
         Bookmark::Snapshot(name) => {

@@ -69,16 +69,17 @@ impl Cluster {
     }
 
     /// Runs one thing on one group's namespace, as one batch.
-    pub fn on<T>(&mut self, group: GroupId, run: impl FnOnce(&mut Namespace<Overlay<'_, MemStore>>) -> T) -> T {
+    pub fn on<T>(&mut self, group: GroupId, run: impl FnOnce(&mut Namespace<'_>) -> T) -> T {
         let store = &self.stores[&group];
-        let mut namespace = Namespace::open(group, Overlay::new(store).unwrap()).unwrap();
+        let mut overlay = Overlay::new(store).unwrap();
+        let mut namespace = Namespace::open(group, &mut overlay).unwrap();
         namespace.set_step_rows(self.step_rows);
         namespace.set_moment(self.moment);
         let result = run(&mut namespace);
         namespace.decide_without_holdings();
         assert_eq!(namespace.failure(), None);
         self.changes.insert(group, namespace.take_changes());
-        let writes = namespace.into_store().into_writes();
+        let writes = overlay.into_writes();
         self.stores.get_mut(&group).unwrap().apply(writes);
         result
     }
