@@ -42,7 +42,7 @@ impl Namespace<'_> {
 
     /// How the executing command sets times.
     pub(crate) fn touch(&self, now: TimeNs) -> Touch {
-        Touch { now, is_corrected: self.is_time_corrected }
+        Touch { now, is_corrected: self.command.is_time_corrected }
     }
 }
 

@@ -120,7 +120,7 @@ impl LeasedCopy {
     /// Executes an update whose inodes the copy holds. A refused one changes nothing.
     pub fn execute(&mut self, time: TimeNs, op: &FsOp) -> Result<Outcome, Error> {
         let mut namespace = Namespace::new(self.volume, &mut self.store);
-        namespace.is_in_journal = true;
+        namespace.command.is_in_journal = true;
         let (outcome, born) = namespace.run_leased(time, self.session, op, &mut self.numbers)?;
         if let Some(ino) = born {
             self.inodes.insert(ino, Held::Whole);

@@ -1,7 +1,5 @@
 //! The state machine that applies a group's log to its part of the namespace.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, LogIndex, SessionId};
@@ -10,11 +8,11 @@ use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
+use crate::execute::command_state::{CommandState, Undo};
 use crate::execute::verdict::{self, EarlyExit, OpResult};
 use crate::rows::history::{self, index, past};
 use crate::rows::store::{Store, StoreMut};
 use crate::rows::{self, Correction, Counters, Volume, copies, holders, keys, volume};
-use crate::wire::access::Scope;
 use crate::wire::codec;
 use crate::wire::contribution::{Contribution, Facts, Rank, Refusal};
 use crate::wire::footprint::key_inode;
@@ -59,9 +57,6 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) locked: LockedKeys<'a>,
 }
 
-/// The original value of each key that an update has written.
-pub(crate) type Undo = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
-
 /// One group's part of the namespace, over a store that is [`crate::Overlay`] in a replica.
 ///
 /// Execution is total: whatever a payload says, there is an outcome. Only the store can fail: then
@@ -73,11 +68,7 @@ pub struct Namespace<'s> {
     pub(crate) store: &'s mut dyn StoreMut,
     pub(crate) changes: Changes,
     pub(crate) failure: Option<Error>,
-    /// The undo log, present while an update may still be refused after it has written.
-    pub(crate) undo: Option<Undo>,
     pub(crate) step_rows: usize,
-    /// The number of updates in the executing command, which share `step_rows` for their deletions.
-    pub(crate) updates: usize,
     /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
     /// updates that may have several destinations, on the level in [`verdict::Agreement`].
     pub(crate) level: Level,
@@ -91,16 +82,9 @@ pub struct Namespace<'s> {
     group_moment: Moment,
     /// History is on.
     pub(crate) is_recording: bool,
-    /// What the executing command has changed, while history is on.
-    pub(crate) touched: Vec<Touched>,
-    /// The executing update is a journal's entry.
-    pub(crate) is_in_journal: bool,
     /// A copy of its row.
     pub(crate) correction: Option<Correction>,
-    /// The executing command has its time from a correction, in any of its destinations.
-    pub(crate) is_time_corrected: bool,
-    /// Present while a tenant's command executes.
-    pub(crate) scope: Option<Scope>,
+    pub(crate) command: CommandState,
 }
 
 impl<'s> Namespace<'s> {
@@ -127,13 +111,8 @@ impl<'s> Namespace<'s> {
             store,
             changes: Changes::default(),
             failure: None,
-            undo: None,
-            scope: None,
-            touched: Vec::new(),
-            is_in_journal: false,
-            is_time_corrected: false,
+            command: CommandState::default(),
             step_rows: STEP_ROWS_MAX,
-            updates: 1,
             level: Level::NEWEST,
             now: TimeNs(0),
             index: LogIndex::ZERO,
@@ -206,7 +185,7 @@ impl<'s> Namespace<'s> {
     ) -> Bytes {
         self.now = now;
         // Deferred work has changed nothing that programs see.
-        self.touched.clear();
+        self.command.touched.clear();
         let outcome = self
             .in_scope_of(command, |this| this.run(now, around, command, contributions))
             .and_then(|done| self.record_touched().map(|()| done));
@@ -346,9 +325,9 @@ impl<'s> Namespace<'s> {
         {
             return Ok(Err(OpError::Errno(errno)));
         } else if let FsOp::Batch(batch) = &op {
-            (self.updates, self.is_in_journal) = (batch.entries.len().max(1), true);
+            (self.command.updates, self.command.is_in_journal) = (batch.entries.len().max(1), true);
             let outcome = self.run_batch(now, session, batch, around);
-            (self.updates, self.is_in_journal) = (1, false);
+            (self.command.updates, self.command.is_in_journal) = (1, false);
             return Ok(Ok(Done::Batch(Box::new(outcome?))));
         } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
             return Ok(Err(OpError::Stale(Vec::new())));
@@ -499,8 +478,8 @@ impl<'s> Namespace<'s> {
 
     /// Executes an update that has one destination by its nature. A refused one leaves nothing behind.
     pub(crate) fn run_alone(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Result<Outcome, Error> {
-        self.undo = Some(Undo::new());
-        let touched = self.touched.len();
+        self.command.undo = Some(Undo::new());
+        let touched = self.command.touched.len();
         let step = match op {
             FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
             FsOp::Write { .. } => self.write(now, op),
@@ -539,7 +518,7 @@ impl<'s> Namespace<'s> {
             | FsOp::Batch(_)
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
-        let before = self.undo.take().unwrap_or_default();
+        let before = self.command.undo.take().unwrap_or_default();
         match step {
             Ok(done) => Ok(Ok(done)),
             Err(EarlyExit::Failed(error)) => Err(error),
@@ -549,7 +528,7 @@ impl<'s> Namespace<'s> {
                 Ok(Err(OpError::Stale(Vec::new())))
             }
             Err(EarlyExit::Refused(refusal)) => {
-                self.touched.truncate(touched);
+                self.command.touched.truncate(touched);
                 for (key, value) in before {
                     match value {
                         Some(value) => self.store.put(key, value)?,
@@ -577,7 +556,7 @@ impl Namespace<'_> {
         self.index = context.index;
         (self.moment, self.group_moment) = (context.moment, context.group_moment);
         self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
-        self.is_time_corrected = self.correction.is_some();
+        self.command.is_time_corrected = self.correction.is_some();
     }
 }
 
@@ -596,7 +575,8 @@ impl Machine for Namespace<'_> {
         if command.is_multi_group() {
             // All destinations must use one time, whichever of them correct theirs.
             let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
-            (self.now, self.is_time_corrected) = (corrected.unwrap_or(logged_time(context)), corrected.is_some());
+            (self.now, self.command.is_time_corrected) =
+                (corrected.unwrap_or(logged_time(context)), corrected.is_some());
         }
         let Context { is_contended, locked, .. } = *context;
         self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
@@ -658,7 +638,7 @@ impl Namespace<'_> {
         if self.is_recording && past::is_versioned(&key) {
             value = past::stamped(&key, value, self.moment);
         }
-        if let Some(undo) = &mut self.undo {
+        if let Some(undo) = &mut self.command.undo {
             undo.entry(key.clone()).or_insert(None);
         }
         self.store.put_new(key, value)
@@ -674,7 +654,7 @@ impl Namespace<'_> {
 
     /// Saves the key's value in the undo log.
     fn remember(&mut self, key: &[u8]) -> Result<(), Error> {
-        if let Some(undo) = &mut self.undo
+        if let Some(undo) = &mut self.command.undo
             && !undo.contains_key(key)
         {
             undo.insert(key.to_vec(), self.store.get(key)?);

@@ -124,7 +124,9 @@ impl Namespace<'_> {
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
             let (queue, may_exist) = match how {
                 // Tenants cannot copy blobs.
-                Reference::Written if own.sync > 0 && self.scope.is_none() => ((Queue::New, WRITER_FIRST_MS), true),
+                Reference::Written if own.sync > 0 && self.command.scope.is_none() => {
+                    ((Queue::New, WRITER_FIRST_MS), true)
+                }
                 Reference::Written => ((Queue::New, 0), false),
                 Reference::Arrived => ((Queue::New, 0), true),
                 Reference::Scanned => ((Queue::Old, 0), true),

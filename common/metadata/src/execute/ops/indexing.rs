@@ -21,16 +21,16 @@ impl Namespace<'_> {
     /// Notes a change by the executing command.
     pub(crate) fn note_touched(&mut self, item: impl FnOnce() -> Touched) {
         if self.is_recording {
-            self.touched.push(item());
+            self.command.touched.push(item());
         }
     }
 
     /// Writes what the command has touched.
     pub(crate) fn record_touched(&mut self) -> Result<(), Error> {
-        if self.touched.is_empty() {
+        if self.command.touched.is_empty() {
             return Ok(());
         }
-        let mut items = std::mem::take(&mut self.touched);
+        let mut items = std::mem::take(&mut self.command.touched);
         items.sort_unstable();
         items.dedup();
         let mut key = keys::touches(self.moment, self.index.0 - self.index.0 % ENTRIES_PER_ROW);

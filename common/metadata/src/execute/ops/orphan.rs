@@ -31,7 +31,7 @@ impl Namespace<'_> {
         if is_undecided {
             self.leave_undecided(ino, Some(session))?;
         } else if holders.is_empty() {
-            return self.delete_inode(row, self.step_rows / self.updates);
+            return self.delete_inode(row, self.step_rows / self.command.updates);
         }
         self.put_inode(&row)?;
         self.add_holders(ino, Vec::new(), holders)

@@ -40,21 +40,21 @@ impl Namespace<'_> {
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if codec::is_tenants(&command.payload) {
-            self.scope =
+            self.command.scope =
                 Some(owner_of(self.store, command.id.session)?.and_then(|owner| owner.scope).unwrap_or_default());
         }
         let result = work(self);
-        self.scope = None;
+        self.command.scope = None;
         result
     }
 
     pub(crate) fn may_read(&self, label: Label) -> bool {
-        self.scope.as_ref().is_none_or(|scope| scope.rights.contains_key(&label))
+        self.command.scope.as_ref().is_none_or(|scope| scope.rights.contains_key(&label))
     }
 
     /// Fails unless the sender may change the inode. With `is_renaming`, only its names or locks change.
     pub(crate) fn check_change_of(&self, attr: &Attr, is_renaming: bool) -> Result<(), Errno> {
-        let Some(scope) = &self.scope else { return Ok(()) };
+        let Some(scope) = &self.command.scope else { return Ok(()) };
         Right::check_write(scope.rights.get(&attr.label()))?;
         if scope.is_root || is_renaming || !is_privileged(attr) { Ok(()) } else { Err(Errno::NotPermitted) }
     }
@@ -62,7 +62,7 @@ impl Namespace<'_> {
     /// Why the sender may not make this update, as far as this group's inodes tell. An inode that is not where the
     /// update claims fails the update's own checks.
     pub(crate) fn scope_refusal(&self, op: &FsOp) -> Result<Option<Errno>, Error> {
-        if self.scope.is_none() {
+        if self.command.scope.is_none() {
             return Ok(None);
         }
         let outline = op.outline();
@@ -89,12 +89,15 @@ impl Namespace<'_> {
 
     /// Whether the sender's update may recall a lease. A lease outlives its inode, and then has no label.
     pub(super) fn may_recall(&self, ino: InodeId) -> Result<bool, Error> {
-        Ok(self.scope.is_none() || self.inode(ino)?.is_some_and(|row| self.check_change_of(&row.attr, true).is_ok()))
+        Ok(self.command.scope.is_none()
+            || self.inode(ino)?.is_some_and(|row| self.check_change_of(&row.attr, true).is_ok()))
     }
 
     /// Counts what a tenant's journal entry adds beyond a quota. False if no correct client gets that far.
     pub(super) fn may_overdraw(&mut self, session: SessionId, op: &FsOp) -> Result<bool, Error> {
-        let (Some(Scope { overdraft, .. }), Some((node, growth))) = (&self.scope, op.growth()) else { return Ok(true) };
+        let (Some(Scope { overdraft, .. }), Some((node, growth))) = (&self.command.scope, op.growth()) else {
+            return Ok(true);
+        };
         let label = self.inode(node.ino)?.map_or(Label::NONE, |row| row.attr.label());
         if self.account_of(label)?.is_none_or(|account| account.admits(growth)) {
             return Ok(true);
@@ -105,9 +108,11 @@ impl Namespace<'_> {
     }
 
     pub(super) fn set_overdraft(&mut self, session: SessionId, overdraft: Amount) -> Result<(), Error> {
-        let Some(scope) = self.scope.as_mut().filter(|scope| scope.overdraft != overdraft) else { return Ok(()) };
+        let Some(scope) = self.command.scope.as_mut().filter(|scope| scope.overdraft != overdraft) else {
+            return Ok(());
+        };
         scope.overdraft = overdraft;
         let Some(owner) = owner_of(self.store, session)? else { return Ok(()) };
-        self.put(keys::session(session), rows::encode(&SessionOwner { scope: self.scope.clone(), ..owner }))
+        self.put(keys::session(session), rows::encode(&SessionOwner { scope: self.command.scope.clone(), ..owner }))
     }
 }

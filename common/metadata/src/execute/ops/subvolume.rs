@@ -48,7 +48,7 @@ impl Namespace<'_> {
 
     /// Refuses growth beyond an account's share, except in a journal, whose callers have had their answers.
     pub(super) fn check_room(&self, account: Option<Account>, growth: Amount) -> OpResult<()> {
-        match self.is_in_journal || account.is_none_or(|account| account.admits(growth)) {
+        match self.command.is_in_journal || account.is_none_or(|account| account.admits(growth)) {
             true => Ok(()),
             false => Err(EarlyExit::errno(Rank::Limit, Errno::QuotaExceeded)),
         }
