@@ -323,11 +323,8 @@ fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
     assert!(summary(&copy) == summary(&app));
 
     // The state just after the rename.
-    let hash = metadata::wire::footprint::key_dirent(
-        metadata::wire::types::InodeId(fs::metadata(&home).unwrap().ino()),
-        b"copy",
-    )
-    .0;
+    let dir = metadata::wire::types::InodeId(fs::metadata(&home).unwrap().ino());
+    let hash = metadata::wire::footprint::key_dirent(dir, b"copy").0;
     fs::create_dir(home.join(format!(".globalfs-clone-{hash:016x}"))).unwrap();
     cluster.globalfs_ok(&["snapshot", "create", "/", &format!("clone-{hash:016x}")]);
     assert_eq!(failure(&cluster, &clone).0, 9);

@@ -1,5 +1,5 @@
-//! Decides when a file is [compacted](metadata::wire::compaction), which of its pieces go into which new blob, and where
-//! that is stored.
+//! Decides when a file is [compacted](metadata::wire::compaction), which of its pieces go into which new blob, and
+//! where that is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Complete listings of small directories, for negative lookups: a name that is not listed does not exist.
 //!
-//! A listing describes one version of a directory ([`metadata::wire::types::Attr::data_version`] counts added and removed
-//! names), so it needs no invalidation: it is used while the directory's cached attributes have that version. This
-//! client's updates carry it forward: if the version grew by exactly the number of names that this client added or
+//! A listing describes one version of a directory ([`metadata::wire::types::Attr::data_version`] counts added and
+//! removed names), so it needs no invalidation: it is used while the directory's cached attributes have that version.
+//! This client's updates carry it forward: if the version grew by exactly the number of names that this client added or
 //! removed, no other client has added or removed any.
 
 use std::collections::HashSet;

@@ -1,5 +1,5 @@
-//! Fetches room for a group that has used up its share of a [quota](metadata::wire::subvolume). The refused client does this
-//! itself, so `EDQUOT` reaches a program only when the whole subvolume is full.
+//! Fetches room for a group that has used up its share of a [quota](metadata::wire::subvolume). The refused client does
+//! this itself, so `EDQUOT` reaches a program only when the whole subvolume is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

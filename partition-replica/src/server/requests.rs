@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use metadata::read::answer::ENTRIES_MAX;
 use metadata::wire::codec;
 use metadata::wire::footprint::{key_access, key_topology};
 use metadata::wire::op::FsOp;
@@ -129,15 +130,12 @@ fn weight(request: &Request, frame_bytes: usize) -> u32 {
 fn reply_bytes(request: &Request) -> usize {
     match request {
         Request::Read { op: ReadOp::ReadDir { limit, plus, .. }, .. } => {
-            let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(metadata::read::answer::ENTRIES_MAX);
+            let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(ENTRIES_MAX);
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
         Request::Read { op: ReadOp::Sorted { page, .. }, .. } => {
-            let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(metadata::read::answer::ENTRIES_MAX);
-            entries
-                * (ENTRY_BYTES
-                    + ATTR_BYTES
-                    + metadata::wire::publish::PAGE_XATTR_BYTES / metadata::read::answer::ENTRIES_MAX)
+            let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(ENTRIES_MAX);
+            entries * (ENTRY_BYTES + ATTR_BYTES + metadata::wire::publish::PAGE_XATTR_BYTES / ENTRIES_MAX)
         }
         Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
         Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. }, .. } => CONTENT_BYTES,

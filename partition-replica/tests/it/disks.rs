@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::protocol::{Reply, Request};
+use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::status::MembershipRole;
 use partition_replica::{FirstStart, GroupStatus, Limits, Timeouts};
@@ -92,7 +93,7 @@ fn new_disks_in_the_majority_form_no_quorum_and_show_nothing() {
     let group = dir.home;
     std::thread::sleep(3 * cluster.timeouts.election);
     assert_eq!(cluster.primary(group), None);
-    let read = metadata::wire::read::ReadOp::GetAttr { ino: metadata::wire::types::InodeId::ROOT };
+    let read = metadata::wire::read::ReadOp::GetAttr { ino: InodeId::ROOT };
     let mut fresh = Client::connected_nowhere(&cluster, 7);
     let request = metadata::wire::protocol::Request::Read {
         group: GroupId::GLOBAL,
@@ -136,11 +137,7 @@ fn node_whose_reader_meets_a_bad_row_ends() {
 }
 
 /// Writes something else into the rows of an inode, with right checksums. Returns into how many.
-pub fn change_rows(
-    folder: &std::path::Path,
-    ino: metadata::wire::types::InodeId,
-    change: fn(&[u8]) -> Vec<u8>,
-) -> usize {
+pub fn change_rows(folder: &std::path::Path, ino: InodeId, change: fn(&[u8]) -> Vec<u8>) -> usize {
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, folder).unwrap();
     let db = rocksdb::DB::open_cf(&options, folder, &families).unwrap();

@@ -124,7 +124,7 @@ pub enum ScanFact {
         /// The blob is so recent that its writer may be about to reference it.
         is_new: bool,
     },
-    /// From a [survey](crate::check::survey): a piece of a file is in this blob.
+    /// From a [`survey`]: a piece of a file is in this blob.
     Held {
         /// The file.
         ino: InodeId,

@@ -1,5 +1,5 @@
-//! A mount's copy of the inodes that its [journal](crate::wire::journal) holds. It runs the group's own code on the group's
-//! own rows, so its errors, link counts, times and listing cookies are those that the group will give.
+//! A mount's copy of the inodes that its [journal](crate::wire::journal) holds. It runs the group's own code on the
+//! group's own rows, so its errors, link counts, times and listing cookies are those that the group will give.
 
 use std::collections::BTreeMap;
 

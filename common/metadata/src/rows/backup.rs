@@ -1,8 +1,9 @@
 //! The decisions of the continuous backup, which keeps a checkpoint and the following log of each group in the buckets.
 //!
-//! A restore [replays](crate::execute::restore::replay) each group as far as its log goes, [chooses](Target::choose) the latest moment that all
-//! have closed, and [rewinds](crate::execute::restore::rewind) them to it. That needs the past rows and blobs of this moment, so the global group
-//! keeps the horizon, and deleted snapshots, behind the [`Backup::point`]. The collector need not know of backups.
+//! A restore [replays](crate::execute::restore::replay) each group as far as its log goes, [chooses](Target::choose)
+//! the latest moment that all have closed, and [rewinds](crate::execute::restore::rewind) them to it. That needs the
+//! past rows and blobs of this moment, so the global group keeps the horizon, and deleted snapshots, behind the
+//! [`Backup::point`]. The collector need not know of backups.
 
 use std::collections::BTreeMap;
 

@@ -59,7 +59,8 @@ pub fn candidates(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     })
 }
 
-/// The files of many short pieces, from an inode number on. Finds those that were written below [`COMPACTION_LEVEL`](multicast::levels::COMPACTION_LEVEL).
+/// The files of many short pieces, from an inode number on. Finds those that were written below
+/// [`COMPACTION_LEVEL`](multicast::levels::COMPACTION_LEVEL).
 pub fn fragmented(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     page(store, keys::INODE, from, |ino, key, value| {
         let row: InodeRow = rows::decode(key, value)?;

@@ -33,7 +33,8 @@ pub fn accounts(store: &dyn Store, from: Label) -> Result<Vec<(Label, Account)>,
 }
 
 /// Rebuilds a group's accounts from its inodes, and voids all shares. If that is done to **all** groups, in states that
-/// have each inode once, the next [`Rebalance`](crate::wire::subvolume::Rebalance) of a subvolume issues its quota anew.
+/// have each inode once, the next [`Rebalance`](crate::wire::subvolume::Rebalance) of a subvolume issues its quota
+/// anew.
 pub fn recount(store: &mut dyn StoreMut) -> Result<(), Error> {
     let mut accounts: BTreeMap<Vec<u8>, Account> = BTreeMap::new();
     for_each_row(store, keys::ACCOUNT, |key, _: Account| _ = accounts.insert(key, Account::default()))?;

@@ -4,7 +4,8 @@
 //! [`Rewrite`] moves ranges of a file into one new blob, and changes nothing that a program can see. Each range moves
 //! only if it still has the bytes that the compactor has read, so writers neither wait for a compactor nor starve it.
 //!
-//! Writes note in a [`Candidate`](crate::rows::compaction::Candidate) row that their file may need this. Those rows are hints, except for the count of tails.
+//! Writes note in a [`Candidate`](crate::rows::compaction::Candidate) row that their file may need this. Those rows are
+//! hints, except for the count of tails.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,7 +1,8 @@
 //! Who holds a removed inode.
 //!
-//! Opening a file asks no group, so a group does not know who has it open. Below [`HOLDERS_LEVEL`](multicast::levels::HOLDERS_LEVEL) every session
-//! therefore holds every removed inode, and releases it with an update. From that level on:
+//! Opening a file asks no group, so a group does not know who has it open. Below
+//! [`HOLDERS_LEVEL`](multicast::levels::HOLDERS_LEVEL) every session therefore holds every removed inode, and releases
+//! it with an update. From that level on:
 //!
 //! 1. A removal leaves the inode *undecided*.
 //! 2. Each session sends the voters a [`Holding`](crate::wire::protocol::Holding) about once a second, outside the log.

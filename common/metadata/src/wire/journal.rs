@@ -60,7 +60,8 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// The holder cannot commit until its bucket has room, and a revocation would lose closed files. The recalls so far
-    /// do not count against it. Below [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for nothing.
+    /// do not count against it. Below [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for
+    /// nothing.
     pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
 
     /// Lets the batch's other requests have inodes of subvolumes. The copy of an older mount would accept renames across

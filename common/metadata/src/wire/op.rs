@@ -153,8 +153,8 @@ pub enum Change {
         /// The length in bytes.
         len: u64,
     },
-    /// These bytes, held in the metadata as a [tail](crate::wire::compaction), whatever the file's size. Beyond the bounds of
-    /// tails the outcome is as for [`Change::Inline`].
+    /// These bytes, held in the metadata as a [tail](crate::wire::compaction), whatever the file's size. Beyond the
+    /// bounds of tails the outcome is as for [`Change::Inline`].
     Tail {
         /// The offset in the file, in bytes.
         offset: u64,

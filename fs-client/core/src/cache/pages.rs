@@ -1,8 +1,8 @@
 //! Cached readdir pages: listing a directory again needs no request until one of its entries changes.
 //!
-//! Every change of an entry touches its directory's key (see [`metadata::wire::footprint`]), and a client that has read a
-//! page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are cached
-//! its entries are unchanged. Only consecutive pages from the start of a directory are cached.
+//! Every change of an entry touches its directory's key (see [`metadata::wire::footprint`]), and a client that has read
+//! a page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are
+//! cached its entries are unchanged. Only consecutive pages from the start of a directory are cached.
 //!
 //! The same key lets the names of a page answer lookups, although the session is not subscribed to them.
 

@@ -1,5 +1,5 @@
-//! A mount's part in [data policies](metadata::wire::copies): `close` and `fsync` of a file whose policy says `sync` wait for
-//! other regions, and new blobs go to a region of the policy while the local bucket fails.
+//! A mount's part in [data policies](metadata::wire::copies): `close` and `fsync` of a file whose policy says `sync`
+//! wait for other regions, and new blobs go to a region of the policy while the local bucket fails.
 //!
 //! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are
 //! made even if the writer dies.

@@ -1,5 +1,5 @@
-//! A small flush of a large file stays in the metadata as a [tail](metadata::wire::compaction), so it waits for the log and
-//! not for an upload. The writer folds its tails into a blob in the background before they fill the file's room.
+//! A small flush of a large file stays in the metadata as a [tail](metadata::wire::compaction), so it waits for the log
+//! and not for an upload. The writer folds its tails into a blob in the background before they fill the file's room.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -13,6 +13,7 @@ use datastore::Keyring;
 use fs_client::bookmark::format_time;
 use maintenance::backup::SEGMENT_INTERVAL;
 use metadata::execute::restore;
+use metadata::read::answer;
 use metadata::rows::backup::{self, Target};
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::rows::store::{BatchStore, Overlay};
@@ -133,8 +134,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     counter.set_subject("going back to one moment");
     for (&id, state) in &mut states {
         restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
-        let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = metadata::read::answer::read(state, id, &ReadOp::Usage)
-        else {
+        let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = answer::read(state, id, &ReadOp::Usage) else {
             return Err(scratch_failure("its totals cannot be read"));
         };
         let replayed_entries = replayed.get(&id).map_or(0, |found| found.order.applied().0 - found.checkpoint);
@@ -223,7 +223,7 @@ fn found_empty(state: &mut ScratchState, group: GroupId, global: &ScratchState) 
 }
 
 fn topology_of(global: &ScratchState) -> Result<Topology> {
-    match metadata::read::answer::read(global, GroupId::GLOBAL, &ReadOp::Topology { known: 0 }) {
+    match answer::read(global, GroupId::GLOBAL, &ReadOp::Topology { known: 0 }) {
         Ok(Ok(ReadAnswer::Topology(Some(row)))) => {
             Topology::parse(&row).map_err(|why| Failure::new(ErrorKind::Config, why))
         }

@@ -1,4 +1,5 @@
-//! The global group's catalog of [history](crate::rows::history): the window, the calendar, snapshots and their schedule.
+//! The global group's catalog of [history]: the window, the calendar, snapshots and their
+//! schedule.
 
 use chrono::DateTime;
 use multicast::Moment;

@@ -5,12 +5,12 @@
 //! the file went meanwhile. And references travel between groups. So a collector that wants to delete blobs that are
 //! garbage in a group
 //!
-//! 1. has every *other* group log [`Collected`](crate::wire::op::FsOp::Collected): a group without a reference to the blob
-//!    notes its writer and sequence as retired, and refuses fresh references to this and earlier blobs of that writer
-//!    from then on (`BlobGone`: the client uploads again, under a new name). The blob's own group refuses them already,
-//!    for as long as the garbage's row is there;
-//! 2. asks every group for [`BlobsInUse`](crate::wire::read::ReadOp::BlobsInUse). A group without references can only get one
-//!    with an inode that moves there;
+//! 1. has every *other* group log [`Collected`](crate::wire::op::FsOp::Collected): a group without a reference to the
+//!    blob notes its writer and sequence as retired, and refuses fresh references to this and earlier blobs of that
+//!    writer from then on (`BlobGone`: the client uploads again, under a new name). The blob's own group refuses them
+//!    already, for as long as the garbage's row is there;
+//! 2. asks every group for [`BlobsInUse`](crate::wire::read::ReadOp::BlobsInUse). A group without references can only
+//!    get one with an inode that moves there;
 //! 3. has every group log something, and asks again. Groups add up a mark of each file that departed and of each that
 //!    arrived. If those that had departed by the second answers are those that had arrived by the first, then nothing
 //!    was under way in between, and what no group referred to is free for ever. (Counts would not suffice: a file can

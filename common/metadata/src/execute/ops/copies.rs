@@ -1,4 +1,5 @@
-//! Keeps the rows of [copies](crate::wire::copies) in line with the policy, the references and the replicators' reports.
+//! Keeps the rows of [copies](crate::wire::copies) in line with the policy, the references and the replicators'
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Keeps the [index](crate::rows::history::index) of history in line with the updates.
+//! Keeps the [index] of history in line with the updates.
 
 use multicast::Moment;
 

@@ -1,4 +1,5 @@
-//! Turns a group's state into the one of an earlier moment, as the first state of a [restored](crate::rows::backup) cluster.
+//! Turns a group's state into the one of an earlier moment, as the first state of a [restored](crate::rows::backup)
+//! cluster.
 //!
 //! Rows with a history get their versions of that moment. Sessions, and all that they held, are gone. Unfinished deletes
 //! and moves have no history, so their leftovers are recognised by their inodes. Counters of numbers stay, so that none is

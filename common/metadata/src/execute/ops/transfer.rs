@@ -2,12 +2,12 @@
 //!
 //! Their entries are copied ahead in steps, while the directory stays where it is and its updates go on:
 //!
-//! 1. [`StageMove`](crate::wire::op::FsOp::StageMove) copies some entries, in the order of their cookies, to the group where
-//!    the directory is to live. They are invisible there until the inode arrives.
+//! 1. [`StageMove`](crate::wire::op::FsOp::StageMove) copies some entries, in the order of their cookies, to the group
+//!    where the directory is to live. They are invisible there until the inode arrives.
 //! 2. New entries come after the last copied cookie. When a copied entry changes, the old home notes its cookie as
 //!    stale.
-//! 3. [`MoveInode`](crate::wire::op::FsOp::MoveInode) moves the inode with the entries after the last copied cookie, and
-//!    those that were noted. If these are too many still, it is refused, and more is copied ahead.
+//! 3. [`MoveInode`](crate::wire::op::FsOp::MoveInode) moves the inode with the entries after the last copied cookie,
+//!    and those that were noted. If these are too many still, it is refused, and more is copied ahead.
 //! 4. The old home drops its entries in steps.
 //!
 //! An abandoned transfer ends when the directory is removed, when too much of its copy becomes stale, or by a

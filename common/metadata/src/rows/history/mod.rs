@@ -4,8 +4,8 @@
 //! replaces as a *past row*. [`AsOf`] reads the state of a moment from both. A past extent counts as a reference to its
 //! blob.
 //!
-//! The global group has the [`Catalog`] with the snapshots, and decides on the [`Retention`]. The other groups get copies
-//! of that, and drop no past row that their copy needs. A group that is cut off therefore keeps everything.
+//! The global group has the [`Catalog`] with the snapshots, and decides on the [`Retention`]. The other groups get
+//! copies of that, and drop no past row that their copy needs. A group that is cut off therefore keeps everything.
 
 mod as_of;
 pub mod index;

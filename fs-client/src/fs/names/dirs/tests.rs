@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
-use metadata::wire::op::{NewNode, RenameMode};
+use metadata::wire::op::{FsOp, NewNode, RenameMode};
 
 use super::*;
 use crate::config::{Consistency, Durability};
@@ -129,12 +129,7 @@ fn symlink_of_an_unreachable_group_is_not_listed_shorter_than_its_target() {
         let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
         let (fs, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
         let dir = directory_of(&other, 0).await;
-        other
-            .volume
-            .update(metadata::wire::op::FsOp::SetPlacement { dir, placement: GroupId(1) })
-            .await
-            .unwrap()
-            .unwrap();
+        other.volume.update(FsOp::SetPlacement { dir, placement: GroupId(1) }).await.unwrap().unwrap();
         make(&other, dir, "link", NewNode::Symlink { target: vec![b'x'; SYMLINK_BYTES_MAX].into() }).await;
         cluster.unanswered.lock().insert(GroupId(1));
         let listed = fs.names().read_dir(&Directory::new(dir.ino), DOT_DOT, true).await.unwrap();
