@@ -1,4 +1,4 @@
-//! Not run by default: `cargo nextest run --release -p partition-replica --run-ignored only --no-capture measure`.
+//! Not run by default: `./x cargo nextest run --release -p partition-replica --run-ignored only --no-capture measure`.
 
 use std::time::Instant;
 
