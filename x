@@ -179,7 +179,7 @@ test_clients() {
   cp "$CARGO_TARGET_DIR/debug/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
   GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} PYTHONPATH=$site PATH=$tools/clients/bin:$PATH \
-    .config/own-mounts python -B -m pytest cli/tests/clients "$@"
+    .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
 }
 
 test_package() { # systemd or kubernetes, pytest's arguments

@@ -4,7 +4,8 @@
 //! `globalfs fsck` finds nothing. Two further mounts have `durability=fsync`, and must keep what they have synced and a
 //! prefix of the rest.
 //!
-//! `GLOBALFS_CHAOS_SECONDS` says for how long (40, in the full tier 120), `GLOBALFS_TEST_SEED` repeats a run's choices.
+//! `GLOBALFS_CHAOS_SECONDS` says for how long (120), `GLOBALFS_TEST_SEED` repeats a run's choices. The quick tier stops
+//! after the first round by whose end every worker has done enough.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use std::{fs, thread};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use test_tier::pick;
+use test_tier::is_full;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, binary, eventually};
 use crate::common::files::Random;
@@ -353,8 +354,8 @@ fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens() {
-    let seconds =
-        std::env::var("GLOBALFS_CHAOS_SECONDS").map_or(pick(ROUND.as_secs(), 120), |text| text.parse().unwrap());
+    let asked = std::env::var("GLOBALFS_CHAOS_SECONDS").ok().map(|text| text.parse().unwrap());
+    let (seconds, is_quick) = (asked.unwrap_or(120), asked.is_none() && !is_full());
     let mut random = Random::fresh();
     let options = Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().limit(seconds * 2 + 300);
     let mut cluster = Cluster::up(options);
@@ -369,6 +370,8 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     let (deaths, journaled) = (deaths.into_inner(), BTreeMap::new());
     let mut fate = Fate { cluster: &cluster, shell, random, deaths, journaled, began: Instant::now() };
     JOURNALED.into_iter().for_each(|region| fate.starts_journaled_mount(region));
+    let has_synced = |worker: &JournalWorker| worker.synced > 5;
+    let has_worked = |worker: &Worker| worker.acknowledged > 50;
     let (mut left, mut rounds) = (Duration::from_secs(seconds), 0);
     while !left.is_zero() {
         let round = Instant::now();
@@ -392,14 +395,17 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
         heal_and_check(&cluster, &mut workers);
         cluster.globalfs_ok(&["sync", cluster.mount("ap").to_str().unwrap()]);
         journal_workers.iter_mut().for_each(|worker| worker.check(&cluster.mount("ap")));
+        if is_quick && journal_workers.iter().all(has_synced) && workers.iter().all(has_worked) {
+            break;
+        }
     }
     JOURNALED.into_iter().for_each(|region| fate.ends_journaled_mount(region, Signal::TERM));
-    assert!(journal_workers.iter().all(|worker| worker.synced > 5), "a journaled mount has hardly worked");
+    assert!(journal_workers.iter().all(has_synced), "a journaled mount has hardly worked");
     check_trees(&cluster);
     check_with_fsck(&cluster, &["--online"]);
     check_locks(&cluster, &workers, LOCKS_LAST);
     for worker in &workers {
-        assert!(worker.acknowledged > 50, "{} got only {} operations done", worker.name, worker.acknowledged);
+        assert!(has_worked(worker), "{} got only {} operations done", worker.name, worker.acknowledged);
     }
     cluster.stop();
     check_with_fsck(&cluster, &[]);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use test_tier::{is_full, pick, scaled};
 
-use crate::common::cluster::{Cluster, Options, REGIONS, is_reference, run};
+use crate::common::cluster::{Cluster, Options, is_reference, run};
 use crate::common::files::StopAtEnd;
 
 /// Test cases of pjdfstest that fail on GlobalFS, each with its reason. There are none; keep it so.
@@ -56,11 +56,6 @@ fn short_cluster(name: &str, options: Options) -> Cluster {
     Cluster::up_in(options, folder)
 }
 
-/// The quick tier starts only the regions that a test needs: each further one has a learner that executes every update.
-fn regions(needed: &[&str]) -> Options {
-    Options::default().regions(if is_full() || is_reference() { &REGIONS } else { needed })
-}
-
 fn pjdfstest(cluster: &Cluster, parent: &Path) {
     let directory = parent.join("pjdfstest");
     check_length(&directory);
@@ -93,7 +88,7 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
 
 #[test]
 fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
-    let cluster = short_cluster("p", regions(&["us"]).limit(500));
+    let cluster = short_cluster("p", Options::default().needs(&["us"]).limit(500));
     if is_full() || is_reference() {
         pjdfstest(&cluster, &cluster.path("us", "us"));
     }
@@ -105,7 +100,7 @@ fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
 
 #[test]
 fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
-    let cluster = short_cluster("r", regions(&["us", "eu"]).limit(800));
+    let cluster = short_cluster("r", Options::default().needs(&["us", "eu"]).limit(800));
     pjdfstest(&cluster, &cluster.path("eu", ""));
     if is_full() {
         pjdfstest(&cluster, &cluster.path("us", "ap"));
@@ -115,7 +110,7 @@ fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
 #[test]
 fn pjdfstest_and_fsx_pass_with_journals() {
     let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
-    let cluster = short_cluster("j", Options { extra, ..regions(&["us", "eu"]).limit(600) });
+    let cluster = short_cluster("j", Options { extra, ..Options::default().needs(&["us", "eu"]).limit(600) });
     pjdfstest(&cluster, &cluster.path("us", "eu"));
     fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
     fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
@@ -179,7 +174,7 @@ fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, 
 
 #[test]
 fn fsx_finds_no_difference() {
-    let cluster = short_cluster("x", regions(&["us", "eu"]).limit(600));
+    let cluster = short_cluster("x", Options::default().needs(&["us", "eu"]).limit(600));
     for seed in 1..=pick(1, 3) {
         fsx(&cluster, "us", "us", seed, 3000, (262_144, 65_536));
     }
@@ -194,7 +189,8 @@ fn fsx_finds_no_difference() {
 
 #[test]
 fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
-    let (cluster, stop) = (short_cluster("c", regions(&["us", "eu"]).limit(400)), AtomicBool::new(false));
+    let (cluster, stop) =
+        (short_cluster("c", Options::default().needs(&["us", "eu"]).limit(400)), AtomicBool::new(false));
     let compact = || {
         let mut blobs = 0;
         while !stop.load(Ordering::Relaxed) {

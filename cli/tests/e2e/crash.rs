@@ -11,14 +11,18 @@ use test_tier::pick;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::{Random, StopAtEnd, create, exists};
-use crate::common::journal::{OF_DEAD_MOUNTS, check_all, work_while, workers};
+use crate::common::journal::{OF_DEAD_MOUNTS, Worker, check_all, work_while, workers};
 
 #[test]
 fn killed_nodes_lose_nothing_and_their_clients_wait() {
     let cluster = Cluster::up(Options::wan("geo3-fast").limit(400));
     let mut workers = workers(&cluster, &[], &[]);
     let mut random = Random::new(30);
-    for round in 0..pick(1, 3) {
+    let has_worked = |worker: &Worker| worker.acknowledged > 50;
+    for round in 0..3 {
+        if round >= pick(1, 3) && workers.iter().all(has_worked) {
+            break;
+        }
         work_while(&mut workers, |_| {
             for region in REGIONS {
                 thread::sleep(Duration::from_millis(200 + random.below(1200)));
@@ -32,7 +36,7 @@ fn killed_nodes_lose_nothing_and_their_clients_wait() {
     }
     // Every client got on after each outage, on every group.
     for worker in &workers {
-        assert!(worker.acknowledged > 50, "{} got only {} operations done", worker.name, worker.acknowledged);
+        assert!(has_worked(worker), "{} got only {} operations done", worker.name, worker.acknowledged);
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use metadata::rows::store::row_hash;
+use test_tier::scaled;
 
 use crate::common::cluster::{Cluster, Options, eventually, objects_with};
 use crate::common::disk;
@@ -84,7 +85,7 @@ fn replicas(cluster: &Cluster, group: u64) -> Vec<(u64, serde_json::Map<String, 
 
 #[test]
 fn replica_whose_state_is_not_its_groups_is_rebuilt_from_the_others() {
-    let mut cluster = Cluster::up(Options::default().nodes_per_region(3));
+    let mut cluster = Cluster::up(Options::default().needs(&["us", "eu"]).nodes_per_region(3));
     create(&cluster.path("us", "us/before"), b"before").unwrap();
     let us = 1;
     assert_eq!(cluster.status()["groups"][us as usize]["name"], "us");
@@ -114,13 +115,13 @@ fn replica_whose_state_is_not_its_groups_is_rebuilt_from_the_others() {
     cluster.stop();
     cluster.start();
     cluster.check_digests();
-    assert_eq!(text(&cluster.path("ap", "us/before")), "before");
+    assert_eq!(text(&cluster.path("eu", "us/before")), "before");
 }
 
 #[test]
 fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it() {
     let mut cluster = Cluster::up(Options::default().nodes_per_region(3));
-    for number in 0..300 {
+    for number in 0..scaled(300) {
         for home in ["us", "eu", ""] {
             std::fs::write(cluster.path("us", home).join(format!("file-{number}")), "x").unwrap();
         }
@@ -163,7 +164,7 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
     }
     cluster.check_digests();
     for home in ["us", "eu", ""] {
-        for number in 0..300 {
+        for number in 0..scaled(300) {
             assert_eq!(text(&cluster.path("ap", home).join(format!("file-{number}"))), "x");
         }
     }

@@ -247,7 +247,7 @@ fn update_after_an_outage_is_not_in_the_seconds_of_that_outage() {
 
 #[test]
 fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
-    let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\"")]);
+    let cluster = Cluster::with(Options::default().needs(&["us", "eu"]), &[("collect", "\"1s\"")]);
     let (home, mut random) = (cluster.path("eu", "eu"), Random::new(3));
     let (app, clone) = (home.join("app"), home.join("clone"));
     let [app_text, clone_text] = [&app, &clone].map(|path| path.to_str().unwrap());
@@ -304,7 +304,7 @@ fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
     cluster.globalfs_ok(&["history", "off", app_text]);
     fs::remove_dir_all(&clone).unwrap();
     sleep(Duration::from_secs(10));
-    assert!(attributes(&cluster.seen("ap", &app)) == before);
+    assert!(attributes(&cluster.seen("us", &app)) == before);
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
 

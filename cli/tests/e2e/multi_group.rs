@@ -220,12 +220,12 @@ fn moving_trees_shows_one_name_at_any_time() {
 
 #[test]
 fn concurrent_directory_moves_never_make_a_loop_or_lose_a_tree() {
-    const ROUNDS: usize = 15;
+    let rounds: usize = scaled(15);
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     // p and q live in different groups; each is moved below the other at the same time, from different mounts.
     for (p_home, q_home) in [("us", "eu"), ("", "us"), ("eu", "eu")] {
         let mut moved = [0, 0];
-        for round in 0..ROUNDS {
+        for round in 0..rounds {
             let base = cluster.path("us", "");
             let [p, q] = [(p_home, "p"), (q_home, "q")].map(|(home, name)| {
                 let path = Path::new(home).join(format!("{name}-of-{p_home}-{q_home}-{round}"));

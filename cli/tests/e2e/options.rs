@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use test_tier::pick;
+use test_tier::{pick, scaled};
 
 use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually};
 use crate::common::files::{create, exists, names, text};
@@ -109,7 +109,7 @@ fn what_was_closed_elsewhere_is_there_for_whoever_opens_it_next() {
         let (writer, reader) = (cluster.path("us", home).join("jobs"), mount.join(home).join("jobs"));
         fs::create_dir(&writer).unwrap();
         assert_eq!(names(&reader), [""; 0]);
-        for round in 0..60 {
+        for round in 0..scaled(60) {
             let (name, content) = (format!("out{}", round % 7), format!("{round} ").repeat(1 + round % 2 * 2000));
             match round % 3 {
                 0 => fs::write(writer.join(&name), &content).unwrap(),

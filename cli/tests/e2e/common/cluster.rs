@@ -60,6 +60,11 @@ impl Options {
         self
     }
 
+    /// The quick tier starts only these regions: each further one has learners that execute every update.
+    pub fn needs(self, regions: &[&str]) -> Self {
+        if test_tier::is_full() || is_reference() { self } else { self.regions(regions) }
+    }
+
     pub fn nodes_per_region(mut self, nodes: u32) -> Self {
         self.nodes_per_region = nodes;
         self
@@ -486,7 +491,8 @@ impl Cluster {
             let members = |group: u64| status["groups"][group as usize]["members"].as_array().map(Vec::len);
             let of_global = self.options.regions.len().min(3);
             let voters = |group: u64| if group == 0 { of_global } else { self.options.nodes_per_region as usize };
-            let complete = newest.len() == 4
+            let complete = newest.len() > self.options.regions.len()
+                && Some(newest.len()) == status["groups"].as_array().map(Vec::len)
                 && newest.iter().all(|(group, applied)| {
                     applied.len() >= voters(*group)
                         && Some(applied.len()) == members(*group)

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, RenameFlags, XattrFlags, fcntl_lock, flock};
 use rustix::io::Errno;
+use test_tier::scaled;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually, is_reference};
 use crate::common::files::{
@@ -500,7 +501,7 @@ fn open_file_that_moves_to_another_group_outlives_its_name() {
 
 #[test]
 fn exclusive_creation_has_one_winner() {
-    const ROUNDS: usize = 60;
+    let rounds: usize = scaled(60);
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for home in ["us", "eu", ""] {
         let directory = format!("{home}/exclusive");
@@ -530,13 +531,13 @@ fn exclusive_creation_has_one_winner() {
                             Err(error) => panic!("round {round} from {region}: {error}"),
                         }
                     };
-                    (0..ROUNDS).map(attempt).collect()
+                    (0..rounds).map(attempt).collect()
                 })
             });
             racers.into_iter().map(|racer| racer.join().unwrap()).collect()
         });
         cluster.sync_all();
-        for round in 0..ROUNDS {
+        for round in 0..rounds {
             let winners: Vec<_> =
                 REGIONS.iter().zip(&results).filter(|(_, won)| won[round]).map(|(region, _)| region).collect();
             assert_eq!(winners.len(), 1, "/{directory} round {round}: {winners:?} won");
@@ -664,7 +665,7 @@ fn listing_is_stable_while_others_add_and_remove() {
                     }
                 });
             }
-            for round in 0..30 {
+            for round in 0..scaled(30) {
                 for region in REGIONS {
                     let found = names(&cluster.path(region, &directory));
                     let stable: Vec<_> = found.iter().filter(|name| name.starts_with("stable")).cloned().collect();
