@@ -269,11 +269,11 @@ lint() {
 # Prints the filter of .config/nextest.toml that has this comment.
 tests_marked() { sed -n "s/^filter = '\(.*\)' # $1\$/\1/p" .config/nextest.toml; }
 
-# Runs a part of ./x test, and keeps its output and exit code for `totals`.
+# Runs a part of ./x test, and keeps its output and whether it has passed for `totals`. The command must be a program: errexit would
+# not hold inside a function.
 part() { # name, command
   local report=$CARGO_TARGET_DIR/reports/$1
-  # In a process of its own, because errexit does not hold inside a function whose exit code is tested.
-  "${@:2}" 2>&1 | tee "$report" && echo 0 >"$report.code"
+  "${@:2}" 2>&1 | tee "$report" && touch "$report.passed"
 }
 
 # Prints the output of the parts that have failed, and one line of totals. A part that counts no tests counts as one.
@@ -286,11 +286,11 @@ totals() { # names of parts
     good=$(count passed) bad=$(count 'failed|timed out|exec failed|error')
     # What nextest skips in one part, it runs in another or in the full tier.
     [ "$name" != clients ] || skipped=$(count skipped)
-    if [ -e "$report.code" ]; then
+    if [ -e "$report.passed" ]; then
       [ -n "$summary" ] || good=1
     else
       tail -n 200 "$report" >&2
-      say "the $name have failed: see $report"
+      say "the part \"$name\" has failed: its output is in $report"
       bad=$((bad > 0 ? bad : 1))
     fi
     passed=$((passed + good)) failed=$((failed + bad))
@@ -313,6 +313,8 @@ test_all() { # ./x's command for the lints, options of nextest
   mkdir -p "$reports"
   local nextest=(cargo nextest run --binaries-metadata "$programs" --color never "${@:2}" -E)
   alone=$(tests_marked alone) computing=$(tests_marked computing)
+  # A script's background jobs ignore Ctrl-C.
+  trap 'trap - INT; kill 0' INT
   say "lints, simulations and searches, in the idle time of the other tests"
   {
     part alerts promtool test rules packaging/prometheus/alerts_test.yml || true
@@ -330,7 +332,7 @@ test_all() { # ./x's command for the lints, options of nextest
   totals alerts examples lints simulations timed-tests clients tests
 }
 
-is_crate() { git grep -qFx "name = \"$1\"" -- Cargo.toml '*/Cargo.toml'; }
+is_crate() { cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1 | grep -Fx -- "$1" >/dev/null; }
 
 run_tests() {
   local tier=() crates=(--workspace)
