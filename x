@@ -27,7 +27,8 @@ usage() {
 ./x test             install what is missing, and run the lints and the quick tier of the tests
 ./x test --full      the same tests at their full size and on the packaged binary, and those of the slow tools
 ./x test --slice N   one of 16 slices of the full tier's Rust tests, on the dev binary
-./x test [--full] [CRATE | e2e] [FILTER]   only the tests of a crate or the end-to-end ones, and only those whose names match
+./x test [--full] [CRATE | e2e] [FILTER]
+                     only a crate's tests or the end-to-end ones, and only those whose names match
 ./x build            build the release binary and print its path
 ./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
