@@ -179,8 +179,8 @@ test_clients() {
   cp -r python/globalfs "$site"
   cp "$CARGO_TARGET_DIR/debug/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
-  GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} PYTHONPATH=$site PATH=$tools/clients/bin:$PATH \
-    .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
+  GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} GLOBALFS_DELAYED_S3=$CARGO_TARGET_DIR/debug/examples/delayed_s3 \
+    PYTHONPATH=$site PATH=$tools/clients/bin:$PATH .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
 }
 
 test_package() { # systemd or kubernetes, pytest's arguments
@@ -193,6 +193,7 @@ test_package() { # systemd or kubernetes, pytest's arguments
     command -v micromamba >/dev/null || { say "install micromamba first: Kubernetes comes from conda-forge"; exit 3; }
     packages containerd containernetworking-plugins iptables buildah
     go=$(recent_go)
+    build_s3_server
   else
     packages systemd-container
   fi
@@ -214,6 +215,9 @@ build_dev() { dev build --locked --workspace --bin globalfs --example delayed_s3
 
 # Without those features, among which are the switches for planted bugs.
 build_release() { release build --release --locked -p globalfs; }
+
+# By itself, because an example would give the release binary the features of tests.
+build_s3_server() { cargo build --release --locked -p datastore --example delayed_s3; }
 
 lint_rust() {
   cargo fmt --all --check
@@ -388,8 +392,7 @@ peers_on_s3() { # script, options
       setup_build
       packages iproute2 redis-server curl
       build_release
-      # By itself, because an example would give the binary the features of tests.
-      cargo build --release --locked -p datastore --example delayed_s3
+      build_s3_server
       ;;
   esac
   exec python3 -B "benches/peers/$1.py" --globalfs "$release_binary" --server "$CARGO_TARGET_DIR/release/examples/delayed_s3" "${@:2}"

@@ -37,7 +37,7 @@ def foreign(tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key["access_key"])
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", key["secret_key"])
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
-    with subprocess.Popen([BINARY.parent / "examples/delayed_s3", tmp_path / "s3", f"127.0.0.1:{port}"]) as server:
+    with subprocess.Popen([os.environ["GLOBALFS_DELAYED_S3"], tmp_path / "s3", f"127.0.0.1:{port}"]) as server:
         eventually("the S3 server", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
         yield s3_client(f"http://127.0.0.1:{port}", key)
         server.kill()
