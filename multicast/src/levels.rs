@@ -2,8 +2,8 @@
 //! crates above.
 //!
 //! Levels 1 to 5 are released and frozen: a change to what one of them does would make replicas diverge. All that is
-//! new until the next release shares level 6. Its first entry also raises [`Level::NEWEST`], and with it the newest
-//! dialect and the newest format of node data.
+//! new until the next release shares level 6. The first entry of a level also raises [`Level::NEWEST`], and with it
+//! the newest dialect and the newest format of node data.
 
 use crate::ids::Level;
 
@@ -11,7 +11,7 @@ impl Level {
     /// The level of the first release, commit 9ab002d.
     pub const FIRST: Level = Level(1);
     /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(5);
+    pub const NEWEST: Level = Level(6);
 }
 
 // Level 2, released by commit 6f1e936.
@@ -70,3 +70,8 @@ pub const SUBVOLUME_LEVEL: Level = Level(5);
 pub const PUBLISH_LEVEL: Level = Level(5);
 /// Tenants, encrypted subvolumes and the owners of sessions.
 pub const ACCESS_LEVEL: Level = Level(5);
+
+// Level 6, not released yet.
+
+/// History stamps extended attributes, and counts past references to blobs apart from live ones.
+pub const PAST_REFERENCES_LEVEL: Level = Level(6);
