@@ -38,15 +38,18 @@ pub(crate) struct Clients {
     pub(crate) region: Option<String>,
 }
 
-/// Builds the clients. The argument is the region that the server has reported, if any.
-type ClientFactory = Box<dyn Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync>;
+type Listing = BoxStream<'static, Result<ObjectMeta>>;
 
+/// Builds the clients. The argument is the region that the server has reported, if any.
+type ClientFactory = Arc<dyn Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync>;
+
+#[derive(Clone)]
 pub(crate) struct ReloadingStore {
     shown: String,
     make: ClientFactory,
     file: Option<PathBuf>,
     region_hint: RegionHint,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 struct State {
@@ -78,10 +81,10 @@ impl ReloadingStore {
         let state = State { clients: make(None)?, version, last_poll: Instant::now(), complaint: String::new() };
         Ok(ReloadingStore {
             shown: shown.to_owned(),
-            make: Box::new(make),
+            make: Arc::new(make),
             file: file.map(FilePath::to_path_buf),
             region_hint,
-            state: Mutex::new(state),
+            state: Arc::new(Mutex::new(state)),
         })
     }
 
@@ -141,6 +144,23 @@ impl ReloadingStore {
         let region_hint = self.region_hint.get();
         (region_hint.is_some() && region_hint != clients.region).then(|| self.current())
     }
+
+    /// Begins a listing again if its first page says that the bucket is in another region.
+    fn listing(&self, list: impl Fn(&dyn ObjectStore) -> Listing + Send + Sync + 'static) -> Listing {
+        let this = self.clone();
+        let listing = async move {
+            let clients = this.current();
+            let mut objects = list(&*clients.store);
+            let first = objects.next().await;
+            let error = first.as_ref().and_then(|first| first.as_ref().err());
+            match (error.and_then(|error| this.redirected(&clients, error)), first) {
+                (Some(clients), _) => list(&*clients.store),
+                (None, Some(first)) => futures::stream::iter([first]).chain(objects).boxed(),
+                (None, None) => futures::stream::empty().boxed(),
+            }
+        };
+        futures::stream::once(listing).flatten().boxed()
+    }
 }
 
 impl fmt::Debug for ReloadingStore {
@@ -199,16 +219,25 @@ impl ObjectStore for ReloadingStore {
         futures::stream::once(deleted).flatten().boxed()
     }
 
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.current().store.list(prefix)
+    fn list(&self, prefix: Option<&Path>) -> Listing {
+        let prefix = prefix.cloned();
+        self.listing(move |store| store.list(prefix.as_ref()))
     }
 
-    fn list_with_offset(&self, prefix: Option<&Path>, offset: &Path) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.current().store.list_with_offset(prefix, offset)
+    fn list_with_offset(&self, prefix: Option<&Path>, offset: &Path) -> Listing {
+        let (prefix, offset) = (prefix.cloned(), offset.clone());
+        self.listing(move |store| store.list_with_offset(prefix.as_ref(), &offset))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.current().store.list_with_delimiter(prefix).await
+        let clients = self.current();
+        match clients.store.list_with_delimiter(prefix).await {
+            Err(error) => match self.redirected(&clients, &error) {
+                Some(clients) => clients.store.list_with_delimiter(prefix).await,
+                None => Err(error),
+            },
+            listed => listed,
+        }
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {

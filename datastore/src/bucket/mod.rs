@@ -264,13 +264,24 @@ impl Bucket {
         step: &'static str,
         attempt: impl Fn() -> F,
     ) -> Result<T> {
+        let timed = || {
+            let attempt = timeout(CHECK_STEP_TIMEOUT, attempt());
+            async move { attempt.await.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) }
+        };
+        self.retry(step, timed).await
+    }
+
+    async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        step: &'static str,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
         let mut attempts = 1;
         loop {
-            let failure = match timeout(CHECK_STEP_TIMEOUT, attempt()).await {
-                Ok(Ok(done)) => return Ok(done),
-                Ok(Err(failure)) => failure,
-                Err(_) => Failure::slow(CHECK_STEP_TIMEOUT),
+            let failure = match attempt().await {
+                Ok(done) => return Ok(done),
+                Err(failure) => failure,
             };
             if failure.kind != FailureKind::Transient || attempts == CHECK_ATTEMPTS_MAX {
                 return Err(self.unusable(step, failure));

@@ -46,15 +46,18 @@ impl Bucket {
 
     /// The names and lengths of all objects below a folder, in no particular order.
     pub async fn list_named(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        let (mut listing, mut all) = (self.store.list(Some(&Path::from(folder))), Vec::new());
-        loop {
-            let next = timeout(CHECK_STEP_TIMEOUT, listing.next()).await.map_err(|_| Failure::slow(CHECK_STEP_TIMEOUT));
-            match next.and_then(|next| Ok(next.transpose()?)) {
-                Ok(Some(object)) => all.push((object.location.to_string(), object.size)),
-                Ok(None) => return Ok(all),
-                Err(failure) => return Err(self.unusable("list it", failure)),
+        let list = async || {
+            let (mut listing, mut all) = (self.store.list(Some(&Path::from(folder))), Vec::new());
+            // A long listing may take long, as long as it advances.
+            loop {
+                let next = timeout(CHECK_STEP_TIMEOUT, listing.next()).await;
+                match next.map_err(|_| Failure::slow(CHECK_STEP_TIMEOUT))?.transpose()? {
+                    Some(object) => all.push((object.location.to_string(), object.size)),
+                    None => return Ok(all),
+                }
             }
-        }
+        };
+        self.retry("list it", list).await
     }
 
     /// Whether there is any object below a folder.

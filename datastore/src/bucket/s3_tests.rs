@@ -404,6 +404,28 @@ async fn s3_bucket_in_another_region_is_found_by_its_answers() {
     assert_eq!(store.get(&blob, 0..1000).await.unwrap(), data);
     let wrong = requests.lock().iter().filter(|is_right| !**is_right).count();
     assert_eq!(wrong, 2, "one for each bucket");
+
+    let config = server.config("data-eu");
+    assert_eq!(
+        Bucket::configure(&config).unwrap().list_named("blobs").await.unwrap().len(),
+        1,
+        "a listing comes first"
+    );
+    assert_eq!(crate::ForeignBucket::open(&config).unwrap().list("blobs").await.unwrap().1.len(), 1);
+}
+
+#[tokio::test]
+async fn s3_listing_of_named_objects_outlasts_a_busy_server() {
+    let is_busy = Arc::new(Mutex::new(false));
+    let once = Arc::clone(&is_busy);
+    let rule =
+        move |_: &_| answer(StatusCode::SERVICE_UNAVAILABLE, &[], "").filter(|_| std::mem::take(&mut *once.lock()));
+    let server = Server::with_rule(rule).await;
+    let bucket = server.bucket("data-eu").await;
+    bucket.put_named("meta/one", "x".into()).await.unwrap();
+    *is_busy.lock() = true;
+    assert_eq!(bucket.list_named("meta").await.unwrap(), [("meta/one".to_owned(), 1)]);
+    assert!(!*is_busy.lock());
 }
 
 #[tokio::test]
