@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::credentials::Pairs;
+
 /// A region's bucket, as it stands in a configuration file. Secrets are never part of it: they come from the
 /// environment or from `credentials_file`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,5 +53,18 @@ impl BucketConfig {
     #[must_use]
     pub fn new(url: impl Into<String>) -> BucketConfig {
         BucketConfig { url: url.into(), ..BucketConfig::default() }
+    }
+
+    /// What tells apart two buckets of the same URL: the endpoint, or else Azure's account, within which containers are
+    /// named. A credentials file that cannot be read here stands for its account.
+    #[must_use]
+    pub fn server(&self) -> Option<String> {
+        let account = || {
+            let file = self.credentials_file.as_deref().filter(|_| self.url.starts_with("az://"))?;
+            let pairs = Pairs::read(&self.url, file, self).map(Pairs::into_pairs).unwrap_or_default();
+            let name = pairs.into_iter().find(|pair| pair.key == "azure_storage_account_name");
+            Some(name.map_or_else(|| file.display().to_string(), |pair| pair.value))
+        };
+        self.endpoint.clone().or_else(account)
     }
 }

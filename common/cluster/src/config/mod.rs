@@ -113,11 +113,14 @@ pub struct Region {
     pub history: topology::BucketHistory,
 }
 
-/// Where a bucket is: its URL or canonical path, and its endpoint.
-pub fn place_of(bucket: &BucketConfig) -> (String, Option<String>) {
+/// Where a bucket is: its URL or canonical path, and its [server](BucketConfig::server).
+pub type Place = (String, Option<String>);
+
+/// The place of a bucket, as this machine reaches it.
+pub fn place_of(bucket: &BucketConfig) -> Place {
     let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
     let url = folder.unwrap_or_else(|| bucket.url.clone());
-    (url.trim_end_matches('/').to_owned(), bucket.endpoint.clone())
+    (url.trim_end_matches('/').to_owned(), bucket.server())
 }
 
 /// What a region's mounts may do.
@@ -348,15 +351,20 @@ impl Cluster {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
         let trust = Trust::load(&self.tls.join("ca.crt"))
             .or_kind_with(ErrorKind::Config, || "cannot load the cluster's authority")?;
+        Ok(self.owner_under(region, trust.fingerprint().to_string()))
+    }
+
+    /// As [`Cluster::owner_of_bucket`], with the fingerprint of any authority.
+    pub fn owner_under(&self, region: &Region, authority: String) -> Owner {
         // The stamp keeps the name of a region that has been removed.
         let shared_with = self.ever_sharing(region).map(|other| other.number).filter(|other| *other != region.number);
-        Ok(Owner {
+        Owner {
             cluster: self.name.clone(),
-            authority: trust.fingerprint().to_string(),
+            authority,
             region: datastore::Region(region.number),
             region_name: region.name.clone(),
             shared_with: shared_with.map(datastore::Region).collect(),
-        })
+        }
     }
 
     /// The numbers of the regions that have this region's bucket, its own included.

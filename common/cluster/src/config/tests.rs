@@ -246,3 +246,15 @@ fn topology_of_a_failover_replaces_one_with_a_higher_version() {
     assert!(live.learn(of(1, 8)));
     assert!(!live.learn(of(0, 10)) && !live.learn(of(1, 8)));
 }
+
+#[test]
+fn containers_of_one_name_are_one_bucket_only_within_an_account() {
+    let folder = tempfile::tempdir().unwrap();
+    let place = |file: &str, account: &str| {
+        let credentials_file = folder.path().join(file);
+        std::fs::write(&credentials_file, format!("azure_storage_account_name = {account}\n")).unwrap();
+        place_of(&BucketConfig { credentials_file: Some(credentials_file), ..BucketConfig::new("az://globalfs") })
+    };
+    assert_eq!(place("one.keys", "us"), place("other.keys", "us"));
+    assert_ne!(place("us.keys", "us"), place("eu.keys", "eu"));
+}
