@@ -147,6 +147,17 @@ def test_systemd_restarts_a_keeper_that_hangs_and_then_its_service(host):
     assert "Watchdog timeout" in host.sh(f"journalctl --unit {MOUNT}")
 
 
+def test_a_cache_node_runs_as_a_unit(host):
+    host.sh("""
+        globalfs cache add eu-c1 --region eu --address 127.0.0.1:4500
+        chown globalfs: /etc/globalfs/tls/node.eu-c1.*
+        systemctl enable --now globalfs-cache@eu-c1
+        globalfs cache list
+        test -s /var/cache/globalfs-cache/eu-c1/topology
+        globalfs cache remove eu-c1
+    """)
+
+
 def test_a_user_mounts_reloads_and_unmounts(host):
     host.sh("install -d -o globalfs /home/globalfs /home/globalfs/mnt /mnt/fstab/eu/own; globalfs sync /mnt/fstab")
     script = """
