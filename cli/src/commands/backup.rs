@@ -75,7 +75,8 @@ Exit code 5 if the backup is off, behind, or cannot be written somewhere.")]
     #[command(after_help = "Examples:
   globalfs backup verify --config cluster.toml --keys /safe/content.keys
 
-It needs only the buckets and the key file. Exit code 5 if an object or a blob is missing or damaged.")]
+It needs only the buckets and the key file. Exit code 5 if a restore would lose more than the last seconds, or an \
+object is damaged.")]
     Verify(Source),
     /// Replace a lost cluster by the state of its backup
     #[command(after_help = "Examples:
@@ -91,7 +92,7 @@ To bring back a file or directory in a running cluster, see `globalfs restore`."
         /// Do it
         #[arg(long)]
         yes: bool,
-        /// Restore even if objects, blobs or whole buckets are missing
+        /// Restore even if updates, keys, blobs or whole buckets are missing
         #[arg(long, requires = "yes")]
         accept_loss: bool,
     },
@@ -105,6 +106,9 @@ struct Source {
     /// A directory with room for the metadata of all groups [default: $TMPDIR or /tmp]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+    /// If one group's backup ends early, take all groups back to that time, so that no move between groups is half done
+    #[arg(long)]
+    one_moment: bool,
 }
 
 /// Runs a subcommand, and prints its result.
@@ -147,7 +151,12 @@ impl Source {
     /// Runs `work` on the backup. A signal ends it by a return, so that its temporary files are removed.
     fn read<T>(&self, globals: &Globals, work: impl AsyncFnOnce(&Cluster, &Plan) -> Result<T>) -> Result<T> {
         let file = find::cluster(globals.config.as_deref(), None)?;
-        let plan = Plan { keys: self.keys.clone(), scratch: self.scratch.clone(), is_cancelled: Default::default() };
+        let plan = Plan {
+            keys: self.keys.clone(),
+            scratch: self.scratch.clone(),
+            is_one_moment: self.one_moment,
+            is_cancelled: Default::default(),
+        };
         let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
         let done = process::runtime()?.block_on(async {
             let (mut signals, is_cancelled) = (process::signals()?, plan.is_cancelled.clone());
@@ -183,11 +192,17 @@ fn describe(report: &Report) -> String {
 }
 
 fn table(findings: &Findings, verb: &str) -> String {
-    let mut table = Table::new(["GROUP", "INODES", "BYTES"]).right(&[1, 2]);
+    let mut table = Table::new(["GROUP", "INODES", "BYTES", "AS OF"]).right(&[1, 2]);
     for group in &findings.groups {
-        table.row(vec![group.group.clone(), group.inodes.to_string(), HumanBytes(group.bytes).to_string()]);
+        let (bytes, time) = (HumanBytes(group.bytes).to_string(), group.time.clone().unwrap_or_default());
+        table.row(vec![group.group.clone(), group.inodes.to_string(), bytes, time]);
     }
     let mut text = table.render();
+    for (region, count) in &findings.queued_copies {
+        text += &yellow(&format!(
+            "the bucket of {region} lacks {count} blobs, which a restored cluster copies from others\n"
+        ));
+    }
     text.extend(findings.damage.iter().map(|damage| yellow(&format!("{damage}\n"))));
     text.extend(findings.losses.iter().map(|loss| red(&format!("{loss}\n"))));
     let time = findings.time.as_deref().unwrap_or("an unknown time");
@@ -195,15 +210,25 @@ fn table(findings: &Findings, verb: &str) -> String {
     text + &format!("snapshots: {}\nthe state of {time} {verb}{losses}\n", findings.snapshots)
 }
 
-fn next_steps(Restored { cluster, old_tls, .. }: &Restored) -> String {
+fn next_steps(Restored { cluster, old_tls, tenants, .. }: &Restored) -> String {
     let (file, name) = (cluster.file.display(), &cluster.nodes[0].name);
     let old = old_tls.iter().map(|old| format!("; the old ones are in {}", old.display())).collect::<String>();
-    format!(
+    let mut text = format!(
         "the new certificates are in {}{old}\n\
-         next, give each machine its new certificate and the edited {file}, and the nodes content.keys too\n\
+         keep a copy of that directory and the edited {file} away from the nodes and buckets\n\
+         next, give each machine its new certificate and that file, and the nodes content.keys too\n\
          start each node on an empty data directory: globalfs node --config {file} --name {name} --found\n\
-         once the nodes run: globalfs place apply --config {file}\n\
-         and if there are subvolumes: globalfs quota repair / --config {file}\n",
+         once the nodes run: globalfs place apply --config {file}\n",
         cluster.tls.display()
-    )
+    );
+    for cache in &cluster.caches {
+        text += &format!(
+            "start the cache node at {}: globalfs cache --config {file} --name {}\n",
+            cache.address, cache.name
+        );
+    }
+    for tenant in tenants {
+        text += &format!("let the machines of {tenant} join again: globalfs tenant token {tenant} --config {file}\n");
+    }
+    text
 }

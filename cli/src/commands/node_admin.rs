@@ -152,8 +152,8 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
             say!("{}: node {} has number {number}", file.file.display(), args.node);
             say!("{}", certificate.display());
             say!(
-                "next: copy the configuration, certificate and key to the node's machine, then run globalfs node \
-                 --name {} --initialise",
+                "next: copy the configuration, the certificate, its key and any content.keys to the node's machine, then \
+                 run globalfs node --name {} --initialise",
                 args.node
             );
         }

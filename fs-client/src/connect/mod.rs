@@ -332,6 +332,7 @@ fn store_with(
     mut own: Option<OwnBucket>,
 ) -> Result<(BlobStore, Vec<String>)> {
     let (mut buckets, mut unusable, mut warnings, mut outage) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let is_tool = own.is_none() && client_options.role == Role::Client;
     for region in &cluster.regions {
         let (name, number) = (&region.name, Region(region.number));
         match own.take_if(|_| *name == client_options.region) {
@@ -348,6 +349,8 @@ fn store_with(
             }
             None => match configure(cluster, region)? {
                 Ok(bucket) => buckets.push((number, bucket)),
+                // The tools that deal with a lost region must work without its bucket.
+                Err(error) if *name == client_options.region && is_tool => outage = Some(error),
                 Err(error) if *name == client_options.region => return Err(error).or_kind(ErrorKind::Config),
                 Err(error) => {
                     warnings.push(format!(

@@ -61,7 +61,10 @@ pub fn admitted<'a>(
             }
             None => Failure::new(
                 ErrorKind::Unavailable,
-                format!("tenant {name}: no node answers{problem}; check that UDP passes to the nodes' ports"),
+                format!(
+                    "tenant {name}: no node answers{problem}; check that UDP passes to the nodes' ports. If the \
+                     cluster was restored or its authority replaced, run `globalfs join` with a new token"
+                ),
             ),
         })
     })

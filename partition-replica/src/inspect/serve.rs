@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::check::{ScanFact, check_group};
+use metadata::wire::protocol::DIALECT_OF_PAST_PIECES;
 use net::{Connection, FrameSender, Incoming, codec};
 use tokio::runtime::Handle;
 
@@ -96,7 +97,11 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     }))?;
     let mut batch = Batch::default();
     let mut over = None;
+    let knows_past = responder.connection.dialect() >= DIALECT_OF_PAST_PIECES;
     let mut see = |seen: ScanFact| {
+        if !knows_past && matches!(seen, ScanFact::Past { .. }) {
+            return Ok(());
+        }
         batch.add(&seen, facts);
         if batch.is_full()
             && let Err(failed) = responder.send(&ToAsker::ScanFact(batch.take()))

@@ -6,6 +6,7 @@
 pub mod access;
 pub mod backup;
 pub mod compact;
+mod config_file;
 pub mod data;
 pub mod debug;
 pub mod explain;

@@ -72,6 +72,9 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
     for placement in &cluster.placements {
         create(&operator, placement).await?;
     }
+    if cluster.volume.restored.is_some() {
+        quota::repair_or_warn(client, cluster, progress).await;
+    }
     if !cluster.regions.iter().any(Region::follows) {
         return Ok(());
     }

@@ -121,7 +121,8 @@ after an interruption. Nothing is deleted in the old bucket.")]
   while IFS= read -r path; do ls -l \"/mnt/globalfs$(printf %b \"$path\")\"; done <files
 
 The command reads every group where it would survive, and lists the other regions' buckets. It also works when the \
-region is already lost. Exit code 5 if anything exists only in that region. In paths, also in JSON, a backslash is \
+region is already lost. Exit code 5 if anything exists only in that region, also for a snapshot, or if its groups \
+may have updates that the others have not heard of. In paths, also in JSON, a backslash is \
 doubled, and control characters and bytes that are not UTF-8 are written as \\xHH.")]
     Risk {
         /// The region
@@ -159,6 +160,9 @@ in place, and the command says whether other regions still use it.")]
     Remove {
         /// The region
         region: String,
+        /// Give up the past versions of files that only its bucket has; reading them in a snapshot then gives EIO
+        #[arg(long)]
+        force: bool,
         /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
@@ -215,7 +219,7 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
                 } else {
                     risk::show(&risk, region)
                 }
-                Ok(if risk.is_any() { Exit::Problems } else { Exit::Done })
+                Ok(if risk.is_any() || risk.may_be_ahead(region) { Exit::Problems } else { Exit::Done })
             }
             Action::Failover(args) => failover::run(&operator, &file, &client_options, args).await,
             Action::Return(args) => comeback::run(&operator, &file, &client_options, args).await,
@@ -223,7 +227,9 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
                 let operator = Operator { timeout: args.timeout.0, ..operator };
                 follow::run(&operator, args).await
             }
-            Action::Remove { region, json } => remove(&operator, &file, &client_options, region, *json).await,
+            Action::Remove { region, force, json } => {
+                remove(&operator, &file, &client_options, region, *force, *json).await
+            }
         }
     };
     process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
@@ -308,10 +314,11 @@ async fn remove(
     file: &Cluster,
     client_options: &ClientOptions,
     name: &str,
+    force: bool,
     json: bool,
 ) -> Result<Exit> {
     let region = operator.cluster.region(name)?;
-    let Removed { fate, users } = remove::run(operator, file, client_options, region).await?;
+    let Removed { fate, users } = remove::run(operator, file, client_options, region, force).await?;
     if json {
         say!("{}", json!({ "schema": 1, "region": name, "bucket": region.bucket, "bucket_used_by": users }));
         return Ok(Exit::Done);

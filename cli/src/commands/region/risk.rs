@@ -33,6 +33,9 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     let (name, (horizons, is_complete)) = (&region.name, risk.horizons(region));
     let extent = if is_complete { "" } else { "at least " };
     tell!("{}{extent}{count} files and directories are only in {name}, with {bytes} in its bucket", table.render());
+    if risk.past.blobs > 0 {
+        tell!("only {name} has {}", risk.past.describe());
+    }
     for horizon in horizons {
         tell!("{}", horizon.describe(name));
     }

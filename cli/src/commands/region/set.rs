@@ -88,6 +88,7 @@ async fn set_bucket(
     }
     if let Some(fate) = fate {
         say!("{fate}");
+        say!("keep a new copy of {} with the key file: a restore needs the new bucket", file.file.display());
         say!(
             "mounts that are cut off or of an older release still write to the old bucket: remount them, then repeat \
              this command"

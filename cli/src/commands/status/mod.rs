@@ -116,6 +116,10 @@ fn as_tables(
     for alarm in outage.alarms(cluster) {
         text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
     }
+    for alarm in alarms::missing_keys(nodes) {
+        let colour = if alarm.is_problem { red } else { yellow };
+        text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));
+    }
     for (what, action) in halts::findings(nodes) {
         text.push_str(&format!("\n{}\n{action}\n", red(&what)));
     }

@@ -121,6 +121,7 @@ impl<H: SpillStore> CrossCheck<H> {
             ScanFact::Rows(_)
             | ScanFact::Wrong { .. }
             | ScanFact::Held { .. }
+            | ScanFact::Past { .. }
             | ScanFact::Changed(_)
             | ScanFact::Piece { .. }
             | ScanFact::Policy { .. } => Ok(()),

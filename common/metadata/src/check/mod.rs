@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use multicast::Moment;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
@@ -166,6 +167,13 @@ pub enum ScanFact {
         ino: InodeId,
         /// The directory's label.
         label: Label,
+    },
+    /// From a survey: the next [`ScanFact::Held`] is of a past version of its file.
+    Past {
+        /// The first moment of that version.
+        since: Moment,
+        /// The first moment after it.
+        until: Moment,
     },
 }
 

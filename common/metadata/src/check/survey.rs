@@ -98,6 +98,7 @@ fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
         for (key, value) in &page {
             let version = Version::decode(key, value)?;
             if let Some((range, _)) = version.blob()? {
+                see(ScanFact::Past { since: version.row.since, until: version.until })?;
                 see(ScanFact::Held {
                     ino: version.ino(),
                     blob: range.into(),

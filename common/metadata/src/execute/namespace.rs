@@ -507,7 +507,7 @@ impl<'s> Namespace<'s> {
             FsOp::Unprotect { dir } => self.unprotect(*dir),
             FsOp::Catalog(change) => self.change_catalog(change),
             FsOp::Retain { retention, .. } => self.retain(retention).map(|()| Done::Nothing).map_err(Into::into),
-            FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
+            FsOp::Missing { region, blobs, .. } => Ok(self.note_missing(*region, blobs)?),
             FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }
             | FsOp::Link { .. }

@@ -1,11 +1,14 @@
 //! Rebuilds a group from its [backup](crate::rows::backup).
 
+use multicast::ids::GroupId;
 use multicast::{OrderState, Record};
 
 pub use super::ops::rewind;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::store::{BatchStore, Overlay};
+use crate::wire::copies::StoredBlob;
+use crate::wire::types::TimeNs;
 
 /// Applies the next committed records of a group's log, as a replica does.
 pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
@@ -18,6 +21,22 @@ pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Rec
         }
     }
     order.drain_changes();
+    let writes = overlay.into_writes();
+    store.write(writes)
+}
+
+/// Queues the copies that a region's bucket lacks, as a scrub would have them queued at `now`.
+pub fn request_copies(
+    store: &mut dyn BatchStore,
+    group: GroupId,
+    now: TimeNs,
+    region: u16,
+    blobs: &[StoredBlob],
+) -> Result<(), Error> {
+    let mut overlay = Overlay::new(&*store)?;
+    let mut namespace = Namespace::open(group, &mut overlay)?;
+    namespace.now = now;
+    namespace.note_missing(region, blobs)?;
     let writes = overlay.into_writes();
     store.write(writes)
 }

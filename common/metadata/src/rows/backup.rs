@@ -13,6 +13,7 @@ use multicast::ids::GroupId;
 use crate::error::Error;
 use crate::rows::store::{Store, StoreMut};
 use crate::rows::{self, history, keys};
+use crate::wire::access::Access;
 use crate::wire::backup::Backup;
 use crate::wire::history::Retention;
 use crate::wire::types::TimeNs;
@@ -30,9 +31,27 @@ pub fn age_seconds(store: &dyn Store, backup: &Backup, now: TimeNs) -> Result<u6
     Ok(by_clock.unwrap_or(in_beats))
 }
 
+/// The seconds from one moment to a later one. After a wrong clock only the global group's calendar shows them, and
+/// beyond its end only the moments do.
+pub fn seconds_between(global: &dyn Store, from: Moment, to: Moment) -> Result<u64, Error> {
+    let catalog = history::catalog(global)?;
+    let [first, last] = [from, to].map(|moment| history::beats_through(global, &catalog, moment));
+    Ok(last?.saturating_sub(first?).max(to.second().saturating_sub(from.second())))
+}
+
+/// The time of a state, by the global group's calendar.
+pub fn time_of(global: &dyn Store, moment: Moment) -> Result<Option<TimeNs>, Error> {
+    history::time_of(global, &history::catalog(global)?, moment)
+}
+
 /// Gives a restored global group the topology of its new cluster.
 pub fn set_topology(store: &mut dyn StoreMut, topology: &Topology) -> Result<(), Error> {
     store.put(keys::topology(), rows::encode(topology))
+}
+
+/// Gives a restored global group the access document of its new cluster.
+pub fn set_access(store: &mut dyn StoreMut, access: &Access) -> Result<(), Error> {
+    store.put(keys::access(), rows::encode(access))
 }
 
 /// The state to which all groups are rewound.
@@ -75,10 +94,5 @@ impl Target {
     #[must_use]
     pub fn founding_moment(&self) -> Moment {
         self.moment.next().next()
-    }
-
-    /// The time of the state, by the global group's calendar.
-    pub fn time(&self, global: &dyn Store) -> Result<Option<TimeNs>, Error> {
-        history::time_of(global, &history::catalog(global)?, self.moment)
     }
 }

@@ -26,6 +26,8 @@ pub const DIALECT_OF_MIRRORS: u16 = 4;
 pub const DIALECT_OF_HOLDINGS: u16 = 5;
 /// From this dialect on a node knows [`Request::Traffic`].
 pub const DIALECT_OF_TRAFFIC: u16 = 5;
+/// From this dialect on a survey tells past versions of files from present ones.
+pub const DIALECT_OF_PAST_PIECES: u16 = 6;
 
 /// A session with more open inodes sends no [`Holding`], and releases each removed inode by an update.
 pub const HOLDING_INODES_MAX: usize = 1 << 16;

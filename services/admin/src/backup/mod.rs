@@ -1,9 +1,12 @@
 //! Switches the backup on and off, reports on it, verifies it, and restores a cluster from it.
 
+mod blobs;
 mod rebuild;
 mod replay;
 mod restore;
 mod sources;
+mod successor;
+mod target;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,21 +14,20 @@ use std::time::Duration;
 use cluster::config::{self, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use datastore::Bucket;
+use datastore::{Bucket, BucketConfig};
 use fs_client::bookmark::format_time;
 use fs_client::connect::{self, client_failure, topology};
 use fs_client::{Client, GroupId};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use maintenance::backup::archive::bucket_failure;
-use maintenance::backup::names;
+use maintenance::backup::{names, records};
 use metadata::wire::backup::Backup;
 use metadata::wire::history::CatalogChange;
-use metadata::wire::read::{ReadAnswer, ReadOp};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-pub use rebuild::{Findings, GroupFindings, Plan, verify};
-pub use restore::{Restored, restore};
+pub use rebuild::{Findings, GroupFindings, Plan};
+pub use restore::{Restored, restore, verify};
 
 use crate::access::late_nodes;
 use crate::status;
@@ -60,6 +62,7 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
     let (views, key) = (status::views(cluster, &nodes), topology::fetch(client).await?.backup_key);
     let lacks = |group: &&config::Group| progress.as_ref().is_some_and(|backup| !backup.groups.contains_key(&group.id));
     let problems = status::backup::delay(cluster, &views).into_iter().chain(status::backup::failures(&nodes));
+    let problems = problems.chain(lost_checkpoints(cluster, progress.as_ref()).await);
     Ok(Report {
         on: progress.is_some() && key.is_some(),
         key,
@@ -68,6 +71,68 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
         waiting_for: cluster.groups.iter().filter(lacks).map(|group| group.name.clone()).collect(),
         restorable_to: progress.and_then(|backup| backup.time).map(|time| format_time(time.0)),
     })
+}
+
+/// The groups that have reported a backup, and have no checkpoint in any bucket. None unless all buckets answer soon.
+async fn lost_checkpoints(cluster: &Cluster, progress: Option<&Backup>) -> Vec<String> {
+    let Some(progress) = progress else { return Vec::new() };
+    let listings = cluster.regions.iter().filter(|region| region.is_in_use());
+    let listings = join_all(listings.map(|region| sources::list_objects(&region.bucket)));
+    let Ok(Ok(listings)) = timeout(STATUS_TIMEOUT, listings).await.map(Result::<Vec<_>>::from_iter) else {
+        return Vec::new();
+    };
+    let restore = cluster.volume.restored.unwrap_or_default();
+    let checkpoints = listings.iter().flatten().filter(|name| name.checkpoint().is_some());
+    let found: BTreeSet<_> =
+        checkpoints.filter(|name| name.lineage.restore == restore).map(|name| name.group).collect();
+    let lost =
+        cluster.groups.iter().filter(|group| progress.groups.contains_key(&group.id) && !found.contains(&group.id));
+    let describe = |group: &config::Group| {
+        format!(
+            "no bucket has a checkpoint of group {}; its primary writes a new one within minutes. Find out who deletes \
+             objects below `{}/`",
+            group.name,
+            names::FOLDER
+        )
+    };
+    lost.map(describe).collect()
+}
+
+/// After a region has moved: leaves the record that leads a restore from its old bucket to the new one, and waits until
+/// that has a checkpoint of each group that writes to it.
+pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &BucketConfig, progress: &Progress) -> Result {
+    let topology = topology::fetch(client).await?;
+    if topology.backup_key.is_none() {
+        return Ok(());
+    }
+    // The nodes write it too, so this machine needs no key file.
+    for (failed, why) in records::write(&file.clone().with_topology(&topology), &topology).await.unwrap_or_default() {
+        progress.warn(format!(
+            "the bucket {} cannot be told of the change ({}): if it still exists, never restore with a cluster.toml \
+             from before",
+            failed.url,
+            why.message()
+        ));
+    }
+    progress.step("waiting for the backup to reach the new bucket".to_owned());
+    let (mut known, mut changed) = (0, Instant::now());
+    loop {
+        let objects = sources::list_objects(bucket).await?;
+        let whole: BTreeSet<_> =
+            objects.iter().filter(|name| name.checkpoint().is_some()).map(|name| name.group).collect();
+        if objects.iter().all(|name| whole.contains(&name.group)) {
+            return Ok(());
+        }
+        let rows = objects.iter().filter(|name| name.entries().is_none()).count();
+        if rows != known {
+            (known, changed) = (rows, Instant::now());
+        } else if changed.elapsed() > 4 * PROBLEM_TIMEOUT {
+            let problem =
+                "the backup has no checkpoint there yet: see `globalfs backup status`, and keep the old bucket";
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Switches the backup on, and history with it, and waits until it can be restored. It can be repeated.
@@ -162,8 +227,10 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
     }
     for (_, bucket) in buckets(cluster).await? {
         let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
-        let is_own = |name: &String| names::Name::parse(name).is_some() || names::restore_number(name).is_some();
-        bucket.delete_named(&names.filter(is_own).collect::<Vec<_>>()).await.map_err(bucket_failure)?;
+        bucket
+            .delete_named(&names.filter(|name| names::is_of_backup(name)).collect::<Vec<_>>())
+            .await
+            .map_err(bucket_failure)?;
     }
     Ok(())
 }
@@ -186,8 +253,5 @@ async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
 
 async fn progress_of(client: &Client) -> Result<Option<Backup>> {
     history::of_group(client, GroupId::GLOBAL).await?;
-    match client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)? {
-        Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
-        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
-    }
+    maintenance::backup::progress(client).await
 }

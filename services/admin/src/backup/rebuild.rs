@@ -1,34 +1,39 @@
-//! Builds the latest consistent state from the backup, in a temporary directory, and checks it. Changes nothing else.
+//! The plan of a restore: builds the state of the new cluster in a temporary directory, and checks it. `verify` is this
+//! plan and nothing else, so it cannot disagree with `restore`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use cluster::config::topology::Topology;
-use cluster::config::{self, Cluster};
+use cluster::config::{self, Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
-use cluster::progress::Progress;
-use datastore::Keyring;
+use cluster::progress::{Counter, Progress};
+use datastore::KeyId;
 use fs_client::bookmark::format_time;
-use maintenance::backup::SEGMENT_INTERVAL;
+use maintenance::backup::archive::bucket_failure;
 use metadata::execute::restore;
 use metadata::read::answer;
-use metadata::rows::backup::{self, Target};
+use metadata::rows::backup::Target;
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::rows::store::{BatchStore, Overlay};
 use metadata::rows::volume;
+use metadata::wire::access::Access;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::TimeNs;
-use multicast::Moment;
 use multicast::ids::GroupId;
 use partition_replica::backup::{Scratch, ScratchState};
 use serde::Serialize;
 use tempfile::TempDir;
 
+use super::blobs::Inventory;
 use super::replay::{self, Replayed, scratch_failure};
-use super::sources::Sources;
+use super::sources::{Source, Sources};
+use super::successor;
+use super::target::Groups;
 use crate::fsck;
+use crate::names::region_name;
 
 /// Where the keys and the room for a rebuilt state are.
 pub struct Plan {
@@ -36,6 +41,8 @@ pub struct Plan {
     pub keys: Option<PathBuf>,
     /// The directory for temporary files, instead of the system's.
     pub scratch: Option<PathBuf>,
+    /// Take all groups back to the end of the oldest backup, even if that discards the others' later updates.
+    pub is_one_moment: bool,
     /// Ends the steps that compute for long without yielding.
     pub is_cancelled: Arc<AtomicBool>,
 }
@@ -53,6 +60,8 @@ pub struct Findings {
     pub losses: Vec<String>,
     /// Objects that could not be read. Others have replaced them, unless there are losses.
     pub damage: Vec<String>,
+    /// For each region, the number of blobs that its bucket lacks and that the restored cluster copies from others.
+    pub queued_copies: BTreeMap<String, u64>,
 }
 
 /// One group of a restored state.
@@ -60,6 +69,8 @@ pub struct Findings {
 pub struct GroupFindings {
     /// Its name.
     pub group: String,
+    /// The time of its state; `None` if it comes back empty.
+    pub time: Option<String>,
     /// Its files and directories.
     pub inodes: u64,
     /// Their bytes.
@@ -72,18 +83,18 @@ pub struct GroupFindings {
 pub(super) struct Rebuilt {
     pub findings: Findings,
     pub target: Target,
-    /// The lost cluster's last topology.
+    /// The lost cluster, with the buckets that the file names.
+    pub lost: Cluster,
+    /// The new cluster, and its topology and `cluster.toml`.
+    pub cluster: Cluster,
     pub topology: Topology,
+    pub configuration: String,
+    /// The lost cluster's access document, if it had one.
+    pub access: Option<Access>,
     pub sources: Sources,
-    pub keys: Keyring,
     pub states: BTreeMap<GroupId, ScratchState>,
     /// Dropped last.
-    scratch: (Scratch, TempDir),
-}
-
-/// Does all of a restore that changes nothing.
-pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
-    Ok(rebuild(file, plan, progress).await?.findings)
+    _scratch: (Scratch, TempDir),
 }
 
 pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Rebuilt> {
@@ -94,28 +105,22 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let (mut findings, counter) = (Findings::default(), progress.count("rows"));
     counter.set_subject("reading the backup");
     let mut global = scratch.state(GroupId::GLOBAL).map_err(scratch_failure)?;
-    let mut sources = Sources::list(file, &keys).await;
-    // The file may lack regions, whose buckets may have a later state of the global group, with further regions.
-    let (of_global, topology, cluster) = loop {
+    let mut sources = Sources::find(file, keys).await?;
+    // Buckets that the file lacks may have a later state of the global group, with further buckets.
+    let (of_global, old) = loop {
         findings.damage.clear();
         let replayed = replay::group(&sources, GroupId::GLOBAL, &mut global, &mut findings.damage, &counter).await;
         let replayed = replayed.map_err(with_key_advice)?.ok_or_else(|| sources.absence(file))?;
         let topology = topology_of(&global)?;
-        let cluster = file.clone().with_topology(&topology);
-        let wider = Sources::list(&cluster, &keys).await;
-        let is_complete =
-            wider.archives.iter().all(|(region, _)| sources.archives.iter().any(|known| known.0 == *region));
-        if is_complete {
-            sources.unreachable = wider.unreachable;
-            break (replayed, topology, cluster);
+        if !sources.follow(file, &topology).await? {
+            break (replayed, topology);
         }
-        sources = wider;
     };
-    for (region, failure) in &sources.unreachable {
-        findings.losses.push(format!("the bucket of region {region} cannot be read: {}", failure.message()));
-    }
+    let (lost, access) = (file.clone().with_topology(&old), access_of(&global)?);
+    findings.losses.extend(bucket_losses(&lost, &old, &sources));
+    findings.losses.extend(key_losses(&lost, access.as_ref(), &sources, plan));
     let (mut states, mut replayed) = (BTreeMap::new(), BTreeMap::from([(GroupId::GLOBAL, of_global)]));
-    for group in cluster.groups.iter().filter(|group| group.id != GroupId::GLOBAL) {
+    for group in lost.groups.iter().filter(|group| group.id != GroupId::GLOBAL) {
         let mut state = scratch.state(group.id).map_err(scratch_failure)?;
         match replay::group(&sources, group.id, &mut state, &mut findings.damage, &counter).await {
             Ok(Some(found)) => _ = replayed.insert(group.id, found),
@@ -128,9 +133,34 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         states.insert(group.id, state);
     }
     states.insert(GroupId::GLOBAL, global.clone());
-    let target = choose(&cluster, &sources, &states, &replayed, &mut findings)?;
-    findings.time = target.time(&global).map_err(scratch_failure)?.map(|time| format_time(time.0));
-    findings.snapshots = target.retention.snapshots.len();
+
+    let voters = replayed.iter().filter_map(|(id, Replayed { order, .. })| {
+        Some((*id, order.membership()?.voters().map(|voter| voter.replica).collect()))
+    });
+    let number = sources.restore_begun + 1;
+    let mut topology = successor::topology(file, &old, &voters.collect(), number)?;
+    let cluster = file.clone().with_topology(&topology);
+    let configuration = successor::configuration(file, &cluster, number)?;
+    for (region, source) in buckets(&cluster, &sources) {
+        let epoch = source.archive.bucket().epoch_for(&cluster.owner_under(region, String::new())).await;
+        topology.epoch = topology.epoch.max(epoch.map_err(bucket_failure)?);
+        source.archive.clone().sealed_with(topology.backup_key.as_deref().unwrap_or_default())?;
+    }
+    topology.epoch += 1;
+    // The file may have further groups.
+    for group in cluster.groups.iter().filter(|group| lost.group(&group.name).is_err()) {
+        let mut state = scratch.state(group.id).map_err(scratch_failure)?;
+        found_empty(&mut state, group.id, &global)?;
+        states.insert(group.id, state);
+    }
+
+    let groups = Groups { cluster: &cluster, states: &states, replayed: &replayed };
+    groups.check_logs(&sources, &mut findings.losses)?;
+    let target = groups.choose(plan.is_one_moment, &mut findings.losses)?;
+    let time = groups.time(target.moment);
+    let time_of = |found: &Replayed| format_time(groups.time(target.moment.min(found.order.moment())).0);
+    let mut times: BTreeMap<GroupId, String> = replayed.iter().map(|(id, found)| (*id, time_of(found))).collect();
+    (findings.time, findings.snapshots) = (Some(format_time(time.0)), target.retention.snapshots.len());
     counter.set_subject("going back to one moment");
     for (&id, state) in &mut states {
         restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
@@ -138,78 +168,90 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
             return Err(scratch_failure("its totals cannot be read"));
         };
         let replayed_entries = replayed.get(&id).map_or(0, |found| found.order.applied().0 - found.checkpoint);
-        findings.groups.push(GroupFindings { group: cluster.group_name(id), inodes, bytes, replayed_entries });
+        let (group, time) = (cluster.group_name(id), times.remove(&id));
+        findings.groups.push(GroupFindings { group, time, inodes, bytes, replayed_entries });
     }
     counter.set_subject("checking");
-    let buckets = cluster.regions.iter().filter_map(|region| {
-        let is_same =
-            |name: &str| cluster.region(name).is_ok_and(|first| cluster.sharing_bucket(first).contains(&region.number));
-        let (_, archive) = sources.archives.iter().find(|(name, _)| is_same(name))?;
-        Some((region, archive.bucket().clone()))
+    check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
+    let _scratch = (scratch, folder);
+    Ok(Rebuilt { findings, target, lost, cluster, topology, configuration, access, sources, states, _scratch })
+}
+
+/// The buckets that the new cluster gets, each with its first region.
+pub(super) fn buckets<'a>(cluster: &'a Cluster, sources: &'a Sources) -> Vec<(&'a Region, &'a Source)> {
+    let mut places = BTreeSet::new();
+    let regions = cluster.regions.iter().filter(|region| places.insert(place_of(&region.bucket)));
+    regions.filter_map(|region| Some((region, sources.of(region)?))).collect()
+}
+
+/// The buckets that may have later updates than those that were found.
+fn bucket_losses(lost: &Cluster, old: &Topology, sources: &Sources) -> Vec<String> {
+    let unread = lost.regions.iter().filter(|region| region.lost.is_none()).filter_map(|region| {
+        let why = sources.failure_of(region)?.message();
+        Some(format!("the bucket of region {} cannot be read: {why}", region.name))
     });
-    findings.losses.extend(fsck::check_states(&cluster, &states, buckets.collect(), &counter).await?);
-    Ok(Rebuilt { findings, target, topology, sources, keys, states, scratch: (scratch, folder) })
+    let without_record = sources.listed.iter().filter_map(|source| {
+        let why = source.record.as_ref().err()?.message();
+        Some(format!("it is unknown whether region {} has moved to another bucket: {why}", source.region))
+    });
+    let later = sources.newest_record().filter(|record| record.rank() > (old.restored, old.rank()));
+    let pairs = later.into_iter().flat_map(|record| record.topology.regions.iter().zip(&old.regions));
+    let moved = pairs.filter(|(then, before)| then.bucket.url != before.bucket.url).map(|(then, _)| {
+        format!(
+            "region {} has moved to the bucket {}, but no backup from after that was found: all later updates are lost",
+            then.name, then.bucket.url
+        )
+    });
+    unread.chain(without_record).chain(moved).collect()
+}
+
+/// The master keys that contents may depend on, and that the key file lacks.
+fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: &Plan) -> Vec<String> {
+    let needed =
+        lost.volume.key.into_iter().chain(access.into_iter().flat_map(|access| &access.masters).map(|id| KeyId(*id)));
+    let describe = |key: KeyId| {
+        format!(
+            "{} lacks the master key {key}, so the files that were encrypted with it cannot be read: pass the key file \
+             of after the last `globalfs key add` with --keys",
+            plan.key_file(lost).display()
+        )
+    };
+    needed.filter(|key| sources.keys.ids().all(|id| id != *key)).map(describe).collect()
+}
+
+/// Runs the checks of `fsck`, and queues the copies that buckets lack.
+async fn check(
+    cluster: &Cluster,
+    sources: &Sources,
+    states: &BTreeMap<GroupId, ScratchState>,
+    time: TimeNs,
+    findings: &mut Findings,
+    counter: &Counter,
+) -> Result {
+    let mut inventory = Inventory::default();
+    for (region, source) in buckets(cluster, sources) {
+        let regions = Vec::from_iter(cluster.sharing_bucket(region));
+        if let Err(why) = inventory.list(source.archive.bucket(), &regions).await.map_err(scratch_failure)? {
+            findings.losses.push(format!("the bucket of region {}: {why}", region.name));
+        }
+    }
+    let wanted = cluster.regions.iter().filter(|region| region.is_in_use()).map(|region| region.number).collect();
+    let mut queued = BTreeMap::new();
+    let problems = fsck::check_states(
+        cluster,
+        states,
+        |see| inventory.compare(states, &wanted, time, see).map(|all| queued = all),
+        counter,
+    )?;
+    findings.losses.extend(problems);
+    findings.queued_copies = queued.into_iter().map(|(region, count)| (region_name(cluster, region), count)).collect();
+    Ok(())
 }
 
 impl Plan {
     pub(super) fn key_file(&self, file: &Cluster) -> PathBuf {
         self.keys.clone().unwrap_or_else(|| file.key_file())
     }
-}
-
-impl Rebuilt {
-    /// A further group, without files.
-    pub fn add_empty(&mut self, group: GroupId) -> Result {
-        let mut state = self.scratch.0.state(group).map_err(scratch_failure)?;
-        found_empty(&mut state, group, &self.states[&GroupId::GLOBAL])?;
-        restore::rewind(&mut state, group, &self.target, &mut |_| {}).map_err(scratch_failure)?;
-        self.states.insert(group, state);
-        Ok(())
-    }
-}
-
-/// Chooses the moment, and notes where the backup should have reached a later one.
-fn choose(
-    cluster: &Cluster,
-    sources: &Sources,
-    states: &BTreeMap<GroupId, ScratchState>,
-    replayed: &BTreeMap<GroupId, Replayed>,
-    findings: &mut Findings,
-) -> Result<Target> {
-    let reported = backup::status(&states[&GroupId::GLOBAL]).map_err(scratch_failure)?.unwrap_or_default().groups;
-    for (id, Replayed { lineage, order, .. }) in replayed {
-        let has_gap = sources.end_of(*id).is_some_and(|end| end > (*lineage, order.applied().0));
-        // Only the global group knows of objects that are missing at the end. It may have heard of a running cluster's
-        // last one while the buckets were being listed.
-        let allowed = order.closed_moment().after_seconds(2 * SEGMENT_INTERVAL.as_secs());
-        if has_gap || reported.get(id).is_some_and(|moment| *moment > allowed) {
-            findings.losses.push(format!(
-                "the log of group {} breaks off after entry {}: an object is missing or damaged, or a new checkpoint \
-                 was not finished",
-                cluster.group_name(*id),
-                order.applied()
-            ));
-        }
-    }
-    let closed = |id: &GroupId| replayed.get(id).map_or(Moment::MAX, |found| found.order.closed_moment());
-    let mut ends: BTreeMap<_, _> = states.iter().map(|(id, state)| (*id, (state, closed(id)))).collect();
-    let mut oldest_first: Vec<GroupId> = replayed.keys().copied().collect();
-    oldest_first.sort_by_key(closed);
-    for id in oldest_first {
-        if let Some(target) = Target::choose(&ends).map_err(scratch_failure)? {
-            return Ok(target);
-        }
-        // One lost object must not cost the other groups.
-        ends.insert(id, (&states[&id], Moment::MAX));
-        findings.losses.push(format!(
-            "the backup of group {} ends at {}, before the history of the others begins: it comes back as it was \
-             then, and later moves between groups may be half done",
-            cluster.group_name(id),
-            format_time((closed(&id).second() as i64).saturating_mul(1_000_000_000))
-        ));
-    }
-    let problem = "no group's backup has a state that can be restored: `globalfs backup on` had not finished";
-    Err(Failure::new(ErrorKind::Damaged, problem))
 }
 
 fn found_empty(state: &mut ScratchState, group: GroupId, global: &ScratchState) -> Result {
@@ -228,6 +270,16 @@ fn topology_of(global: &ScratchState) -> Result<Topology> {
             Topology::parse(&row).map_err(|why| Failure::new(ErrorKind::Config, why))
         }
         _ => Err(Failure::new(ErrorKind::Damaged, "the backup of the global group has no topology")),
+    }
+}
+
+fn access_of(global: &ScratchState) -> Result<Option<Access>> {
+    match answer::read(global, GroupId::GLOBAL, &ReadOp::Access { known: 0 }) {
+        Ok(Ok(ReadAnswer::Access(access))) => Ok(access.map(|access| *access)),
+        _ => Err(Failure::new(
+            ErrorKind::Damaged,
+            "the tenants and keys in the backup of the global group cannot be read",
+        )),
     }
 }
 

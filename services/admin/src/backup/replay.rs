@@ -51,8 +51,9 @@ pub(super) async fn group(
         };
         let checkpoint = order.applied().0;
         'fetch: loop {
-            let fetch =
-                async |(name, source): (Name, usize)| ((name, source), sources.archives[source].1.segment(name).await);
+            let fetch = async |(name, source): (Name, usize)| {
+                ((name, source), sources.listed[source].archive.segment(name).await)
+            };
             let cover = names::cover(objects.iter().copied(), order.applied().0);
             let mut segments = pin!(stream::iter(cover).map(fetch).buffered(SEGMENTS_AT_ONCE));
             while let Some((object, segment)) = segments.next().await {
@@ -87,7 +88,7 @@ async fn load(
     counter: &Counter,
 ) -> Result<OrderState> {
     let mut import = state.import().map_err(scratch_failure)?;
-    let mut parts = pin!(sources.archives[source].1.checkpoint(manifest).await?);
+    let mut parts = pin!(sources.listed[source].archive.checkpoint(manifest).await?);
     while let Some(rows) = parts.try_next().await? {
         import.put(&rows).map_err(scratch_failure)?;
         counter.advance(rows.len() as u64);

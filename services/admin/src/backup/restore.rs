@@ -7,33 +7,31 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use bytes::Bytes;
-use cluster::config::topology::{GroupEntry, Topology, portable};
-use cluster::config::{Cluster, KEY_FILE};
+use cluster::config::{Cluster, KEY_FILE, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use datastore::{Bucket, BucketConfig, Owner};
+use datastore::Bucket;
 use fs_client::connect::{self, ClientOptions};
-use maintenance::backup::SEGMENT_INTERVAL;
 use maintenance::backup::archive::{Archive, bucket_failure};
 use maintenance::backup::names::Lineage;
+use maintenance::backup::recovery_point::LOSS_MAX_S;
+use metadata::rows::backup;
 use metadata::rows::store::{BatchStore, Overlay};
+use metadata::wire::access::{Access, Secret};
 use multicast::OrderState;
-use multicast::ids::{GroupId, Level};
+use multicast::ids::GroupId;
 use multicast::levels::HISTORY_LEVEL;
-use tokio::time::{Instant, sleep_until};
+use net::{CertificateStatus, Role};
+use partition_replica::status::BackupAge;
 
 use super::STATUS_TIMEOUT;
-use super::rebuild::{Findings, Plan, Rebuilt, rebuild};
+use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
-use super::sources::Sources;
-use crate::{init, status};
-
-/// A cluster that still runs writes a segment within this time.
-const QUIET_TIME: Duration = SEGMENT_INTERVAL.saturating_mul(2);
+use crate::{config_file, identity, init, status};
 
 /// A finished restore.
 #[derive(Debug)]
@@ -44,13 +42,30 @@ pub struct Restored {
     pub cluster: Cluster,
     /// Where the previous certificates are now, if there were any.
     pub old_tls: Option<PathBuf>,
+    /// The tenants whose machines must join again.
+    pub tenants: Vec<String>,
+}
+
+/// Does all of a restore that changes nothing.
+pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
+    // The buckets cannot show that all groups have stopped writing to them.
+    let (_, age) = ask_nodes(file).await;
+    let mut findings = rebuild(file, plan, progress).await?.findings;
+    findings.losses.extend(age.filter(|age| age.seconds > 2 * LOSS_MAX_S).map(|age| {
+        let age = status::backup::describe(age);
+        format!("the cluster runs, but {age}, so a restore may lose all since: see `globalfs backup status`")
+    }));
+    Ok(findings)
 }
 
 /// Restores the cluster that `file` describes. With losses it changes nothing, unless they are accepted.
 pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: &Progress) -> Result<Restored> {
-    check_nodes_are_down(file).await?;
-    let began = Instant::now();
-    let mut rebuilt = rebuild(file, plan, progress).await?;
+    // Nodes that lack a quorum write no backup, but they still have their data.
+    let (running, _) = ask_nodes(file).await;
+    if !running.is_empty() {
+        return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
+    }
+    let rebuilt = rebuild(file, plan, progress).await?;
     if !accepts_loss && !rebuilt.findings.losses.is_empty() {
         let Findings { losses, damage, time, .. } = &rebuilt.findings;
         let problem = format!(
@@ -61,59 +76,50 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         );
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
-    let number = rebuilt.sources.restore_begun + 1;
-    let mut topology = new_topology(file, &rebuilt.topology, number)?;
-    let new_tls = file.tls.with_extension("unfinished");
-    let cluster = Cluster { tls: new_tls.clone(), ..file.clone().with_topology(&topology) };
-    sleep_until(began + QUIET_TIME).await;
-    if !Sources::list(&cluster, &rebuilt.keys).await.names().is_subset(&rebuilt.sources.names()) {
+    let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
+    if sources.are_written(&rebuilt.lost).await {
         return Err(still_running("new objects of its backup keep arriving"));
     }
-    let prepared = prepare(&cluster, plan.key_file(file), &rebuilt.sources).await;
-    let (heirs, epoch) = prepared.inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
-    topology.epoch = epoch.max(topology.epoch) + 1;
-    for group in &cluster.groups {
-        if !rebuilt.states.contains_key(&group.id) {
-            rebuilt.add_empty(group.id)?;
-        }
-    }
-    set_topology(&mut rebuilt, &topology)?;
+    let (number, new_tls) = (topology.restored.unwrap_or_default(), file.tls.with_extension("unfinished"));
+    let issued = issue_certificates(file, cluster, &new_tls, &plan.key_file(file));
+    issued.and_then(|()| set_documents(&rebuilt)).inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
 
-    set_restored(&file.file, number)?;
+    config_file::replace(&file.file, &rebuilt.configuration)?;
     let old_tls = replace_tls(&file.tls, &new_tls)?;
     let key = topology.backup_key.clone().unwrap_or_default();
     let mut archives = Vec::new();
-    for ((region, archive), heir) in rebuilt.sources.archives.iter().zip(heirs) {
-        archive.bucket().hand_over(&heir, topology.epoch).await.map_err(bucket_failure)?;
+    for (region, source) in rebuild::buckets(cluster, sources) {
+        let heir = cluster.owner_of_bucket(region)?;
+        source.archive.bucket().hand_over(&heir, topology.epoch).await.map_err(bucket_failure)?;
         // To the old handle, a directory with a new stamp looks like another disk.
-        let bucket = Bucket::configure(&cluster.region(region)?.bucket).map_err(bucket_failure)?.owned_by(heir);
-        archives.push((region.as_str(), Archive::new(bucket, rebuilt.keys.clone()).sealed_with(&key)?));
+        let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(heir);
+        archives.push((region.name.as_str(), Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?));
     }
-    upload(&cluster, &rebuilt, &archives, number, progress).await?;
+    upload(cluster, &rebuilt, &archives, number, progress).await?;
     for (_, archive) in &archives {
-        archive.put_restore(number, &topology).await?;
+        archive.put_restore(number, topology).await?;
     }
-    for region in rebuilt.sources.unreachable.keys() {
+    for region in cluster.regions.iter().filter(|region| sources.failure_of(region).is_some()) {
         progress.warn(format!(
-            "the bucket of {region} still belongs to the lost cluster. If it comes back, make sure that no old node \
-             runs, and delete its object `globalfs-bucket`; else give the region another with `globalfs region set`"
+            "the bucket of {} still belongs to the lost cluster. If it comes back, make sure that no old node runs, and \
+             delete its object `globalfs-bucket`; else give the region another with `globalfs region set`",
+            region.name
         ));
     }
-    Ok(Restored { findings: rebuilt.findings, cluster: Cluster { tls: file.tls.clone(), ..cluster }, old_tls })
+    let tenants = rebuilt.access.iter().flat_map(|access| &access.tenants);
+    let tenants = tenants.filter(|(_, tenant)| !tenant.machines.is_empty()).map(|(name, _)| name.clone()).collect();
+    Ok(Restored { findings: rebuilt.findings, cluster: rebuilt.cluster, old_tls, tenants })
 }
 
-/// Nodes that lack a quorum write no backup, but they still have their data.
-async fn check_nodes_are_down(file: &Cluster) -> Result {
-    let options = ClientOptions::tool(file, None, STATUS_TIMEOUT)?;
-    // The certificates may be lost too.
-    let running = connect::with_client(file, &options, async |client| {
+/// The names of the nodes that answer, and the age of their backup. The certificates may be lost too.
+async fn ask_nodes(file: &Cluster) -> (Vec<String>, Option<BackupAge>) {
+    let Ok(options) = ClientOptions::tool(file, None, STATUS_TIMEOUT) else { return Default::default() };
+    let asked = connect::with_client(file, &options, async |client| {
         let nodes = status::ask(client, file, STATUS_TIMEOUT).await;
-        Ok(nodes.iter().filter(|node| node.answer.is_ok()).map(|node| node.name).collect::<Vec<_>>().join(", "))
+        let names = nodes.iter().filter(|node| node.answer.is_ok()).map(|node| node.name.to_owned()).collect();
+        Ok((names, status::backup::age(&status::views(file, &nodes))))
     });
-    match running.await {
-        Ok(names) if !names.is_empty() => Err(still_running(&format!("these nodes answer: {names}"))),
-        _ => Ok(()),
-    }
+    asked.await.unwrap_or_default()
 }
 
 fn still_running(sign: &str) -> Failure {
@@ -125,58 +131,36 @@ fn still_running(sign: &str) -> Failure {
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// Regions and groups keep their numbers, which blobs and inodes contain. The nodes are those of the file.
-fn new_topology(file: &Cluster, old: &Topology, number: u64) -> Result<Topology> {
-    let level = old.groups.iter().map(|group| Level(group.level)).fold(HISTORY_LEVEL, Level::max);
-    let emptied =
-        Topology { nodes: Vec::new(), revoked: BTreeSet::new(), removed_caches: BTreeSet::new(), ..old.clone() };
-    let mut next = emptied.with_file(file, level).map_err(|why| Failure::new(ErrorKind::Config, why))?;
-    (next.version, next.restored, next.caches) = (old.version + 1, Some(number), Vec::new());
-    let base = file.file.parent().unwrap_or(Path::new("/"));
-    for region in file.clone().with_topology(old).regions {
-        // The buckets may have been copied elsewhere.
-        let entry = next.regions.iter_mut().find(|entry| entry.name == region.name);
-        if let Some(entry) = entry.filter(|_| region.bucket.url != BucketConfig::UNCHOSEN) {
-            entry.bucket = portable(base, &region.bucket);
-            // Its new nodes have nothing to do with those that were given up.
-            entry.lost.take_if(|_| file.nodes.iter().any(|node| node.region == region.name));
-        }
+/// Makes a new authority, and certificates for the nodes, the cache nodes and all clients that the old directory knows.
+fn issue_certificates(file: &Cluster, cluster: &Cluster, tls: &Path, key_file: &Path) -> Result {
+    if tls.exists() {
+        fs::remove_dir_all(tls).with_context(|| tls.display().to_string())?;
     }
-    let is_node = |name: &String| file.node(name).is_ok();
-    for group in &mut next.groups {
-        let known = group.voters.iter().all(is_node).then_some(&group.voters);
-        let voters = file.group(&group.name).ok().map(|own| &own.voters).or(known).unwrap_or(&file.groups[0].voters);
-        *group = GroupEntry { voters: voters.clone(), disk: None, level: level.0, closing: false, ..group.clone() };
-    }
-    Ok(next)
+    let old = identity::list(file).map(|inventory| inventory.certificates).unwrap_or_default().into_iter();
+    let valid = old.filter(|one| !one.is_replaced && one.standing == CertificateStatus::Valid);
+    let clients = valid.filter(|one| one.peer.role == Role::Client).map(|one| one.peer.name);
+    let clients: BTreeSet<String> = clients.chain(cluster.region_names()).filter(|name| name != TOOL_CLIENT).collect();
+    let nodes = cluster.nodes.iter().map(|node| &node.name).chain(cluster.caches.iter().map(|cache| &cache.name));
+    init::certificates(tls, &cluster.name, nodes.cloned().collect(), clients.into_iter().collect())?;
+    init::write_secret(&tls.join(KEY_FILE), &fs::read(key_file).with_context(|| key_file.display().to_string())?)
 }
 
-/// Makes the new certificates, and checks that each bucket is its region's. Returns the new owners and the last epoch.
-async fn prepare(cluster: &Cluster, key_file: PathBuf, sources: &Sources) -> Result<(Vec<Owner>, u64)> {
-    if cluster.tls.exists() {
-        fs::remove_dir_all(&cluster.tls).with_context(|| cluster.tls.display().to_string())?;
-    }
-    let nodes = cluster.nodes.iter().map(|node| node.name.clone()).collect();
-    init::certificates(&cluster.tls, &cluster.name, nodes, cluster.region_names())?;
-    init::write_secret(
-        &cluster.tls.join(KEY_FILE),
-        &fs::read(&key_file).with_context(|| key_file.display().to_string())?,
-    )?;
-    let (mut heirs, mut epoch) = (Vec::new(), 0);
-    for (region, archive) in &sources.archives {
-        let heir = cluster.owner_of_bucket(cluster.region(region)?)?;
-        epoch = archive.bucket().epoch_for(&heir).await.map_err(bucket_failure)?.max(epoch);
-        heirs.push(heir);
-    }
-    Ok((heirs, epoch))
-}
-
-fn set_topology(rebuilt: &mut Rebuilt, topology: &Topology) -> Result {
+/// Gives the global group the new topology, and tenants without machines or tokens: their certificates are void.
+fn set_documents(Rebuilt { topology, access, states, .. }: &Rebuilt) -> Result {
     let document = Bytes::from(serde_json::to_vec(topology).map_err(anyhow::Error::from)?);
-    let mut global = rebuilt.states[&GroupId::GLOBAL].clone();
+    let mut global = states[&GroupId::GLOBAL].clone();
     let mut overlay = Overlay::new(&global).map_err(scratch_failure)?;
     let row = metadata::wire::values::Topology { version: topology.version, document };
-    metadata::rows::backup::set_topology(&mut overlay, &row).map_err(scratch_failure)?;
+    backup::set_topology(&mut overlay, &row).map_err(scratch_failure)?;
+    if let Some(old) = access {
+        // A cache node may have kept a later document than the backup has.
+        let now = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()).unwrap_or_default();
+        let mut next = Access { version: now.max(old.version + 1), secret: Secret(rand::random()), ..old.clone() };
+        for tenant in next.tenants.values_mut() {
+            (tenant.machines, tenant.tokens) = Default::default();
+        }
+        backup::set_access(&mut overlay, &next).map_err(scratch_failure)?;
+    }
     let writes = overlay.into_writes();
     global.write(writes).map_err(scratch_failure)
 }
@@ -190,16 +174,6 @@ fn replace_tls(tls: &Path, new: &Path) -> Result<Option<PathBuf>> {
     }
     fs::rename(new, tls).with_context(|| tls.display().to_string())?;
     Ok(old)
-}
-
-fn set_restored(file: &Path, number: u64) -> Result {
-    let edit = || -> anyhow::Result<()> {
-        let mut document: toml_edit::DocumentMut = fs::read_to_string(file)?.parse()?;
-        document.entry("volume").or_insert(toml_edit::table())["restored"] = toml_edit::value(i64::try_from(number)?);
-        let (text, permissions) = (document.to_string(), fs::metadata(file)?.permissions());
-        Ok(net::replace_file(file, &file.with_extension("toml.new"), text.as_bytes(), Some(permissions))?)
-    };
-    Ok(edit().with_context(|| format!("editing {}", file.display()))?)
 }
 
 /// Writes each group's first checkpoint into the buckets of its voters, or into all if none of those can be reached.

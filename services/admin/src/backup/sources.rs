@@ -1,96 +1,224 @@
 //! The backup's objects in all buckets. A restored cluster is not the buckets' owner yet, so only the key vouches for them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use cluster::config::{Cluster, place_of};
-use cluster::error::{ErrorKind, Failure};
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Place, Region, place_of};
+use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{Bucket, BucketConfig, Keyring};
 use futures::future::join_all;
-use maintenance::backup::archive::{Archive, bucket_failure};
+use maintenance::backup::SEGMENT_INTERVAL;
+use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure};
 use maintenance::backup::names::{self, Name};
 use multicast::ids::GroupId;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// A cluster that still runs writes a segment within this time.
+const QUIET_TIME: Duration = SEGMENT_INTERVAL.saturating_mul(2);
+
+/// One bucket that could be listed.
+pub(super) struct Source {
+    /// The first region that has it.
+    pub region: String,
+    pub config: BucketConfig,
+    pub archive: Archive,
+    pub record: Result<Option<BucketRecord>>,
+    place: Place,
+    names: BTreeSet<Name>,
+}
 
 /// What the buckets held at one time.
 pub(super) struct Sources {
-    /// Each with the name of the first region that has it.
-    pub archives: Vec<(String, Archive)>,
-    /// The regions whose buckets cannot be listed, with the reason.
-    pub unreachable: BTreeMap<String, Failure>,
-    /// Each with the number of its archive.
-    objects: Vec<(Name, usize)>,
+    pub keys: Keyring,
+    pub listed: Vec<Source>,
+    /// The buckets that cannot be listed, each with its first region and the reason.
+    unreachable: BTreeMap<Place, (String, Failure)>,
+    listed_at: Instant,
     /// The latest restore that was completed; zero if there was none.
     pub restore: u64,
     /// The latest one that was begun.
     pub restore_begun: u64,
 }
 
-impl Sources {
-    /// Lists the buckets of all regions in use.
-    pub async fn list(cluster: &Cluster, keys: &Keyring) -> Sources {
-        let mut places = BTreeSet::new();
-        let regions = cluster.regions.iter().filter(|region| region.is_in_use());
-        let regions = regions.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN);
-        let regions: Vec<_> = regions.filter(|region| places.insert(place_of(&region.bucket))).collect();
-        let list = async |config: &BucketConfig| {
-            // A directory that is missing may be a disk that is not mounted.
-            let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() })?;
-            bucket.list_named(names::FOLDER).await.map(|listing| (bucket, listing))
-        };
-        let listings = join_all(regions.iter().map(|region| list(&region.bucket))).await;
-        let (archives, unreachable, objects) = Default::default();
-        let mut sources = Sources { archives, unreachable, objects, restore: 0, restore_begun: 0 };
-        for (region, listed) in regions.into_iter().zip(listings) {
-            match listed {
-                Ok((bucket, listing)) => {
-                    listing.iter().for_each(|(name, _)| sources.note(name));
-                    sources.archives.push((region.name.clone(), Archive::new(bucket, keys.clone())));
-                }
-                Err(error) => _ = sources.unreachable.insert(region.name.clone(), bucket_failure(error)),
+/// Opens a bucket and lists its backup. A directory that is missing may be a disk that is not mounted.
+pub(super) async fn list(config: &BucketConfig) -> Result<(Bucket, Vec<String>)> {
+    let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() }).map_err(bucket_failure)?;
+    let listing = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?;
+    Ok((bucket, listing.into_iter().map(|(name, _)| name).collect()))
+}
+
+/// The objects of groups in a bucket.
+pub(super) async fn list_objects(config: &BucketConfig) -> Result<BTreeSet<Name>> {
+    Ok(list(config).await?.1.iter().filter_map(|name| Name::parse(name)).collect())
+}
+
+impl Source {
+    /// Where the cluster has this bucket, if the file names a copy of it. Backups of release 6f4ab90 have no record.
+    fn original(&self, cluster: &Cluster) -> Option<BucketConfig> {
+        let recorded =
+            cluster.region(&self.region).ok().and_then(|region| cluster.recorded_buckets.get(&region.number));
+        let recorded = recorded.unwrap_or(&self.config);
+        match &self.record {
+            Ok(Some(BucketRecord { place, .. })) => {
+                (*place != self.place).then(|| BucketConfig { url: place.0.clone(), ..recorded.clone() })
+            }
+            _ => {
+                let is_in_use = cluster.regions.iter().any(|region| place_of(&region.bucket) == self.place);
+                (is_in_use && !self.names.is_empty() && place_of(recorded) != self.place).then(|| recorded.clone())
             }
         }
-        sources
+    }
+}
+
+impl Sources {
+    /// Lists the buckets that the file names, and those to which their records lead.
+    pub async fn find(file: &Cluster, keys: Keyring) -> Result<Sources> {
+        let (listed, unreachable) = Default::default();
+        let mut sources =
+            Sources { keys, listed, unreachable, listed_at: Instant::now(), restore: 0, restore_begun: 0 };
+        sources.add(sources.untried(file.regions.iter())).await;
+        while let Some(record) = sources.newest_record().cloned()
+            && sources.follow(file, &record.topology).await?
+        {}
+        Ok(sources)
     }
 
-    fn note(&mut self, name: &str) {
+    /// Lists the further buckets of a topology. False if it has none.
+    pub async fn follow(&mut self, file: &Cluster, topology: &Topology) -> Result<bool> {
+        let cluster = file.clone().with_topology(topology);
+        let further = self.untried(cluster.regions.iter().filter(|region| region.lost.is_none()));
+        let Some(unnamed) = further.first() else { return Ok(false) };
+        // This may be a rehearsal, and that bucket in use by the real cluster.
+        if let Some(copy) = self.listed.iter().find(|source| source.original(&cluster).is_some()) {
+            let problem = format!(
+                "{0} names a copy of the bucket of region {1}, but not the bucket of region {2}, which the cluster has \
+                 at {3}. A restore takes its buckets away from any cluster that still uses them. Give the file a \
+                 [[region]] named {2:?} with a copy of that bucket or, if the cluster is lost, with the bucket itself",
+                file.file.display(),
+                copy.region,
+                unnamed.name,
+                unnamed.bucket.url
+            );
+            return Err(Failure::new(ErrorKind::Config, problem));
+        }
+        self.add(further).await;
+        Ok(true)
+    }
+
+    /// One region for each bucket that has not been tried yet.
+    fn untried<'r>(&self, regions: impl Iterator<Item = &'r Region>) -> Vec<&'r Region> {
+        let known = self.listed.iter().map(|source| &source.place).chain(self.unreachable.keys());
+        let mut places: BTreeSet<Place> = known.cloned().collect();
+        let chosen = regions.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN);
+        chosen.filter(|region| places.insert(place_of(&region.bucket))).collect()
+    }
+
+    async fn add(&mut self, regions: Vec<&Region>) {
+        let read = async |region: &Region| {
+            let (bucket, listing) = list(&region.bucket).await?;
+            let archive = Archive::new(bucket, self.keys.clone());
+            let has_record = listing.iter().any(|name| name == names::BUCKET_RECORD);
+            let record = if has_record { archive.record().await } else { Ok(None) };
+            Ok((archive, listing, record))
+        };
+        let found: Vec<Result<_>> = join_all(regions.iter().copied().map(read)).await;
+        for (region, found) in regions.into_iter().zip(found) {
+            let (place, config, region) = (place_of(&region.bucket), region.bucket.clone(), region.name.clone());
+            match found {
+                Ok((archive, listing, record)) => {
+                    let names = listing.iter().filter_map(|name| self.note(name)).collect();
+                    self.listed.push(Source { region, config, archive, record, place, names });
+                }
+                Err(failure) => _ = self.unreachable.insert(place, (region, failure)),
+            }
+        }
+        self.listed_at = Instant::now();
+    }
+
+    fn note(&mut self, name: &str) -> Option<Name> {
         let (object, completed) = (Name::parse(name), names::restore_number(name).unwrap_or_default());
-        self.objects.extend(object.map(|name| (name, self.archives.len())));
         // Only running nodes write segments. `backup off` may have deleted the object that completed their restore.
         let running = object.filter(|name| name.entries().is_some()).map_or(0, |name| name.lineage.restore);
         self.restore = self.restore.max(completed).max(running);
         self.restore_begun = self.restore_begun.max(completed).max(object.map_or(0, |name| name.lineage.restore));
+        object
     }
 
-    /// The objects of a group's latest log that has a checkpoint, each with its archive.
+    pub fn newest_record(&self) -> Option<&BucketRecord> {
+        let records = self.listed.iter().filter_map(|source| source.record.as_ref().ok()?.as_ref());
+        records.max_by_key(|record| record.rank())
+    }
+
+    /// A region's bucket, if it could be listed.
+    pub fn of(&self, region: &Region) -> Option<&Source> {
+        let place = place_of(&region.bucket);
+        self.listed.iter().find(|source| source.place == place)
+    }
+
+    /// Why a region's bucket could not be listed, if that was tried.
+    pub fn failure_of(&self, region: &Region) -> Option<&Failure> {
+        self.unreachable.get(&place_of(&region.bucket)).map(|(_, failure)| failure)
+    }
+
+    /// The objects of a group since the latest restore, each with the number of its source.
+    fn objects(&self, group: GroupId) -> impl Iterator<Item = (Name, usize)> {
+        let all =
+            self.listed.iter().enumerate().flat_map(|(at, source)| source.names.iter().map(move |name| (*name, at)));
+        all.filter(move |(name, _)| name.group == group && name.lineage.restore == self.restore)
+    }
+
+    /// Those of the group's latest log that has a checkpoint.
     pub fn of_group(&self, group: GroupId) -> Vec<(Name, usize)> {
-        let own =
-            || self.objects.iter().filter(|(name, _)| name.group == group && name.lineage.restore == self.restore);
-        let lineage = own().filter(|(name, _)| name.checkpoint().is_some()).map(|(name, _)| name.lineage).max();
-        own().filter(|(name, _)| Some(name.lineage) == lineage).copied().collect()
+        let lineage = self.objects(group).filter_map(|(name, _)| name.checkpoint().map(|_| name.lineage)).max();
+        self.objects(group).filter(|(name, _)| Some(name.lineage) == lineage).collect()
     }
 
     /// The last entry of a group in any object of the cluster's latest log, whether that can be restored or not.
     pub fn end_of(&self, group: GroupId) -> Option<(names::Lineage, u64)> {
-        let own = self.objects.iter().filter(|(name, _)| name.group == group && name.lineage.restore == self.restore);
-        own.filter_map(|(name, _)| Some((name.lineage, name.entries()?.1))).max()
+        self.objects(group).filter_map(|(name, _)| Some((name.lineage, name.entries()?.1))).max()
     }
 
-    /// The names of all objects.
-    pub fn names(&self) -> BTreeSet<Name> {
-        self.objects.iter().map(|(name, _)| *name).collect()
+    /// Whether a cluster still writes to these buckets. Where only some are copies, the others may belong to a cluster
+    /// that writes its backup to the originals.
+    pub async fn are_written(&self, cluster: &Cluster) -> bool {
+        let is_genuine = |source: &Source| matches!(source.record, Ok(Some(_))) && source.original(cluster).is_none();
+        let originals = self.listed.iter().filter(|_| self.listed.iter().any(is_genuine));
+        let grows = async |config: &BucketConfig, before: &BTreeSet<Name>| {
+            list_objects(config).await.is_ok_and(|now| !now.is_subset(before))
+        };
+        let of_original = async |config: BucketConfig| {
+            let Ok(before) = list_objects(&config).await else { return false };
+            sleep(QUIET_TIME).await;
+            grows(&config, &before).await
+        };
+        let of_listed = async |source: &Source| {
+            sleep_until(self.listed_at + QUIET_TIME).await;
+            grows(&source.config, &source.names).await
+        };
+        let (here, there) = futures::join!(
+            join_all(self.listed.iter().map(of_listed)),
+            join_all(originals.filter_map(|source| source.original(cluster)).map(of_original))
+        );
+        here.contains(&true) || there.contains(&true)
     }
 
     /// Explains why the global group has no backup here.
     pub fn absence(&self, cluster: &Cluster) -> Failure {
-        match self.unreachable.iter().next() {
+        let file = cluster.file.display();
+        match self.unreachable.values().next() {
             Some((region, failure)) => {
-                let problem = format!("no backup was found, and the bucket of {region} failed: {}", failure.message());
+                let problem = format!(
+                    "no backup was found, and the bucket of {region} failed: {}. If the region has another bucket by \
+                     now, name that one in {file}",
+                    failure.message()
+                );
                 Failure::new(failure.kind, problem)
             }
             None => {
                 let problem = format!(
-                    "no bucket of {} has a checkpoint of the global group: check the buckets' `url`, and that the backup \
-                     was on",
-                    cluster.file.display()
+                    "no bucket of {file} has a checkpoint of the global group: check the buckets' `url`, and that the \
+                     backup was on"
                 );
                 Failure::new(ErrorKind::Config, problem)
             }

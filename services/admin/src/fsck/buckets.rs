@@ -1,7 +1,5 @@
 //! Lists the buckets for the check.
 
-use std::time::Duration;
-
 use cluster::config::{self, Cluster};
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
@@ -22,26 +20,21 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
             // Its blobs may be read from their copies.
             let name = &region.name;
             missing.push(format!("the bucket of region {name}, which was given up: see `globalfs region risk {name}`"));
-        } else if let Err(why) = list_one(&store, region, Listed::Originals, cluster.timeouts.stray, scan).await {
+        } else if let Err(why) = list_one(&store, cluster, region, scan).await {
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
+    }
+    if missing.is_empty() {
+        cluster.removed_regions.iter().for_each(|region| scan.finish_origin(region.number));
     }
     Ok(missing)
 }
 
-/// The objects of a bucket that count.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Listed {
-    Originals,
-    /// Also the copies of other regions' blobs.
-    All,
-}
-
-pub(super) async fn list_one(
+/// Records the blobs that the region has written, and its copies of those from removed regions.
+async fn list_one(
     store: &BlobStore,
+    cluster: &Cluster,
     region: &config::Region,
-    wanted: Listed,
-    stray: Duration,
     scan: &mut Scan<'_>,
 ) -> std::result::Result<(), String> {
     let number = region.number;
@@ -51,13 +44,14 @@ pub(super) async fn list_one(
         let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
             continue;
         };
-        if wanted == Listed::Originals && id.origin != Region(number) {
+        if id.origin == Region(number) {
+            stored.blobs += 1;
+            stored.bytes += len_bytes;
+        } else if !cluster.is_removed(id.origin.0) {
             continue;
         }
-        stored.blobs += 1;
-        stored.bytes += len_bytes;
         let blob = blob_ids::blob_id(id);
-        let is_new = !modified.elapsed().is_ok_and(|age| age >= stray);
+        let is_new = !modified.elapsed().is_ok_and(|age| age >= cluster.timeouts.stray);
         scan.add_blob(ScanFact::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }
     scan.finish_bucket(number, stored);

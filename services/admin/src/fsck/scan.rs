@@ -70,6 +70,11 @@ impl<'c> Scan<'c> {
         self.cross.add(GroupId::GLOBAL, seen)
     }
 
+    /// Declares that all blobs which a region has written have been recorded, wherever they are.
+    pub fn finish_origin(&mut self, origin: u16) {
+        self.cross.listed(origin);
+    }
+
     /// Marks a bucket's listing as complete.
     pub fn finish_bucket(&mut self, origin: u16, stored: BucketSummary) {
         self.cross.listed(origin);

@@ -1,34 +1,35 @@
 //! Checks states that belong to no node, such as those that a restore has built.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use cluster::config::{self, Cluster};
+use cluster::config::Cluster;
 use cluster::error::Result;
 use cluster::progress::Counter;
-use datastore::{BlobStore, Bucket, Direct, Region, StoreLimits};
-use metadata::Store;
 use metadata::check::{ScanFact, check_group};
+use metadata::{Error, Store};
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use partition_replica::inspect::StatePosition;
 
-use super::buckets::{self, Listed};
+use super::failed;
 use super::scan::Scan;
-use super::{BucketSummary, failed};
 
 /// Further problems are only counted.
 const LISTED_MAX: usize = 100;
 /// Stands for the node in messages.
 const SOURCE: &str = "the backup";
 
-/// The inconsistencies of the states of all groups, and the blobs that they refer to but none of these buckets has.
-pub(crate) async fn check_states(
+type See<'a> = &'a mut dyn FnMut(ScanFact) -> std::result::Result<(), Error>;
+
+/// The inconsistencies of the states of all groups, and the blobs that they refer to but `stored` does not report.
+pub(crate) fn check_states(
     cluster: &Cluster,
     states: &BTreeMap<GroupId, impl Store>,
-    buckets: Vec<(&config::Region, Bucket)>,
+    stored: impl FnOnce(See<'_>) -> std::result::Result<(), Error>,
     counter: &Counter,
 ) -> Result<Vec<String>> {
     let (mut scan, mut problems) = (Scan::new(cluster), Vec::new());
+    stored(&mut |blob| scan.add_blob(blob)).map_err(failed)?;
+    cluster.regions.iter().chain(&cluster.removed_regions).for_each(|region| scan.finish_origin(region.number));
     for (&group, state) in states {
         let mut see = |seen| {
             if let ScanFact::Rows(rows) = seen {
@@ -39,17 +40,6 @@ pub(crate) async fn check_states(
         check_group(group, state, &mut see).map_err(failed)?;
         let (index, dependencies) = (LogIndex::ZERO, VectorClock::new());
         scan.finish_group(group, SOURCE, StatePosition { index, settled: index, dependencies, digest: 0, rows: 0 });
-    }
-    for (region, bucket) in buckets {
-        let number = Region(region.number);
-        let store = BlobStore::new(number, [(number, bucket)], None, Arc::new(Direct), StoreLimits::default());
-        let listed =
-            buckets::list_one(&store.map_err(failed)?, region, Listed::All, cluster.timeouts.stray, &mut scan).await;
-        problems.extend(listed.err().map(|why| format!("the bucket of region {}: {why}", region.name)));
-    }
-    // Blobs from a bucket that is gone are lost unless another has a copy.
-    for region in cluster.regions.iter().filter(|region| region.is_in_use()) {
-        scan.finish_bucket(region.number, BucketSummary::default());
     }
     let found = scan.conclude()?.found;
     let more = found.len().saturating_sub(LISTED_MAX);

@@ -3,7 +3,6 @@
 mod drain;
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use multicast::MemberRole;
 use net::{ClusterCa, Role};
 
+use crate::config_file::{self, check, lock, read, replace};
 use crate::follow;
 use crate::operator::Operator;
 
@@ -195,40 +195,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 /// The configuration's text with the node's entry marked as removed. `None` if the node has no `[[node]]` table.
 fn marked(text: &str, name: &str) -> Option<String> {
     let mut document: toml_edit::DocumentMut = text.trim_start_matches('\u{feff}').parse().ok()?;
-    let nodes = document.get_mut("node")?.as_array_of_tables_mut()?;
-    let node = nodes.iter_mut().find(|node| node.get("name").and_then(toml_edit::Item::as_str) == Some(name))?;
-    node["removed"] = toml_edit::value(true);
+    config_file::entry(&mut document, "node", name)?.insert("removed", toml_edit::value(true));
     Some(document.to_string())
-}
-
-/// Serialises changes of the configuration. Locks the directory, because the file gets replaced.
-fn lock(file: &Path) -> Result<File> {
-    let lock = || {
-        let file = fs::canonicalize(file)?;
-        let folder = File::open(file.parent().unwrap_or(Path::new("/")))?;
-        rustix::fs::flock(&folder, rustix::fs::FlockOperation::LockExclusive)?;
-        Ok::<_, std::io::Error>(folder)
-    };
-    lock().or_kind_with(ErrorKind::Other, || file.display().to_string())
-}
-
-fn read(file: &Path) -> Result<String> {
-    fs::read_to_string(file).or_kind_with(ErrorKind::Config, || file.display().to_string())
-}
-
-/// Checks that a new text parses before it is written.
-fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
-    Cluster::parse(&cluster.file, text).map_err(|error| Failure::new(ErrorKind::InvalidInput, error))
-}
-
-/// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
-fn replace(file: &Path, text: &str) -> Result {
-    let write = || {
-        let file = fs::canonicalize(file)?;
-        let permissions = fs::metadata(&file)?.permissions();
-        net::replace_file(&file, &file.with_extension("toml.new"), text.as_bytes(), Some(permissions))
-    };
-    write().or_kind_with(ErrorKind::Other, || file.display().to_string())
 }
 
 #[cfg(test)]
@@ -237,6 +205,7 @@ mod tests {
     use super::*;
     use crate::init;
     use std::collections::BTreeSet;
+    use std::fs;
 
     fn cluster() -> (tempfile::TempDir, Cluster) {
         let folder = tempfile::tempdir().unwrap();

@@ -20,12 +20,14 @@ pub struct Removed<'a> {
     pub users: Vec<&'a str>,
 }
 
-/// Removes a region without nodes. If files need its bucket, outputs their paths and fails.
+/// Removes a region without nodes. If files need its bucket, outputs their paths and fails. With
+/// `gives_up_history`, their past versions do not count.
 pub async fn run<'a>(
     operator: &Operator<'a>,
     file: &Cluster,
     client_options: &ClientOptions,
     region: &Region,
+    gives_up_history: bool,
 ) -> Result<Removed<'a>> {
     let name = region.name.as_str();
     let nodes: Vec<&str> =
@@ -55,7 +57,16 @@ pub async fn run<'a>(
                 let what = format!("region {name} is in the data policy of");
                 return Err(named.refuse(operator.progress, &what, &leave_out));
             }
-            let count = risk.paths.len().max(usize::from(!risk.blobs.is_empty())) as u64;
+            let count = risk.paths.len().max(usize::from(risk.blobs.len() > risk.past.blobs)) as u64;
+            if count == 0 && risk.past.blobs > 0 && !gives_up_history {
+                let doubt = risk.problems.first().map(|problem| format!(", but {problem}")).unwrap_or_default();
+                let problem = format!(
+                    "region {name} has the only copy of {}{doubt}: copy them with `globalfs data set / --add REGION`, \
+                     delete those snapshots and let the window pass, or give them up with --force; nothing was removed",
+                    risk.past.describe()
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
             usage = Usage { count, paths: risk.paths, ..usage };
             // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
             if let Some(problem) = risk.problems.first().filter(|_| count > 0) {

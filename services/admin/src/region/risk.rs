@@ -1,6 +1,7 @@
 //! Finds the files and groups that would be lost with a region.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
@@ -14,14 +15,20 @@ use maintenance::{replicator, survey};
 use metadata::check::survey::Survey;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::wire::copies::StoredBlob;
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, InodeId, TimeNs};
+use multicast::Moment;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::group::recover::log_end;
 use crate::operator::Operator;
+
+/// A replica that has not heard from its primary for so long is cut off.
+const SILENCE_MIN_S: u64 = 2;
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -47,8 +54,38 @@ pub struct Risk<'a> {
     pub policies: Vec<String>,
     /// The blobs.
     pub blobs: Vec<StoredBlob>,
+    /// Those of them that only past versions of files need.
+    pub past: PastRisk,
     /// Why the list may be too long.
     pub problems: Vec<String>,
+}
+
+/// What history would lose.
+#[derive(Default, Serialize)]
+pub struct PastRisk {
+    /// The number of blobs that no present file needs.
+    pub blobs: usize,
+    /// The snapshots that need one of them. The window of history may need others.
+    pub snapshots: Vec<String>,
+}
+
+impl PastRisk {
+    /// Names who needs the blobs.
+    pub fn describe(&self) -> String {
+        let holders = match self.snapshots.is_empty() {
+            true => "the window of history".to_owned(),
+            false => format!("the snapshots {}", self.snapshots.join(", ")),
+        };
+        format!("{} blobs of changed or removed files in {holders}", self.blobs)
+    }
+}
+
+/// Who needs a blob.
+#[derive(Default)]
+struct Holders {
+    files: BTreeSet<InodeId>,
+    /// The moments of past versions.
+    spans: Vec<Range<Moment>>,
 }
 
 impl Standing<'_> {
@@ -159,18 +196,26 @@ async fn assess_with<'a>(
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::new(Spill::default()), operator.progress.count("rows"));
-    let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
+    let mut blobs: BTreeMap<BlobId, (StoredBlob, Holders)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     for Standing { group, outside, inside, .. } in &standings {
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
         let primary = newest_primary(outside, inside).filter(|_| departs);
         let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else { continue };
+        let mut past = None;
         let see = |fact| match fact {
+            ScanFact::Past { since, until } => {
+                past = Some(since..until);
+                Ok(())
+            }
             ScanFact::Held { ino, blob, places } => {
+                let span = past.take();
                 // A blob that was lost before does not concern this region.
                 let is_gone = |region: u16| gone.contains(&region);
                 if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_concerned) {
-                    blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
+                    let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
+                    holders.files.extend(span.is_none().then_some(ino));
+                    holders.spans.extend(span);
                 }
                 Ok(())
             }
@@ -199,7 +244,8 @@ async fn assess_with<'a>(
         }
     }
     drop(counter);
-    inodes.extend(blobs.values().flat_map(|(_, files)| files));
+    inodes.extend(blobs.values().flat_map(|(_, holders)| &holders.files));
+    let past = past_risk(operator, blobs.values().map(|(_, holders)| holders)).await;
     let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
         Ok(names.all_paths(inodes).or_kind(ErrorKind::Other)?.values().flatten().map(|path| escaped(path)).collect())
     };
@@ -210,7 +256,20 @@ async fn assess_with<'a>(
     };
     let policies = policies.iter().filter(is_top).cloned().collect();
     let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
-    Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, problems })
+    Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, past, problems })
+}
+
+async fn past_risk(operator: &Operator<'_>, all: impl Iterator<Item = &Holders>) -> PastRisk {
+    let past: Vec<&Holders> = all.filter(|holders| holders.files.is_empty()).collect();
+    if past.is_empty() {
+        return PastRisk::default();
+    }
+    // Any replica can name them, also while the global group has no quorum.
+    let asked = timeout(operator.timeout, operator.client.query(GroupId::GLOBAL, ReadOp::Snapshots)).await;
+    let all = if let Ok(Ok(Ok(ReadAnswer::Snapshots(all)))) = asked { all } else { Vec::new() };
+    let is_needed = |moment| past.iter().flat_map(|holders| &holders.spans).any(|span| span.contains(&moment));
+    let snapshots = all.into_iter().filter(|snapshot| is_needed(snapshot.moment)).map(|snapshot| snapshot.name);
+    PastRisk { blobs: past.len(), snapshots: snapshots.collect() }
 }
 
 /// The primary of the highest ballot, on either side of the border.
@@ -246,7 +305,16 @@ async fn strike_found<T>(
 impl Risk<'_> {
     /// Whether anything is known to be in the region only.
     pub fn is_any(&self) -> bool {
-        !self.paths.is_empty() || self.standings.iter().any(|one| one.outside.is_empty())
+        !self.paths.is_empty() || self.past.blobs > 0 || self.standings.iter().any(|one| one.outside.is_empty())
+    }
+
+    /// Whether the region may have acknowledged updates that the others have not heard of, apart from those under way.
+    pub fn may_be_ahead(&self, region: &Region) -> bool {
+        self.horizons(region).0.iter().any(|horizon| match (horizon.silence_seconds, horizon.later_entries) {
+            (Some(silence), Some(later)) => later > 0 && silence >= SILENCE_MIN_S,
+            (silence, None) => silence.is_some(),
+            (None, Some(_)) => false,
+        })
     }
 
     /// The groups that cannot continue without the region. Also returns whether the list of paths is known to be
@@ -270,7 +338,7 @@ impl Risk<'_> {
         json!({
             "schema": 1, "region": region.name, "files": self.paths, "blobs": self.blobs.len(), "bytes": self.bytes(),
             "groups": self.standings.iter().map(group).collect::<Vec<_>>(), "problems": self.problems,
-            "complete": is_complete, "survivors": horizons,
+            "complete": is_complete, "survivors": horizons, "history": self.past,
         })
     }
 

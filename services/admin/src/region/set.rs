@@ -21,6 +21,7 @@ use super::rescue::rescue;
 use super::{GRACE, base, check_access, chosen_bucket, fate_of, risk, shown};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
+use crate::{backup, config_file};
 
 /// Nodes poll the topology every second, and refuse or accept a region's writes by what they last saw.
 const POLL_WAIT: Duration = Duration::from_secs(2);
@@ -126,6 +127,11 @@ pub async fn bucket(
     let finish = async {
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(&Operator { cluster: &planned, ..*operator }, client_options, &moving).await?;
+        backup::follow_move(client, file, &bucket, operator.progress).await?;
+        if let Err(failure) = name_in_file(file, &moving, &bucket) {
+            let (file, why) = (file.file.display(), failure.message());
+            operator.progress.warn(format!("name the new bucket in {file}, which a restore needs: {why}"));
+        }
         left.map_or(Ok(requested), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
     };
     let requested = finish.await.map_err(|failure| {
@@ -138,6 +144,20 @@ pub async fn bucket(
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);
     let regions = moving.iter().map(|region| region.name.clone()).collect();
     Ok(Switched { regions, bucket, copied: copied.len(), requested, fate })
+}
+
+/// Once the old bucket is deleted, only the file can lead a restore to the new one.
+fn name_in_file(file: &Cluster, regions: &[&Region], bucket: &BucketConfig) -> Result {
+    let is_outdated = |own: &Region| own.bucket.url != BucketConfig::UNCHOSEN && own.bucket != *bucket;
+    let outdated: Vec<_> = regions.iter().filter(|region| file.region(&region.name).is_ok_and(is_outdated)).collect();
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    let _lock = config_file::lock(&file.file)?;
+    let text = config_file::edited(file, |document| {
+        outdated.iter().for_each(|region| config_file::set_bucket(document, file, &region.name, bucket));
+    });
+    config_file::replace(&file.file, &text?)
 }
 
 /// The region, and those that use its bucket.

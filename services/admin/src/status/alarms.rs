@@ -1,6 +1,7 @@
 //! A cluster's problems and warnings, each with a remedy.
 
 use cluster::config::Cluster;
+use partition_replica::NodeStatus;
 use serde::Serialize;
 
 use super::outage::Outage;
@@ -34,8 +35,23 @@ pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .chain(halts)
         .chain(problems)
         .chain(voters::alarms(cluster, groups))
+        .chain(missing_keys(nodes))
         .chain(warnings)
         .collect()
+}
+
+/// The nodes whose key files are old. It is a problem if no node has the key.
+pub fn missing_keys(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
+    let statuses = || nodes.iter().flat_map(|node| &node.answer);
+    let alarm = |status: &NodeStatus| {
+        let key = status.access.keys_in_use.iter().find(|key| !status.backup.keys.contains(key))?;
+        Some(Alarm {
+            is_problem: statuses().all(|other| !other.backup.keys.contains(key)),
+            what: format!("{} lacks the master key {key}, which encrypted files need", status.name),
+            action: "Copy the current `content.keys` into its `tls` directory.".into(),
+        })
+    };
+    statuses().filter_map(alarm).collect()
 }
 
 fn problems(
@@ -118,12 +134,6 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<
     );
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
-        if let Some(key) = status.access.keys_in_use.iter().find(|key| !status.backup.keys.contains(key)) {
-            found.push((
-                format!("{name} lacks the master key {key}, which encrypted files need"),
-                "Copy the current `content.keys` into its `tls` directory.",
-            ));
-        }
         if let Some(problem) = &status.access.audit_problem {
             found.push((format!("{name} cannot write its audit trail: {problem}"), "Check that file's disk."));
         }

@@ -44,6 +44,10 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
                 format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
             ));
         }
+        // Earlier releases forgot cache nodes in a restore, so scripts add them again.
+        if next.restored.is_some() {
+            next.caches.retain(|cache| cache.name != *name);
+        }
         // A certificate with the name of a node could be used to vote.
         let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
         if names.any(|known| known == name) {

@@ -6,6 +6,8 @@ use multicast::ids::GroupId;
 
 /// The folder of the backup in a bucket.
 pub const FOLDER: &str = "meta";
+/// The object that says where a bucket is, and which buckets its cluster has.
+pub const BUCKET_RECORD: &str = "meta/buckets";
 /// A checkpoint is not renewed before the log after it has cost this much.
 const LOG_COST_MIN: u64 = 32 << 20;
 /// A request is worth about so many bytes, so an idle group's segments do not pile up either.
@@ -44,6 +46,11 @@ pub enum Content {
         /// The index of the last.
         last: u64,
     },
+    /// Says that a replica has another log than the bucket. No writer continues the lineage.
+    Fork {
+        /// The last entry that the bucket had.
+        index: u64,
+    },
 }
 
 /// The name of an object of a group.
@@ -69,6 +76,12 @@ pub fn restore_name(number: u64) -> String {
     format!("{FOLDER}/restore-{number}")
 }
 
+/// Whether an object below [`FOLDER`] belongs to a backup.
+#[must_use]
+pub fn is_of_backup(name: &str) -> bool {
+    Name::parse(name).is_some() || restore_number(name).is_some() || name == BUCKET_RECORD
+}
+
 /// The inverse of [`restore_name`].
 #[must_use]
 pub fn restore_number(name: &str) -> Option<u64> {
@@ -82,6 +95,7 @@ impl fmt::Display for Name {
             Content::Manifest { index } => write!(f, "{index:020}.checkpoint"),
             Content::Part { index, attempt, number } => write!(f, "{index:020}-{attempt}-{number}.rows"),
             Content::Segment { first, last } => write!(f, "{first:020}-{last:020}.log"),
+            Content::Fork { index } => write!(f, "{index:020}.fork"),
         }
     }
 }
@@ -97,6 +111,7 @@ impl Name {
             ("checkpoint", &[index]) => Content::Manifest { index },
             ("rows", &[index, attempt, number]) => Content::Part { index, attempt, number },
             ("log", &[first, last]) if first <= last => Content::Segment { first, last },
+            ("fork", &[index]) => Content::Fork { index },
             _ => return None,
         };
         let name = Name { group: GroupId(group.try_into().ok()?), lineage: Lineage { restore, times_forced }, content };
@@ -107,6 +122,12 @@ impl Name {
     #[must_use]
     pub fn checkpoint(&self) -> Option<u64> {
         if let Content::Manifest { index } = self.content { Some(index) } else { None }
+    }
+
+    /// Whether this marks a fork.
+    #[must_use]
+    pub fn is_fork(&self) -> bool {
+        matches!(self.content, Content::Fork { .. })
     }
 
     /// The first and last index of a segment.
@@ -195,6 +216,7 @@ pub fn obsolete(names: &[Name], own: Lineage) -> Vec<Name> {
     let is_obsolete = |name: &Name| match name.content {
         Content::Manifest { index } | Content::Part { index, .. } => (name.lineage, index) < oldest_kept,
         Content::Segment { last, .. } => (name.lineage, last) <= oldest_kept,
+        Content::Fork { .. } => name.lineage < oldest_kept.0,
     };
     let mut found: Vec<Name> = names.iter().copied().filter(is_obsolete).collect();
     found.sort_by_key(|name| name.checkpoint().is_none());

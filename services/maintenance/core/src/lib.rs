@@ -5,9 +5,12 @@
 //! to add a first reference to a blob, and are then queried twice. When a blob is due is decided earlier, by
 //! `replica::garbage`.
 //!
-//! [`backup`] makes the same decision for the objects of the backup.
+//! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone, and
+//! [`recovery_point`] what a restore keeps of them.
 
 pub mod backup;
 mod decision;
+pub mod fork;
+pub mod recovery_point;
 
 pub use decision::{Answer, ClusterView, Decision, Request, Step, Verdict};

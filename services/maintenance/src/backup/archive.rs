@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster::config::Place;
 use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{Bucket, ErrorClass, KeyId, Keyring, OpenError};
@@ -39,6 +40,23 @@ pub struct Segment {
 struct Manifest {
     attempt: u64,
     parts: u64,
+}
+
+/// What a cluster notes in each of its buckets, and in those that they have replaced. It leads a restore from any of
+/// them to the present ones, and tells a copy of a bucket from the original.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketRecord {
+    /// Where the cluster has reached this bucket.
+    pub place: Place,
+    /// Its topology at that time.
+    pub topology: Topology,
+}
+
+impl BucketRecord {
+    /// Orders records by age.
+    pub fn rank(&self) -> (Option<u64>, (u64, u64)) {
+        (self.topology.restored, self.topology.rank())
+    }
 }
 
 /// A bucket with the keys for its backup.
@@ -98,6 +116,10 @@ impl Archive {
     /// Reads an object. A key that the file lacks is [`ErrorKind::Config`].
     async fn get<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T> {
         let object = self.bucket.get_named(&name).await.map_err(bucket_failure)?;
+        self.open(name, object).await
+    }
+
+    async fn open<T: DeserializeOwned + Send + 'static>(&self, name: String, object: Option<Bytes>) -> Result<T> {
         let (keys, url) = (self.keys.clone(), self.bucket.url().to_owned());
         blocking(move || {
             let failure = |kind, why: &dyn std::fmt::Display| {
@@ -159,6 +181,25 @@ impl Archive {
         let index = manifest.checkpoint().unwrap_or_default();
         let part = move |number| Name { content: Content::Part { index, attempt, number }, ..manifest };
         Ok(stream::iter(0..parts).map(move |number| self.get(part(number).to_string())).buffered(GETS_AT_ONCE))
+    }
+
+    /// Reads the bucket's record, if it has one.
+    pub async fn record(&self) -> Result<Option<BucketRecord>> {
+        let name = backup::BUCKET_RECORD.to_owned();
+        let Some(object) = self.bucket.get_named(&name).await.map_err(bucket_failure)? else { return Ok(None) };
+        let document: Vec<u8> = self.open(name, Some(object)).await?;
+        Ok(Some(serde_json::from_slice(&document).map_err(anyhow::Error::from)?))
+    }
+
+    /// Writes the bucket's record, unless it has this one or a later one.
+    pub async fn put_record(&self, record: &BucketRecord) -> Result {
+        match self.record().await {
+            Ok(Some(stored)) if stored == *record || stored.rank() > record.rank() => return Ok(()),
+            Err(failure) if failure.kind == ErrorKind::Unavailable => return Err(failure),
+            Ok(_) | Err(_) => {}
+        }
+        let document = serde_json::to_vec(record).map_err(anyhow::Error::from)?;
+        self.put(backup::BUCKET_RECORD.to_owned(), document).await.map(drop)
     }
 
     /// Completes a restore. Its nodes find the groups that they are to found in this topology.

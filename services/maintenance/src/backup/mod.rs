@@ -4,6 +4,7 @@
 //! `metadata::rows::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
 
 pub mod archive;
+pub mod records;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,16 +14,19 @@ use cluster::config::{self, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{Bucket, BucketConfig, Keyring};
 use fs_client::Client;
+use fs_client::connect::client_failure;
+use metadata::wire::backup::Backup;
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 use partition_replica::LedGroup;
 use partition_replica::status::BackupStatus;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use archive::Archive;
-pub use maintenance_core::backup as names;
+pub use maintenance_core::{backup as names, recovery_point};
 pub use writer::SEGMENT_INTERVAL;
-use writer::Writer;
+use writer::{Siblings, Writer};
 
 /// How often the node looks for groups that it has begun to lead.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -48,6 +52,7 @@ pub async fn run(
     status: watch::Sender<BackupStatus>,
 ) {
     let mut running: BTreeMap<(GroupId, String), Running> = BTreeMap::new();
+    let (siblings, mut recorder) = (Siblings::default(), JoinSet::new());
     loop {
         let (key_file, key) = (present.borrow().key_file(), present.borrow().backup_key.clone());
         let keys = config::load_keys(&key_file);
@@ -67,7 +72,8 @@ pub async fn run(
                         let settings = (region.bucket.clone(), keys.clone(), key.clone());
                         let kept =
                             previous.remove(&place).filter(|one| one.settings == settings && !one.task.is_finished());
-                        let writer = kept.map_or_else(|| start(&client, &present, &group, region, settings), Ok);
+                        let writer =
+                            kept.map_or_else(|| start(&client, &present, &group, region, settings, &siblings), Ok);
                         let problem = writer
                             .as_ref()
                             .map_or_else(|failure| Some(failure.message()), |one| one.problem.borrow().clone());
@@ -81,8 +87,22 @@ pub async fn run(
             }
         }
         drop(previous);
+        if running.keys().all(|(group, _)| *group != GroupId::GLOBAL) {
+            recorder = JoinSet::new();
+        } else if recorder.is_empty() {
+            recorder.spawn(records::run(client.clone(), present.clone()));
+        }
         status.send_replace(BackupStatus { is_on: key.is_some(), keys: ids, problems });
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// The backup's progress, with all that the global group has acknowledged; `None` if it is off.
+pub async fn progress(client: &Client) -> Result<Option<Backup>> {
+    client.history(GroupId::GLOBAL).await.map_err(client_failure)?;
+    match client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)? {
+        Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
+        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
     }
 }
 
@@ -104,12 +124,13 @@ fn start(
     group: &LedGroup,
     region: &Region,
     settings: (BucketConfig, Keyring, String),
+    siblings: &Siblings,
 ) -> Result<Running> {
     let (bucket, keys, key) = &settings;
     let owner = present.borrow().owner_of_bucket(region)?;
     let bucket = Bucket::configure(bucket).map_err(|error| Failure::new(ErrorKind::Config, error))?.owned_by(owner);
     let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
     let (sender, problem) = watch::channel(None);
-    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone());
+    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone(), siblings);
     Ok(Running { settings, problem, task: tokio::spawn(writer.run(sender)) })
 }

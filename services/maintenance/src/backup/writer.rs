@@ -1,16 +1,21 @@
 //! Writes one group's backup into one bucket.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
+use fs_client::connect::client_failure;
 use maintenance_core::backup::{self, Chain, Content, Lineage, Name};
+use maintenance_core::fork::{Comparison, Listing};
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
-use multicast::Moment;
-use multicast::ids::LogIndex;
+use multicast::ids::{GroupId, LogIndex};
+use multicast::{Moment, Record, Time};
+use parking_lot::Mutex;
 use partition_replica::backup::LogPosition;
 use partition_replica::{LedGroup, Records};
 use tokio::sync::{Semaphore, watch};
@@ -29,17 +34,53 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 const DISK_POLL: Duration = Duration::from_millis(10);
 /// A longer log is split into several segments.
 const SEGMENT_BYTES: usize = 4 << 20;
+/// The bucket is listed again after so many times `timeouts.lag`, in case it has lost objects.
+const LAGS_PER_LISTING: u32 = 5;
 
 /// Bounds the memory of a node that leads many groups. With two, one slow bucket holds up no other.
 static CHECKPOINTS: Semaphore = Semaphore::const_new(2);
+
+/// What a writer knows about its bucket's log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Unchecked,
+    /// It is this replica's past, or the bucket fails.
+    Clear,
+    Forked,
+}
+
+/// The standings of a node's writers. A fork in one bucket concerns the group's backup in all of them.
+#[derive(Clone, Default)]
+pub(super) struct Siblings(Arc<Mutex<BTreeMap<GroupId, Vec<WeakStanding>>>>);
+
+/// It ends with its writer.
+type WeakStanding = Weak<Mutex<Standing>>;
+
+impl Siblings {
+    fn join(&self, group: GroupId) -> Arc<Mutex<Standing>> {
+        let (standing, mut all) = (Arc::new(Mutex::new(Standing::Unchecked)), self.0.lock());
+        let of_group = all.entry(group).or_default();
+        of_group.retain(|other| other.strong_count() > 0);
+        of_group.push(Arc::downgrade(&standing));
+        standing
+    }
+
+    fn has(&self, group: GroupId, wanted: Standing) -> bool {
+        let all = self.0.lock();
+        all.get(&group).into_iter().flatten().filter_map(Weak::upgrade).any(|standing| *standing.lock() == wanted)
+    }
+}
 
 pub(super) struct Writer {
     group: LedGroup,
     archive: Archive,
     client: Client,
     present: watch::Receiver<Cluster>,
+    siblings: Siblings,
+    standing: Arc<Mutex<Standing>>,
     /// `None` until the bucket has been listed.
     chain: Option<(Lineage, Chain)>,
+    listed_at: Instant,
     /// The checkpoint that is being written beside the segments. It gives the chain at its start, and its bytes.
     checkpoint: JoinSet<Result<(Chain, u64)>>,
     /// When the last checkpoint failed, and why.
@@ -50,9 +91,27 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(group: LedGroup, archive: Archive, client: Client, present: watch::Receiver<Cluster>) -> Writer {
-        let (checkpoint, report, cleanup) = Default::default();
-        Writer { group, archive, client, present, chain: None, checkpoint, checkpoint_failure: None, report, cleanup }
+    pub(super) fn new(
+        group: LedGroup,
+        archive: Archive,
+        client: Client,
+        present: watch::Receiver<Cluster>,
+        siblings: &Siblings,
+    ) -> Writer {
+        Writer {
+            standing: siblings.join(group.id),
+            siblings: siblings.clone(),
+            group,
+            archive,
+            client,
+            present,
+            chain: None,
+            listed_at: Instant::now(),
+            checkpoint: JoinSet::new(),
+            checkpoint_failure: None,
+            report: JoinSet::new(),
+            cleanup: JoinSet::new(),
+        }
     }
 
     /// Runs until the replica ends.
@@ -60,7 +119,9 @@ impl Writer {
         while let Some(position) = self.group.position().await {
             let began = Instant::now();
             let written = self.write(&position).await;
-            let pause = if written.as_ref().is_ok_and(|is_whole| *is_whole) { SEGMENT_INTERVAL } else { SHORT_PAUSE };
+            let is_settled =
+                written.as_ref().map_or_else(|failure| failure.kind == ErrorKind::Conflict, |whole| *whole);
+            let pause = if is_settled { SEGMENT_INTERVAL } else { SHORT_PAUSE };
             let of_checkpoint = self.checkpoint_failure.as_ref().map(|(_, why)| why.clone());
             let found = written.err().map(|failure| failure.message()).or(of_checkpoint);
             if let Some(why) = found.as_ref().filter(|_| problem.borrow().is_none()) {
@@ -75,14 +136,13 @@ impl Writer {
     async fn write(&mut self, position: &LogPosition) -> Result<bool> {
         let restore = self.present.borrow().volume.restored.unwrap_or_default();
         let lineage = Lineage { restore, times_forced: position.times_forced };
-        if self.chain.is_none_or(|(known, _)| known != lineage) {
-            let mut listing = self.archive.list(self.group.id).await?;
-            listing.retain(|(name, _)| name.lineage == lineage);
-            let chain = match Chain::find(&listing) {
-                Some(chain) if self.continues(&chain, &listing, position).await? => chain,
-                _ => Chain::after(position.applied.0),
-            };
-            self.begin(lineage, chain);
+        let is_due = self.listed_at.elapsed() > self.present.borrow().timeouts.lag * LAGS_PER_LISTING;
+        let must_list = self.chain.is_none_or(|(known, _)| known != lineage) || (is_due && self.checkpoint.is_empty());
+        if must_list && !self.resume(lineage, position).await? {
+            return Ok(false);
+        }
+        if self.siblings.has(self.group.id, Standing::Forked) {
+            return Err(forked());
         }
         // A bucket that is full gets room from the deletions after a checkpoint, so that is looked after in any case.
         let extended = self.extend(position).await;
@@ -95,25 +155,79 @@ impl Writer {
         Ok(is_whole)
     }
 
-    /// Whether a chain ends with an entry of this replica's log. A node that was put back from a copy of its disk has
-    /// given the same indexes to other entries.
-    async fn continues(&self, chain: &Chain, listing: &[(Name, u64)], position: &LogPosition) -> Result<bool> {
-        if chain.end > position.applied.0 {
-            let problem = "the bucket has a longer log than this replica; if the nodes were founded anew or put back \
-                           from old disks, stop them and run `globalfs backup restore`";
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-        let Some((name, _)) =
-            listing.iter().find(|(name, _)| name.entries().is_some_and(|(_, last)| last == chain.end))
-        else {
-            return Ok(true);
+    /// Finds out where the bucket's log ends. False if that must be tried again, because the replica is behind.
+    async fn resume(&mut self, lineage: Lineage, position: &LogPosition) -> Result<bool> {
+        let mut listing = self.archive.list(self.group.id).await.inspect_err(|_| {
+            // A bucket that is down must not hold up the reports of the others.
+            let mut standing = self.standing.lock();
+            if *standing == Standing::Unchecked {
+                *standing = Standing::Clear;
+            }
+        })?;
+        let written = self.chain.filter(|(known, _)| *known == lineage).map_or(0, |(_, chain)| chain.end);
+        let mut is_intact = true;
+        let (is_fork, mark) = loop {
+            match Listing::of(&Vec::from_iter(listing.iter().map(|(name, _)| *name)), lineage) {
+                Listing::Contradicts => break (true, None),
+                Listing::EndsAt { index, segment } if index > written => {
+                    match self.compare(index, segment, position).await {
+                        Ok(Some(comparison)) => break (comparison.is_fork(), Some(Content::Fork { index })),
+                        Ok(None) => return Ok(false),
+                        // The segment before it must tell.
+                        Err(failure) if failure.kind == ErrorKind::Damaged => {
+                            listing.retain(|(name, _)| Some(*name) != segment);
+                            is_intact = false;
+                        }
+                        Err(failure) => return Err(failure),
+                    }
+                }
+                Listing::Empty | Listing::EndsAt { .. } => break (false, None),
+            }
         };
-        let own = self.records(chain.end, position, 1).await?;
-        match self.archive.segment(*name).await {
-            Ok(stored) => Ok(own.is_some_and(|own| own.first() == stored.records.last())),
-            Err(failure) if failure.kind == ErrorKind::Unavailable => Err(failure),
-            Err(_) => Ok(false),
+        *self.standing.lock() = if is_fork { Standing::Forked } else { Standing::Clear };
+        if is_fork {
+            (self.chain, self.checkpoint, self.cleanup) = (None, JoinSet::new(), JoinSet::new());
+            // The mark outlasts this process, and the entries that have shown the fork.
+            if let Some(content) = mark {
+                self.archive.put(Name { group: self.group.id, lineage, content }.to_string(), ()).await?;
+            }
+            return Err(forked());
         }
+        listing.retain(|(name, _)| name.lineage == lineage);
+        self.listed_at = Instant::now();
+        self.begin(lineage, Chain::find(&listing).filter(|_| is_intact).unwrap_or(Chain::after(position.applied.0)));
+        Ok(true)
+    }
+
+    /// Compares the bucket's last entry with the group's. `None` if this replica has not applied that yet, and
+    /// [`ErrorKind::Damaged`] if the segment is unreadable.
+    async fn compare(&self, index: u64, segment: Option<Name>, position: &LogPosition) -> Result<Option<Comparison>> {
+        if index > position.applied.0 {
+            // This replica may be deposed, or not have caught up with its predecessor.
+            self.client.history(self.group.id).await.map_err(client_failure)?;
+            return Ok((index > self.client.clock().index(self.group.id).0).then_some(Comparison::Beyond));
+        }
+        let Some(name) = segment else { return Ok(Some(Comparison::Same)) };
+        let stored = match self.archive.segment(name).await {
+            Ok(stored) => stored.records,
+            Err(failure) if failure.kind == ErrorKind::Unavailable => return Err(failure),
+            Err(failure) => return Err(Failure { kind: ErrorKind::Damaged, ..failure }),
+        };
+        Ok(Some(match self.records(index, position, 1).await? {
+            Some(own) if own.first() == stored.last() => Comparison::Same,
+            Some(_) => Comparison::Different,
+            None => {
+                let beat = |bytes: &Bytes| match Record::decode(bytes) {
+                    Ok(Record::Beat { time_ns }) => Some(Moment::of_second(Time(time_ns))),
+                    _ => None,
+                };
+                let reported = super::progress(&self.client).await?.unwrap_or_default().groups;
+                Comparison::Trimmed {
+                    stored: stored.iter().rev().find_map(beat).unwrap_or_default(),
+                    reported: reported.get(&self.group.id).copied().unwrap_or_default(),
+                }
+            }
+        }))
     }
 
     /// Reads the log from an index on; `None` if it begins later.
@@ -184,9 +298,25 @@ impl Writer {
             let groups = self.present.borrow().groups.iter().map(|group| group.id).collect();
             let (client, change) =
                 (self.client.clone(), CatalogChange::BackedUp { group: self.group.id, moment, groups });
-            self.report.spawn(async move { _ = client.update(FsOp::Catalog(change)).await });
+            let (siblings, group) = (self.siblings.clone(), self.group.id);
+            self.report.spawn(async move {
+                // A report lets the sweep go on, and another bucket may show that it must not.
+                while siblings.has(group, Standing::Unchecked) {
+                    sleep(SHORT_PAUSE / 10).await;
+                }
+                if !siblings.has(group, Standing::Forked) {
+                    let _ = client.update(FsOp::Catalog(change)).await;
+                }
+            });
         }
     }
+}
+
+fn forked() -> Failure {
+    let problem = "the backup has a longer or different log than this replica, so it is left as it is. If the nodes \
+                   were founded anew or put back from old disks, stop them and run `globalfs backup restore`; to keep \
+                   their state instead, run `globalfs backup off --yes` and `globalfs backup on --key-saved`";
+    Failure::new(ErrorKind::Conflict, problem)
 }
 
 async fn write_checkpoint(archive: &Archive, group: LedGroup, lineage: Lineage) -> Result<u64> {

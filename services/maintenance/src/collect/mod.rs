@@ -3,6 +3,7 @@
 //!
 //! `maintenance_core` decides which blobs may be deleted, and `driver.rs` makes its requests.
 
+mod backup_guard;
 mod driver;
 mod sweep;
 
@@ -26,6 +27,7 @@ use net::wan::Wan;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 
+use self::backup_guard::BackupGuard;
 pub use self::sweep::Sweep;
 
 /// Limit for one request to a group or a bucket.
@@ -58,6 +60,7 @@ pub struct Deleter {
     past: Mutex<Option<SessionResume>>,
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
+    guard: BackupGuard,
 }
 
 impl Deleter {
@@ -78,6 +81,7 @@ impl Deleter {
             imbalance: AtomicU64::new(0),
             past: Mutex::default(),
             store: Mutex::default(),
+            guard: BackupGuard::default(),
         }
     }
 
@@ -123,23 +127,28 @@ impl Deleter {
             };
             let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
             let store = self.store(cluster, wan)?;
-            // To a cluster that was founded anew after a loss, all blobs of the lost one look like strays.
-            let backup = maintenance_core::backup::folder_of(GroupId::GLOBAL);
-            if garbage_of.is_none() && cluster.backup_key.is_none() && store.has_named(&backup).await {
-                let problem = "the buckets hold a backup that this cluster has not written, so no stray is deleted: restore \
-                           it with `globalfs backup restore`, or delete it with `globalfs backup off --yes`";
-                return Ok(Deleted { gone: Vec::new(), problem: Some(problem.into()), again: true });
+            if let Some(problem) = self.guard.foreign_backup(cluster, &store, garbage_of.is_none()).await {
+                return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
             }
             let mut config = connect::client_config(cluster, &self.client_options);
             config.past = self.past.lock().ok().and_then(|mut past| past.take());
             let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
             let verdict = driver::decide(decision, &client, cluster).await;
+            let has_strays =
+                garbage_of.is_none() && matches!(&verdict, Ok(Verdict::Delete { free, .. }) if !free.is_empty());
+            let objection = match has_strays && cluster.backup_key.is_some() {
+                true => self.guard.stalled_backup(&client).await,
+                false => Ok(None),
+            };
             // Every open session delays the end of unlinked files.
             if let Err(error) = client.close().await {
                 tracing::debug!(%error, "cannot close the collector's sessions");
             }
             if let Ok(mut past) = self.past.lock() {
                 *past = Some(client.past());
+            }
+            if let Some(problem) = objection? {
+                return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
             }
             match verdict? {
                 Verdict::Delete { free, handed_over, epoch } => {

@@ -145,7 +145,7 @@ impl Namespace<'_> {
     }
 
     /// Requests blobs again that a region has lost.
-    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> OpResult<Done> {
+    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> Result<Done, Error> {
         for &blob in blobs {
             let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
             let known = self.copies_of(blob.id)?.get(target).copied();

@@ -1,5 +1,7 @@
 //! The backup in the buckets, on machines that share no files.
 
+mod lived;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -241,7 +243,6 @@ fn restore_keeps_later_groups_quotas_and_inode_numbers_and_can_itself_be_restore
         cluster.start_anew();
         assert!(full_summary(&team) == before);
         if round == 1 {
-            cluster.globalfs_ok(&["quota", "repair", "/"]);
             let size = || rustix::fs::statvfs(&team).map(|space| space.f_blocks * space.f_frsize).unwrap();
             eventually(PATIENCE, "df to show the quota", || (size() == 1 << 20).then_some(()));
         }

@@ -1,0 +1,112 @@
+//! Chooses the moment of a restore, and names all that the groups' backups lack or lose by it.
+
+use std::collections::BTreeMap;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::bookmark::format_time;
+use maintenance::backup::SEGMENT_INTERVAL;
+use maintenance::backup::recovery_point::{self, End, Fate, LOSS_MAX_S};
+use metadata::rows::backup::{self, Target};
+use metadata::wire::types::TimeNs;
+use multicast::Moment;
+use multicast::ids::GroupId;
+use partition_replica::backup::ScratchState;
+
+use super::replay::{Replayed, scratch_failure};
+use super::sources::Sources;
+
+/// The groups, as far as their backups go.
+pub(super) struct Groups<'a> {
+    pub cluster: &'a Cluster,
+    pub states: &'a BTreeMap<GroupId, ScratchState>,
+    /// Those that have a checkpoint, among them the global one.
+    pub replayed: &'a BTreeMap<GroupId, Replayed>,
+}
+
+impl Groups<'_> {
+    /// The time of a state. The calendar lacks those before the window, and after the global group's backup.
+    pub fn time(&self, moment: Moment) -> TimeNs {
+        let is_in_calendar = moment <= self.replayed[&GroupId::GLOBAL].order.moment();
+        let time = backup::time_of(&self.states[&GroupId::GLOBAL], moment).ok().flatten().filter(|_| is_in_calendar);
+        time.unwrap_or(TimeNs(i64::try_from(moment.second()).unwrap_or(i64::MAX).saturating_mul(1_000_000_000)))
+    }
+
+    fn seconds(&self, from: Moment, to: Moment) -> u64 {
+        backup::seconds_between(&self.states[&GroupId::GLOBAL], from, to).unwrap_or(u64::MAX)
+    }
+
+    /// Names the logs that should go further than they do, and those that nodes on old disks have left behind.
+    pub fn check_logs(&self, sources: &Sources, losses: &mut Vec<String>) -> Result {
+        let reported =
+            backup::status(&self.states[&GroupId::GLOBAL]).map_err(scratch_failure)?.unwrap_or_default().groups;
+        for (id, Replayed { lineage, order, .. }) in self.replayed {
+            let name = self.cluster.group_name(*id);
+            let has_gap = sources.end_of(*id).is_some_and(|end| end > (*lineage, order.applied().0));
+            // Only the global group knows of objects that are missing at the end. It may have heard of a running
+            // cluster's last one while the buckets were being listed.
+            let allowed = order.closed_moment().after_seconds(2 * SEGMENT_INTERVAL.as_secs());
+            if has_gap || reported.get(id).is_some_and(|moment| *moment > allowed) {
+                losses.push(format!(
+                    "the log of group {name} breaks off after entry {}: an object is missing or damaged, or a new \
+                     checkpoint was not finished",
+                    order.applied()
+                ));
+            }
+            if sources.of_group(*id).iter().any(|(object, _)| object.is_fork()) {
+                losses.push(format!(
+                    "group {name} has run on old or empty disks since its backup ended: what was written there is lost"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses the latest moment. Unless `is_one_moment`, a group whose backup ends early holds no other back.
+    pub fn choose(&self, is_one_moment: bool, losses: &mut Vec<String>) -> Result<Target> {
+        let end = |found: &Replayed| End { closed: found.order.closed_moment(), last: found.order.moment() };
+        let ends: BTreeMap<GroupId, End> = self.replayed.iter().map(|(id, found)| (*id, end(found))).collect();
+        let mut fates = match is_one_moment {
+            true => ends.keys().map(|id| (*id, Fate::Whole)).collect(),
+            false => recovery_point::fates(&ends, |from, to| self.seconds(from, to)),
+        };
+        let target = loop {
+            let limit = |id: &GroupId| ends.get(id).map_or(Moment::MAX, |end| end.limit(fates[id]));
+            let Some(oldest) = ends.keys().copied().min_by_key(limit).filter(|id| limit(id) < Moment::MAX) else {
+                let problem =
+                    "no group's backup has a state that can be restored: `globalfs backup on` had not finished";
+                return Err(Failure::new(ErrorKind::Damaged, problem));
+            };
+            let limits = self.states.iter().map(|(id, state)| (*id, (state, limit(id)))).collect();
+            match Target::choose(&limits).map_err(scratch_failure)? {
+                Some(target) => break target,
+                // The others' history begins later.
+                None => _ = fates.insert(oldest, Fate::Stalled),
+            }
+        };
+        let shown = |moment| format_time(self.time(moment).0);
+        for (id, end) in &ends {
+            let (name, discarded) = (self.cluster.group_name(*id), self.seconds(target.moment, end.last));
+            match fates[id] {
+                Fate::Stalled => losses.push(format!(
+                    "the backup of group {name} ends at {}, {} s before the others: it comes back as it was then. \
+                     Whatever it did later is lost, and later moves between groups may be half done",
+                    shown(end.last),
+                    self.seconds(end.last, target.moment)
+                )),
+                Fate::Stuck => losses.push(format!(
+                    "group {name} has been waiting since {} for another group to finish an update, which is dropped and \
+                     may be half done",
+                    shown(end.closed)
+                )),
+                Fate::Whole if discarded > LOSS_MAX_S => losses.push(format!(
+                    "the updates of group {name} from {} to {} are discarded, so that all groups have one moment",
+                    shown(target.moment),
+                    shown(end.last)
+                )),
+                Fate::Whole => {}
+            }
+        }
+        Ok(target)
+    }
+}
