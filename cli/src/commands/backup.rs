@@ -106,7 +106,7 @@ struct Source {
     /// A directory with room for the metadata of all groups [default: $TMPDIR or /tmp]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
-    /// If one group's backup ends early, take all groups back to that time, so that no move between groups is half done
+    /// If one group's backup ends early, take all groups back to that time, and discard their later updates
     #[arg(long)]
     one_moment: bool,
 }
@@ -205,6 +205,9 @@ fn table(findings: &Findings, verb: &str) -> String {
     }
     text.extend(findings.damage.iter().map(|damage| yellow(&format!("{damage}\n"))));
     text.extend(findings.losses.iter().map(|loss| red(&format!("{loss}\n"))));
+    if let Some(name) = &findings.common_snapshot {
+        text += &format!("the snapshot {name} has the last state of all groups; delete it once nothing is missed\n");
+    }
     let time = findings.time.as_deref().unwrap_or("an unknown time");
     let losses = if findings.losses.is_empty() { "" } else { ", with these losses" };
     text + &format!("snapshots: {}\nthe state of {time} {verb}{losses}\n", findings.snapshots)

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use rustix::fs::RenameFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -12,7 +13,7 @@ use super::{PATIENCE, RESTORE, await_backup, fails, objects, switch_on};
 use crate::collect::blobs;
 use crate::common::cluster::machines::free_address;
 use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
-use crate::common::files::{Random, create, exists, text};
+use crate::common::files::{Random, create, exists, names, rename_with, text};
 use crate::history::{catch_up, json};
 
 const ACCEPT: [&str; 4] = ["backup", "restore", "--yes", "--accept-loss"];
@@ -114,6 +115,36 @@ fn region_that_is_down_costs_the_other_nothing_and_is_named() {
     cluster.globalfs_ok(&["fsck", "--online"]);
     await_backup(&cluster);
     cluster.globalfs_ok(&["backup", "verify"]);
+}
+
+#[test]
+fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_other_file() {
+    let mut cluster = Cluster::up(in_regions(&["us", "eu"]));
+    fs::write(cluster.path("us", "us/old"), "old").unwrap();
+    switch_on(&cluster);
+    let (folder, aside) = (cluster.bucket("eu").join("meta/2"), cluster.folder().join("aside"));
+    // The group runs on, but cannot write below a file.
+    fs::write(&aside, "").unwrap();
+    let exchange = || rename_with(&folder, &aside, RenameFlags::EXCHANGE).unwrap();
+    exchange();
+    ["moved", "linked"].iter().for_each(|name| create(&cluster.path("eu", format!("eu/{name}")), b"own").unwrap());
+    fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
+    fs::rename(cluster.path("eu", "us/old"), cluster.path("eu", "eu/old")).unwrap();
+    fs::hard_link(cluster.path("eu", "eu/linked"), cluster.path("eu", "us/linked")).unwrap();
+    eventually(PATIENCE, "verify to notice the age", || {
+        let (code, said) = outcome(&cluster, &["backup", "verify"]);
+        (code == 5 && said.contains("the cluster runs, but")).then_some(())
+    });
+    cluster.lose_machines();
+    exchange();
+    both_name(&cluster, &[], "/us/linked");
+    cluster.globalfs_ok(&ACCEPT);
+    cluster.start_anew();
+    (0..20).for_each(|number| create(&cluster.path("eu", format!("eu/{number}")), b"other").unwrap());
+    assert_eq!(text(&cluster.path("eu", "us/moved")), "own");
+    assert_eq!(names(&cluster.path("eu", "us")), ["moved"]);
+    assert_eq!(text(&cluster.path("eu", ".snapshots/last-common-1/us/old")), "old");
+    cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 mod copies;
 mod cross;
 mod group;
+pub mod reconcile;
 pub mod survey;
 mod window;
 

@@ -4,11 +4,16 @@ use multicast::ids::GroupId;
 use multicast::{OrderState, Record};
 
 pub use super::ops::rewind;
+pub(crate) use super::ops::{Entry, Repair};
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
+use crate::rows::Counters;
 use crate::rows::store::{BatchStore, Overlay};
 use crate::wire::copies::StoredBlob;
 use crate::wire::types::TimeNs;
+
+/// More inode numbers than a group issues in weeks at its highest rate.
+const LOST_NUMBERS_MAX: u64 = 1 << 36;
 
 /// Applies the next committed records of a group's log, as a replica does.
 pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
@@ -33,10 +38,28 @@ pub fn request_copies(
     region: u16,
     blobs: &[StoredBlob],
 ) -> Result<(), Error> {
+    change(store, group, |namespace| {
+        namespace.now = now;
+        namespace.note_missing(region, blobs).map(drop)
+    })
+}
+
+/// For a group whose backup ends before the others': their entries may name inodes that it has issued since, and must
+/// never lead to other files.
+pub fn skip_inode_numbers(store: &mut dyn BatchStore, group: GroupId) -> Result<(), Error> {
+    change(store, group, |namespace| {
+        let counters = namespace.counters()?;
+        namespace.put_counters(&Counters { inode_last: counters.inode_last + LOST_NUMBERS_MAX, ..counters })
+    })
+}
+
+pub(crate) fn change(
+    store: &mut dyn BatchStore,
+    group: GroupId,
+    change: impl FnOnce(&mut Namespace<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
     let mut overlay = Overlay::new(&*store)?;
-    let mut namespace = Namespace::open(group, &mut overlay)?;
-    namespace.now = now;
-    namespace.note_missing(region, blobs)?;
+    change(&mut Namespace::open(group, &mut overlay)?)?;
     let writes = overlay.into_writes();
     store.write(writes)
 }

@@ -11,11 +11,11 @@ use multicast::Moment;
 use multicast::ids::GroupId;
 
 use crate::error::Error;
-use crate::rows::store::{Store, StoreMut};
+use crate::rows::store::{BatchStore, Overlay, Store, StoreMut};
 use crate::rows::{self, history, keys};
 use crate::wire::access::Access;
 use crate::wire::backup::Backup;
-use crate::wire::history::Retention;
+use crate::wire::history::{Retention, SNAPSHOTS_MAX, Snapshot};
 use crate::wire::types::TimeNs;
 use crate::wire::values::Topology;
 
@@ -88,6 +88,23 @@ impl Target {
         let snapshots = snapshots.filter(|at| *at <= moment && known().all(|retention| retention.keeps(*at))).collect();
         let version = all.iter().map(|retention| retention.version).max().unwrap_or_default() + 1;
         Ok(Some(Target { moment, retention: Retention { version, is_on: true, horizon, snapshots } }))
+    }
+
+    /// Adds a snapshot of an earlier moment, before the groups are rewound. Returns its name, which begins with `stem`.
+    pub fn keep(&mut self, global: &mut dyn BatchStore, stem: &str, moment: Moment) -> Result<Option<String>, Error> {
+        let all = history::snapshots(global)?;
+        let names = (1..).map(|number| format!("{stem}-{number}"));
+        let name =
+            names.take_while(|_| all.len() < SNAPSHOTS_MAX).find(|name| all.iter().all(|other| other.name != *name));
+        let (Some(name), Some(time)) = (name, time_of(global, moment)?) else { return Ok(None) };
+        let snapshot = Snapshot { name: name.clone(), moment, time, expires: None, period: None };
+        let mut overlay = Overlay::new(&*global)?;
+        overlay.put(keys::snapshot(&name), rows::encode(&snapshot))?;
+        let writes = overlay.into_writes();
+        global.write(writes)?;
+        let kept = &mut self.retention.snapshots;
+        kept.insert(kept.partition_point(|other| *other < moment), moment);
+        Ok(Some(name))
     }
 
     /// The moment at which the restored groups begin. The one before it has their cleanup.

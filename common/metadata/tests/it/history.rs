@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use metadata::check::MemHeap;
+use metadata::check::reconcile::reconcile;
 use metadata::execute::restore;
 use metadata::rows::backup::Target;
 use metadata::wire::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot, Touched};
@@ -127,6 +129,53 @@ fn dice() -> impl Strategy<Value = (Dice, u8)> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_tier::scaled(48)))]
+
+    #[test]
+    fn group_of_an_earlier_moment_is_reconciled_without_losing_an_inode(
+        steps in prop::collection::vec(any::<Dice>(), 60..240),
+        (stalled, percent) in (0..3_u16, 20..90_usize),
+    ) {
+        let (mut cluster, mut model, mut planner) = (Cluster::new(3), Model::new(INLINE_BYTES_MAX as usize), Planner::new(3));
+        for session in SESSIONS {
+            cluster.open_session(SessionId(session));
+            model.sessions.insert(session);
+        }
+        switch_on(&mut cluster, 1000);
+        let (stall, mut early) = (steps.len() * percent / 100, cluster.clone());
+        for (number, dice) in steps.into_iter().enumerate() {
+            if number == stall {
+                early = cluster.clone();
+                beat_after(&mut cluster, 20);
+            }
+            if let Some(Plan { session, op, effect }) = planner.plan(&model, dice).filter(|_| dice.0 % KINDS != SHARE) {
+                let outcome = cluster.submit_patiently(session, &op);
+                agree(&outcome, &effect(&mut model, cluster.now), &mut planner.refs);
+                planner.follow(&model, &cluster);
+            }
+        }
+        let (stalled, mut restored) = (GroupId(stalled), cluster.clone());
+        restored.stores.insert(stalled, early.stores[&stalled].clone());
+        let limits = restored.stores.iter().map(|(group, store)| (*group, (store, cluster.moment))).collect();
+        let mut target = Target::choose(&limits).unwrap().unwrap();
+        let kept = target.keep(restored.stores.get_mut(&GroupId::GLOBAL).unwrap(), "whole", early.moment).unwrap();
+        for (group, store) in &mut restored.stores {
+            restore::rewind(store, *group, &target, &mut |_| {}).unwrap();
+        }
+        restored.moment = target.founding_moment();
+        let nodes: Vec<NodeRef> = planner.refs.values().copied().collect();
+        let present = |cluster: &Cluster| -> Vec<bool> {
+            let has = |node: &NodeRef, group| cluster.read(group, &ReadOp::GetAttr { ino: node.ino }).is_ok();
+            nodes.iter().map(|node| cluster.groups().into_iter().any(|group| has(node, group))).collect()
+        };
+        let before = present(&restored);
+        let end = |group| if group == stalled { early.moment } else { cluster.moment };
+        let ends = cluster.groups().into_iter().map(|group| (group, end(group))).collect();
+        reconcile::<_, MemHeap>(&mut restored.stores, &ends, &target, TimeNs(cluster.now)).unwrap();
+        restored.check();
+        prop_assert_eq!(present(&restored), before);
+        prop_assert_eq!(snapshots(&restored).pop().map(|snapshot| snapshot.name), kept);
+        prop_assert_eq!(answers(&early, &nodes, None), answers(&restored, &nodes, Some(early.moment)));
+    }
 
     #[test]
     fn kept_moments_stay_as_they_were_and_the_others_leave_nothing(

@@ -10,9 +10,12 @@ use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::{Counter, Progress};
+use cluster::text::plain;
 use datastore::KeyId;
 use fs_client::bookmark::format_time;
 use maintenance::backup::archive::bucket_failure;
+use maintenance::spill::Spill;
+use metadata::check::reconcile::{Reconciled, found_name, reconcile};
 use metadata::execute::restore;
 use metadata::read::answer;
 use metadata::rows::backup::Target;
@@ -31,9 +34,14 @@ use super::blobs::Inventory;
 use super::replay::{self, Replayed, scratch_failure};
 use super::sources::{Source, Sources};
 use super::successor;
-use super::target::Groups;
+use super::target::{Choice, Groups};
 use crate::fsck;
 use crate::names::region_name;
+
+/// The beginning of the name of [`Findings::common_snapshot`].
+const COMMON_SNAPSHOT: &str = "last-common";
+/// Further paths of one kind are only counted.
+const LISTED_MAX: usize = 100;
 
 /// Where the keys and the room for a rebuilt state are.
 pub struct Plan {
@@ -60,6 +68,8 @@ pub struct Findings {
     pub losses: Vec<String>,
     /// Objects that could not be read. Others have replaced them, unless there are losses.
     pub damage: Vec<String>,
+    /// The snapshot that the restore adds if the groups come back at different times. It has their last common state.
+    pub common_snapshot: Option<String>,
     /// For each region, the number of blobs that its bucket lacks and that the restored cluster copies from others.
     pub queued_copies: BTreeMap<String, u64>,
 }
@@ -156,14 +166,20 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
 
     let groups = Groups { cluster: &cluster, states: &states, replayed: &replayed };
     groups.check_logs(&sources, &mut findings.losses)?;
-    let target = groups.choose(plan.is_one_moment, &mut findings.losses)?;
+    let Choice { mut target, uneven_ends, common } = groups.choose(plan.is_one_moment, &mut findings.losses)?;
     let time = groups.time(target.moment);
     let time_of = |found: &Replayed| format_time(groups.time(target.moment.min(found.order.moment())).0);
     let mut times: BTreeMap<GroupId, String> = replayed.iter().map(|(id, found)| (*id, time_of(found))).collect();
+    if let Some(moment) = common {
+        findings.common_snapshot = target.keep(&mut global, COMMON_SNAPSHOT, moment).map_err(scratch_failure)?;
+    }
     (findings.time, findings.snapshots) = (Some(format_time(time.0)), target.retention.snapshots.len());
     counter.set_subject("going back to one moment");
     for (&id, state) in &mut states {
         restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
+        if replayed.get(&id).is_none_or(|found| found.order.moment() < target.moment) {
+            restore::skip_inode_numbers(state, id).map_err(scratch_failure)?;
+        }
         let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = answer::read(state, id, &ReadOp::Usage) else {
             return Err(scratch_failure("its totals cannot be read"));
         };
@@ -172,6 +188,10 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         findings.groups.push(GroupFindings { group, time, inodes, bytes, replayed_entries });
     }
     counter.set_subject("checking");
+    if let Some(ends) = uneven_ends {
+        let reconciled = reconcile::<_, Spill>(&mut states, &ends, &target, time).map_err(scratch_failure)?;
+        findings.losses.extend(describe(&reconciled));
+    }
     check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
     let _scratch = (scratch, folder);
     Ok(Rebuilt { findings, target, lost, cluster, topology, configuration, access, sources, states, _scratch })
@@ -217,6 +237,19 @@ fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: 
         )
     };
     needed.filter(|key| sources.keys.ids().all(|id| id != *key)).map(describe).collect()
+}
+
+fn describe(Reconciled { removed, found }: &Reconciled) -> Vec<String> {
+    let gone = removed.iter().map(|path| format!("{} is lost: it was in a part of a log that is missing", plain(path)));
+    let nameless = found.iter().map(|ino| {
+        format!(
+            "inode {ino} has lost its name, and is {} at the top of its subvolume or of the volume",
+            found_name(*ino)
+        )
+    });
+    let more = removed.len().saturating_sub(LISTED_MAX) + found.len().saturating_sub(LISTED_MAX);
+    let more = (more > 0).then(|| format!("{more} more names are lost"));
+    gone.take(LISTED_MAX).chain(nameless.take(LISTED_MAX)).chain(more).collect()
 }
 
 /// Runs the checks of `fsck`, and queues the copies that buckets lack.

@@ -24,6 +24,15 @@ pub(super) struct Groups<'a> {
     pub replayed: &'a BTreeMap<GroupId, Replayed>,
 }
 
+/// The moment of a restore.
+pub(super) struct Choice {
+    pub target: Target,
+    /// The last moment of each group, if they do not all reach the target's.
+    pub uneven_ends: Option<BTreeMap<GroupId, Moment>>,
+    /// In that case the last moment that all have, if they still keep it.
+    pub common: Option<Moment>,
+}
+
 impl Groups<'_> {
     /// The time of a state. The calendar lacks those before the window, and after the global group's backup.
     pub fn time(&self, moment: Moment) -> TimeNs {
@@ -63,7 +72,7 @@ impl Groups<'_> {
     }
 
     /// Chooses the latest moment. Unless `is_one_moment`, a group whose backup ends early holds no other back.
-    pub fn choose(&self, is_one_moment: bool, losses: &mut Vec<String>) -> Result<Target> {
+    pub fn choose(&self, is_one_moment: bool, losses: &mut Vec<String>) -> Result<Choice> {
         let end = |found: &Replayed| End { closed: found.order.closed_moment(), last: found.order.moment() };
         let ends: BTreeMap<GroupId, End> = self.replayed.iter().map(|(id, found)| (*id, end(found))).collect();
         let mut fates = match is_one_moment {
@@ -90,13 +99,12 @@ impl Groups<'_> {
             match fates[id] {
                 Fate::Stalled => losses.push(format!(
                     "the backup of group {name} ends at {}, {} s before the others: it comes back as it was then. \
-                     Whatever it did later is lost, and later moves between groups may be half done",
+                     Whatever it did later is lost, with the files that were moved into it",
                     shown(end.last),
                     self.seconds(end.last, target.moment)
                 )),
                 Fate::Stuck => losses.push(format!(
-                    "group {name} has been waiting since {} for another group to finish an update, which is dropped and \
-                     may be half done",
+                    "group {name} has been waiting since {} for another group to finish an update, which is dropped",
                     shown(end.closed)
                 )),
                 Fate::Whole if discarded > LOSS_MAX_S => losses.push(format!(
@@ -107,6 +115,11 @@ impl Groups<'_> {
                 Fate::Whole => {}
             }
         }
-        Ok(target)
+        let is_even = fates.values().all(|fate| *fate == Fate::Whole);
+        let closed = |id: &GroupId| ends.get(id).map_or(Moment::MAX, |end| end.closed);
+        let common = Target::choose(&self.states.iter().map(|(id, state)| (*id, (state, closed(id)))).collect());
+        let common = common.map_err(scratch_failure)?.map(|common| common.moment).filter(|_| !is_even);
+        let last = ends.iter().map(|(id, end)| (*id, end.last)).collect();
+        Ok(Choice { target, uneven_ends: (!is_even || ends.len() < self.states.len()).then_some(last), common })
     }
 }

@@ -22,6 +22,7 @@ mod numbers;
 mod orphan;
 mod placement;
 mod publish;
+mod reconciling;
 mod recording;
 mod rename;
 mod rewinding;
@@ -34,5 +35,6 @@ mod write;
 mod xattr;
 
 pub(crate) use deferred::can_drain;
+pub(crate) use reconciling::{Entry, Repair};
 pub use rewinding::rewind;
 pub(crate) use subvolume::crosses_border;
