@@ -1,7 +1,9 @@
 //! Shows the progress of a service on stderr.
 
+use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use clap::Args;
 use cluster::progress::{Event, Progress};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
@@ -10,6 +12,29 @@ use crate::output::{say, tell};
 
 /// Keeps the spinner turning during a long step.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The option of a command that may ask before it destroys something.
+#[derive(Debug, Args)]
+pub struct Consent {
+    /// Do not ask on a terminal
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Consent {
+    /// As [`on_terminal`]. It asks only where somebody can read the question and answer it, so scripts need no `--yes`.
+    pub fn progress(&self, has_bar: bool) -> Progress {
+        let progress = on_terminal(has_bar);
+        if self.yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+            return progress;
+        }
+        progress.asking(|| {
+            let mut answer = String::new();
+            write!(io::stderr(), "Go on? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer)).is_ok()
+                && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+        })
+    }
+}
 
 /// Prints notices, warnings and output. With `has_bar` it also prints steps and, on a terminal, draws counts as bars.
 pub fn on_terminal(has_bar: bool) -> Progress {

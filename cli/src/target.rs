@@ -1,11 +1,12 @@
 //! Resolves the path argument of a command.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::paths;
 use fs_client::connect::topology;
 use fs_client::{Client, Errno, Error};
 use fs_fuse::mounts;
@@ -27,13 +28,19 @@ pub struct Target {
     pub region: Option<String>,
     /// The path in the volume.
     pub path: String,
+    /// The point of the mount, if the path is in one.
+    pub mount: Option<PathBuf>,
+    /// The argument ends in a slash.
+    is_directory: bool,
     seen_in_mount: bool,
 }
 
 impl Target {
-    /// A path in a mount, or with a configuration given a path in the volume.
+    /// A path in a mount, whose links are followed as by the kernel, or with a configuration given a path in the volume.
     pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
-        if let Some(entry) = mounts::holding(path)? {
+        let real = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
+        let is_directory = paths::names_directory(path);
+        if let Some(entry) = mounts::holding_resolved(&real)? {
             let (region, config) = entry.origin().ok_or_else(|| {
                 Failure::new(ErrorKind::Config, "the mount that holds this path does not record its configuration file")
             })?;
@@ -51,9 +58,16 @@ impl Target {
                 return Err(Failure::new(ErrorKind::InvalidInput, problem));
             }
             let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
-            let seen_in_mount = path.symlink_metadata().is_ok();
-            let path = mounts::volume_path(&entry, path)?;
-            return Ok(Target { cluster, region: Some(region), path, seen_in_mount });
+            let seen_in_mount = real.symlink_metadata().is_ok();
+            let path = mounts::volume_path(&entry, &real)?;
+            return Ok(Target {
+                cluster,
+                region: Some(region),
+                path,
+                mount: Some(entry.point),
+                is_directory,
+                seen_in_mount,
+            });
         }
         let text = path.to_str().filter(|text| text.starts_with('/'));
         let Some(text) = text else {
@@ -61,7 +75,13 @@ impl Target {
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         };
         let (cluster, region) = find::current(globals)?;
-        Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
+        Ok(Target { cluster, region, path: text.into(), mount: None, is_directory, seen_in_mount: false })
+    }
+
+    /// The path in the volume, with a slash at its end if the argument has one.
+    pub fn path_as_meant(&self) -> String {
+        let slash = if self.is_directory && !paths::names_directory(&self.path) { "/" } else { "" };
+        format!("{}{slash}", self.path)
     }
 
     /// If the mount shows the path, waits up to [`CATCH_UP`] until this client sees it too.

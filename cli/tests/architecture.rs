@@ -26,7 +26,7 @@ const CRATES: [(&str, &str, &[&str]); 18] = [
     ("maintenance", "services/maintenance", &["maintenance-core"]),
     ("admin", "services/admin", &["fs-fuse", "maintenance"]),
     ("gateway", "services/gateway", &[]),
-    ("bulk-copy", "services/copy", &[]),
+    ("bulk-copy", "services/copy", &["fs-fuse"]),
     ("globalfs-python", "python", &["fs-client"]),
     ("daemons", "services/daemons", &["fs-fuse", "maintenance", "admin", "gateway"]),
     ("globalfs", "cli", &["fs-fuse", "maintenance", "admin", "gateway", "bulk-copy", "daemons"]),

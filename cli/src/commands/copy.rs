@@ -19,7 +19,7 @@ use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{say, tell};
-use crate::progress::on_terminal;
+use crate::progress::Consent;
 
 const BUCKETS: &str = "Options for foreign buckets";
 const MEMORY_MIN: ByteSize = ByteSize(64 << 20);
@@ -45,6 +45,8 @@ pub struct CopyArgs {
     /// At the end, unless anything has failed, delete from the target what the source lacks
     #[arg(long)]
     delete: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Print the changes instead of making them
     #[arg(long, short = 'n')]
     dry_run: bool,
@@ -102,7 +104,7 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         }
         (Some(cluster), args.region.or(region))
     } else {
-        (find::cluster(globals.config.as_deref(), None).ok(), None)
+        (find::current(globals).ok().map(|(cluster, _)| cluster), None)
     };
     let CopyArgs { delete, dry_run, parallel, json, endpoint, credentials_file, profile, anonymous, identity, .. } =
         args;
@@ -115,7 +117,7 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         allow_http: true,
         ..BucketConfig::default()
     };
-    let (progress, filter) = (on_terminal(!json), Filter { include: args.include, exclude: args.exclude });
+    let (progress, filter) = (args.consent.progress(!json), Filter { include: args.include, exclude: args.exclude });
     let on_action = (args.verbose || dry_run).then(|| printer(progress.clone(), json));
     let options = Options { filter, delete, dry_run, parallel, memory: args.memory.0, on_action };
     let report = bulk_copy::run(&Plan { source, target, cluster, region, identity, buckets, options }, &progress)?;
@@ -129,10 +131,9 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     Ok(exit)
 }
 
-/// With two names for one tree, a copy could not tell that it writes into its source, or deletes it.
+/// The mount would only be a slower way to the same files.
 fn refuse_own_mount(cluster: &Cluster, path: &OsStr) -> Result {
-    let config = mounts::holding(Path::new(path))?.and_then(|mount| mount.origin()).map(|(_, config)| config);
-    if config.is_some_and(|config| config.canonicalize().ok() == cluster.file.canonicalize().ok()) {
+    if mounts::holding(Path::new(path))?.is_some_and(|mount| mount.is_of(&cluster.file)) {
         let problem = format!(
             "{} is in a mount of this cluster: name it as globalfs:/PATH, which is also faster",
             path.display()

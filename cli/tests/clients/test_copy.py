@@ -176,6 +176,21 @@ def test_foreign_bucket_in_both_directions(cluster, copy, foreign, target, tmp_p
     assert len(keys_in(foreign, "foreign")) == 9
 
 
+def test_export_replaces_a_later_object_of_another_version(copy, foreign, tmp_path):
+    for number, (name, modified) in enumerate([("monday", 1), ("tuesday", 2), ("rebuilt", 2)]):
+        (plant(tmp_path / name, "f") / "f").write_text(str(number))
+        os.utime(tmp_path / name / "f", (modified, modified))
+        time.sleep(0.05)
+    time.sleep(1)
+    for name in "monday", "tuesday", "rebuilt", "monday":
+        assert [copy(tmp_path / name, "s3://foreign/out")["copied"] for _ in range(2)] == [1, 0]
+        assert read(foreign, "foreign", "out/f") == (tmp_path / name / "f").read_bytes()
+    assert copy(tmp_path / "tuesday/f", "s3://foreign/out/f")["copied"] == 1
+    # As an earlier release has left it.
+    foreign.put_object(Bucket="foreign", Key="out/f", Body=b"0", Metadata={"mtime": "1.000000000"})
+    assert [copy(tmp_path / name, "s3://foreign/out")["copied"] for name in ("monday", "tuesday")] == [0, 1]
+
+
 def test_gateway_is_a_foreign_bucket_too(copy, gateway, s3, bucket, tmp_path):
     for key in "good/f", "marker/", "bad/line\nbreak":
         s3.put_object(Bucket=bucket, Key=key)

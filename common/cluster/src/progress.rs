@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::error::{ErrorKind, Failure, Result};
+
 /// One report of a procedure. At most one count is running at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
@@ -29,15 +31,38 @@ pub enum Event<'a> {
 }
 
 type Callback = dyn Fn(Event<'_>) + Send + Sync;
+type Question = dyn Fn() -> bool + Send + Sync;
 
 /// A callback for [`Event`]s. The default one drops them.
 #[derive(Clone, Default)]
-pub struct Progress(Option<Arc<Callback>>);
+pub struct Progress {
+    callback: Option<Arc<Callback>>,
+    question: Option<Arc<Question>>,
+}
 
 impl Progress {
     /// Passes each event to `callback`.
     pub fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Progress {
-        Progress(Some(Arc::new(callback)))
+        Progress { callback: Some(Arc::new(callback)), question: None }
+    }
+
+    /// Lets `question`, which may block, decide whether a procedure goes on after it has announced losses.
+    #[must_use]
+    pub fn asking(self, question: impl Fn() -> bool + Send + Sync + 'static) -> Progress {
+        Progress { question: Some(Arc::new(question)), ..self }
+    }
+
+    /// The step before a procedure destroys what its caller may not have had in mind: warns of each loss, and fails if
+    /// somebody is there to be asked and declines.
+    pub async fn confirm(&self, losses: impl IntoIterator<Item = String>) -> Result {
+        let losses = Vec::from_iter(losses);
+        losses.iter().for_each(|loss| self.warn(loss));
+        let Some(question) = self.question.clone().filter(|_| !losses.is_empty()) else { return Ok(()) };
+        // The procedure's sessions must stay alive meanwhile.
+        match tokio::task::spawn_blocking(move || question()).await? {
+            true => Ok(()),
+            false => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),
+        }
     }
 
     /// Begins a count, which ends when the counter is dropped.
@@ -67,7 +92,7 @@ impl Progress {
     }
 
     fn send(&self, event: Event<'_>) {
-        if let Some(callback) = &self.0 {
+        if let Some(callback) = &self.callback {
             callback(event);
         }
     }

@@ -88,6 +88,17 @@ impl ForeignBucket {
         }
     }
 
+    /// These items of an object's user metadata, which no listing has.
+    pub async fn metadata<const N: usize>(
+        &self,
+        key: &str,
+        names: [&'static str; N],
+    ) -> io::Result<[Option<String>; N]> {
+        let options = GetOptions { head: true, ..GetOptions::default() };
+        let found = self.send(self.store.get_opts(&path(key)?, options)).await?.attributes;
+        Ok(names.map(|name| found.get(&Attribute::Metadata(name.into())).map(|value| value.to_string())))
+    }
+
     /// Fails with [`io::ErrorKind::StaleNetworkFileHandle`] if the object no longer has this ETag.
     pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<Bytes> {
         let (key, options) =
@@ -103,12 +114,12 @@ impl ForeignBucket {
         }
     }
 
-    /// Begins an object of about `size` bytes, with one item of user metadata.
-    pub fn upload(&self, key: &str, size: u64, (name, value): (&'static str, String)) -> io::Result<ForeignUpload> {
+    /// Begins an object of about `size` bytes, with these items of user metadata.
+    pub fn upload(&self, key: &str, size: u64, metadata: Vec<(&'static str, String)>) -> io::Result<ForeignUpload> {
         Ok(ForeignUpload {
             bucket: self.clone(),
             key: path(key)?,
-            attributes: Attributes::from_iter([(Attribute::Metadata(name.into()), value)]),
+            attributes: metadata.into_iter().map(|(name, value)| (Attribute::Metadata(name.into()), value)).collect(),
             part_bytes: PART_BYTES.max(size.div_ceil(PARTS_MAX)) as usize,
             buffer: PutPayloadMut::new(),
             multipart: None,

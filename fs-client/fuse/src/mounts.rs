@@ -84,6 +84,12 @@ impl MountEntry {
         }
         parse_source(self.source.to_str()?)
     }
+
+    /// True for one of our mounts that was made with this configuration file.
+    pub fn is_of(&self, config: &Path) -> bool {
+        let own = self.origin().and_then(|(_, own)| own.canonicalize().ok());
+        own.is_some() && own == config.canonicalize().ok()
+    }
 }
 
 /// A mount's source in the mount table and in fstab.
@@ -124,7 +130,11 @@ pub fn ours_at(point: &Path) -> anyhow::Result<MountEntry> {
 
 /// Our mount that holds a path: the one with the longest mount point.
 pub fn holding(path: &Path) -> anyhow::Result<Option<MountEntry>> {
-    let path = absolute(path);
+    holding_resolved(&absolute(path))
+}
+
+/// As [`holding`], for an absolute path in which no link is to be followed.
+pub fn holding_resolved(path: &Path) -> anyhow::Result<Option<MountEntry>> {
     let table = table()?;
     let held = table.into_iter().filter(|entry| path.starts_with(&entry.point));
     Ok(held.max_by_key(|entry| entry.point.as_os_str().len()).filter(|entry| entry.fs_type == FS_TYPE))
@@ -236,9 +246,9 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(folder)?.next().is_none())
 }
 
-/// The path of something inside a mount, as the volume names it (`/eu/photos`).
+/// The path of something inside a mount, as the volume names it (`/eu/photos`). `path` is absolute, and no link
+/// in it is followed.
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
-    let path = absolute(path);
     let top = match entry.is_partial.then(|| entry.ask(Control::Top, TOP_TIMEOUT)) {
         None => "/".into(),
         Some(Ok(top)) => PathBuf::from(OsString::from_vec(top)),

@@ -28,6 +28,16 @@ fn split(path: &Bytes) -> (Bytes, Bytes) {
 }
 
 impl FileCopy {
+    /// Forgets a file in the target that only looks current in its listing.
+    pub async fn without_other_version(mut self) -> FileCopy {
+        if let Some((into, old)) = self.current().filter(|_| self.entry.kind == Kind::File)
+            && !into.is_of_version(old, &self.entry).await
+        {
+            self.old = None;
+        }
+        self
+    }
+
     /// Counts the file if its listings show that there is nothing to do.
     pub fn is_settled(&self, state: &State) -> bool {
         let kind = self.entry.kind;

@@ -16,6 +16,7 @@ use crate::tree::{Dir, Entry, Kind, TEMPORARY_PREFIX, descend};
 
 const DIRECTORIES_AT_ONCE: usize = 256;
 const REMOVALS_AT_ONCE: usize = 256;
+const VERSIONS_AT_ONCE: usize = 64;
 /// A listing with fewer entries does not count against [`State::listings`].
 const SMALL_LISTING: usize = 1024;
 const PATH_BYTES_MAX: usize = 4096;
@@ -87,6 +88,15 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
     if state.report.lock().failed > 0 && !surpluses.is_empty() {
         return state.progress.warn("--delete was not applied, because some paths have failed");
     }
+    let admitted = |surplus: &Surplus| {
+        let admits =
+            |entry: &&Entry| state.options.filter.admits(&join(&surplus.path, &entry.name), entry.is_directory());
+        surplus.entries.iter().filter(admits).count()
+    };
+    let count: usize = surpluses.iter().map(admitted).sum();
+    if count > 0 && !state.options.dry_run {
+        state.progress.step(format_args!("deleting {count} names that the source lacks, with all below them"));
+    }
     let remove = |surplus: Surplus| async move { _ = state.check(&surplus.path.clone(), surplus.remove(state).await) };
     stream::iter(surpluses).for_each_concurrent(DIRECTORIES_AT_ONCE, remove).await;
 }
@@ -105,19 +115,25 @@ impl Job {
         // In a bucket, a name can be an object and a prefix at once.
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
-        let (mut below, mut work) = (Vec::new(), Vec::new());
-        for entry in self.choose(state, entries) {
+        let pair = |entry: Entry| {
             let (path, mut take) =
                 (join(&self.path, &entry.name), |is_directory| old.remove(&(entry.name.clone(), is_directory)));
             let (old, obstacle) =
                 (take(entry.is_directory()), state.is_posix.then(|| take(!entry.is_directory())).flatten());
             let item = FileCopy { from: from.clone(), entry, into: into.clone(), path, old };
+            async move { (item.without_other_version().await, obstacle) }
+        };
+        let mut items = stream::iter(self.choose(state, entries)).map(pair).buffered(VERSIONS_AT_ONCE).boxed();
+        let (mut below, mut work) = (Vec::new(), Vec::new());
+        while let Some((item, obstacle)) = items.next().await {
+            state.check_running()?;
             match item.entry.is_directory() {
                 true if item.old.is_some() => below.push(Job::below(item, false)),
                 false if item.is_settled(state) => {}
                 _ => work.push((item, obstacle.map(Box::new))),
             }
         }
+        drop(items);
         state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
         let mut has_changed = self.work_on(state, work, &mut below).await?;
         let Some(into) = into else { return Ok((below, None)) };
@@ -268,6 +284,14 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
             state.check_running()?;
             if path.len() > PATH_BYTES_MAX {
                 return Err(rustix::io::Errno::NAMETOOLONG.into());
+            }
+            // Neither can be removed, so emptying it would only do harm.
+            if state.mount_points.contains(&path) {
+                return Err(io::Error::other("this is a mount point, so its files stay: unmount it, or use --exclude"));
+            }
+            if entry.is_subvolume_root() {
+                let problem = "this is a subvolume, so its files stay: use `globalfs subvolume delete`, or --exclude";
+                return Err(io::Error::other(problem));
             }
             if entry.kind == Kind::Directory {
                 let inner = dir.enter(&entry).await?;

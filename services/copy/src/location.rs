@@ -1,12 +1,13 @@
 //! The two ends of a copy.
 
 use std::ffi::OsStr;
+use std::fmt;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
-use std::{fmt, io};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::paths;
 
 /// A file or a directory, which need not exist.
 #[derive(Clone, Debug)]
@@ -46,15 +47,15 @@ impl Location {
             }
             (Root::Bucket(format!("{scheme}://{bucket}")), key.into())
         } else {
-            let real = std::path::absolute(text).and_then(|path| resolve(&path));
-            (Root::Local, real.or_kind_with(ErrorKind::InvalidInput, || format!("{shown:?}"))?)
+            let real =
+                paths::resolve(text.as_ref(), true).or_kind_with(ErrorKind::InvalidInput, || format!("{shown:?}"))?;
+            (Root::Local, real.as_os_str().as_bytes().into())
         };
-        let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
-        let names: Vec<_> = names.map(Bytes::copy_from_slice).collect();
+        let names = names_of(&path);
         if names.iter().any(|name| name == "..") {
             return Err(invalid("write the path without `..`"));
         }
-        Ok(Location { root, names, is_directory: bytes.ends_with(b"/"), shown })
+        Ok(Location { root, names, is_directory: paths::names_directory(text), shown })
     }
 
     /// True for `globalfs:/PATH`.
@@ -69,21 +70,30 @@ impl Location {
         self.root == Root::Local
     }
 
-    /// True also if they are the same. A directory does not contain its snapshots.
+    /// True also if they are the same.
     pub(crate) fn contains(&self, other: &Location) -> bool {
-        let rest = other.names.strip_prefix(&self.names[..]).filter(|_| self.root == other.root);
-        rest.is_some_and(|rest| !self.is_in_volume() || rest.iter().all(|name| name != ".snapshots"))
+        match &self.root {
+            root if *root != other.root => false,
+            Root::Volume => way_in_volume(&self.names, &other.names).is_some(),
+            _ => other.names.starts_with(&self.names),
+        }
+    }
+
+    /// The absolute path of a local one.
+    pub(crate) fn local_path(&self) -> Option<PathBuf> {
+        self.is_local().then(|| Path::new("/").join(OsStr::from_bytes(&self.names.join(&b'/'))))
     }
 }
 
-/// Follows the links in as much of a path as exists.
-fn resolve(path: &Path) -> io::Result<Vec<u8>> {
-    match (path.canonicalize(), path.parent().zip(path.file_name())) {
-        (Err(error), Some((parent, name))) if error.kind() == io::ErrorKind::NotFound => {
-            Ok([&resolve(parent)?, name.as_bytes()].join(&b'/'))
-        }
-        (real, _) => Ok(real?.as_os_str().as_bytes().into()),
-    }
+/// The names of a path.
+pub(crate) fn names_of(path: &[u8]) -> Vec<Bytes> {
+    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    names.map(Bytes::copy_from_slice).collect()
+}
+
+/// The names that lead from a directory of the volume to a path. A directory does not contain its snapshots.
+pub(crate) fn way_in_volume<'a>(from: &[Bytes], to: &'a [Bytes]) -> Option<&'a [Bytes]> {
+    to.strip_prefix(from).filter(|rest| rest.iter().all(|name| name != ".snapshots"))
 }
 
 impl fmt::Display for Location {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::progress::Progress;
@@ -14,47 +13,27 @@ use fs_client::connect::{self, client_failure};
 use fs_client::{Client, ConnectOptions};
 
 use crate::file::FileCopy;
+use crate::guard;
 use crate::job::{Job, Place, copy_tree};
 use crate::location::{Location, Root};
-use crate::state::{Options, Report, State};
-use crate::tree::{Dir, Entry, Owner, bucket, local, volume};
+use crate::plan::{Plan, invalid};
+use crate::state::{Report, State};
+use crate::tree::{Dir, Entry, Kind, Owner, bucket, local, volume};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The time that the files under way get to clean up after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to copy where.
-pub struct Plan {
-    /// A file, or a directory whose entries are copied.
-    pub source: Location,
-    /// Created if it is missing.
-    pub target: Location,
-    /// Needed if either is in the volume. Its buckets are protected in any case.
-    pub cluster: Option<Cluster>,
-    /// This machine's region; needed as the cluster is, unless that has only one.
-    pub region: Option<String>,
-    /// The name of the client certificate; by default the region's.
-    pub identity: Option<String>,
-    /// How to reach foreign buckets. Its URL is ignored.
-    pub buckets: BucketConfig,
-    /// How to copy.
-    pub options: Options,
-}
-
 /// Copies until all is done or a signal arrives. Failures of single paths are in the report.
 pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
-    plan.check()?;
+    let mount_points = guard::check(plan, progress)?;
     let runtime = process::parallel_runtime()?;
     let done = runtime.block_on(async {
-        let Some(client) = plan.connect().await? else { return plan.copy(None, progress).await };
-        connect::finish(&client, plan.copy(Some(&client), progress).await).await
+        let Some(client) = plan.connect().await? else { return plan.copy(None, mount_points, progress).await };
+        connect::finish(&client, plan.copy(Some(&client), mount_points, progress).await).await
     });
     runtime.shutdown_timeout(STOP_TIMEOUT);
     done
-}
-
-fn invalid(problem: String) -> Failure {
-    Failure::new(ErrorKind::InvalidInput, problem)
 }
 
 fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
@@ -65,30 +44,6 @@ fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
 }
 
 impl Plan {
-    fn check(&self) -> Result {
-        let Plan { source, target, .. } = self;
-        if source.contains(target) {
-            return Err(invalid(format!(
-                "{target} is inside {source}, or is the same: choose a target outside the source"
-            )));
-        }
-        if self.options.delete && target.contains(source) {
-            return Err(invalid(format!("--delete would delete the source, because {source} is inside {target}")));
-        }
-        for region in self.cluster.iter().flat_map(|cluster| &cluster.regions) {
-            let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else { continue };
-            let touches = |end: &Location, goes_below| own.contains(end) || (goes_below && end.contains(&own));
-            if touches(source, true) || touches(target, self.options.delete) {
-                let name = &region.name;
-                return Err(invalid(format!(
-                    "the copy would touch {own}, where region {name} keeps its blobs: choose other paths, and name the \
-                     cluster's files as globalfs:/PATH"
-                )));
-            }
-        }
-        Ok(())
-    }
-
     async fn connect(&self) -> Result<Option<Client>> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.source.is_in_volume() || self.target.is_in_volume())
         else {
@@ -129,12 +84,18 @@ impl Plan {
         }
     }
 
-    async fn copy(&self, client: Option<&Client>, progress: &Progress) -> Result<Report> {
+    async fn copy(&self, client: Option<&Client>, mount_points: Vec<Bytes>, progress: &Progress) -> Result<Report> {
         let (root, names) = self.open(&self.source, client).await?;
         let (source, []) = follow(root, names).await.map_err(at(&self.source))? else {
             return Err(invalid(format!("{} does not exist: check the path", self.source)));
         };
         let file = source.entry.clone().filter(|entry| !entry.is_directory());
+        if self.source.is_directory && file.as_ref().is_some_and(|entry| entry.kind == Kind::Symlink) {
+            return Err(invalid(format!(
+                "{} is a symbolic link that copy does not follow: name the directory that it points to",
+                self.source
+            )));
+        }
         let (root, names) = self.open(&self.target, client).await?;
         let (mut found, mut missing) = follow(root, names).await.map_err(at(&self.target))?;
         // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
@@ -145,8 +106,11 @@ impl Plan {
         }
         let owner = source.entry.as_ref().and_then(|entry| entry.owner).filter(|_| file.is_none());
         let (target, top) = self.make_directories(found, missing, owner).await.map_err(at(&self.target))?.unzip();
+        if let Some(top) = top.as_ref().filter(|_| file.is_none() && missing.is_empty()) {
+            self.confirm_emptying(&source, top, progress).await?;
+        }
         let is_posix = !matches!(self.target.root, Root::Bucket(_));
-        let state = Arc::new(State::new(self.options.clone(), progress, top, is_posix));
+        let state = Arc::new(State::new(self.options.clone(), progress, top, is_posix, mount_points));
         let work = async {
             match file {
                 None => {
@@ -162,6 +126,19 @@ impl Plan {
             }
         };
         watch(&state, work).await
+    }
+
+    /// An empty source is more often a disk that is not mounted than a wish.
+    async fn confirm_emptying(&self, source: &Place, target: &Dir, progress: &Progress) -> Result {
+        if !self.options.delete || self.options.dry_run {
+            return Ok(());
+        }
+        // If a listing fails, the copy reports that and deletes nothing.
+        let is_empty = async { source.open().await?.list().await }.await.is_ok_and(|entries| entries.is_empty());
+        let empties = is_empty && target.list().await.is_ok_and(|entries| !entries.is_empty());
+        progress
+            .confirm(empties.then(|| format!("{} is empty, so --delete empties {}", self.source, self.target)))
+            .await
     }
 
     /// Returns the last directory, unless a dry run would have to create it.
@@ -201,7 +178,7 @@ async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])>
 
 async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
     let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
-    let file = FileCopy { from, entry, into: state.top.clone(), path, old };
+    let file = FileCopy { from, entry, into: state.top.clone(), path, old }.without_other_version().await;
     if state.options.filter.admits(&file.entry.name, false) && !file.is_settled(state) {
         state.expect_bytes(file.bytes_to_copy());
         file.run(state).await?;

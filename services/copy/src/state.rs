@@ -99,6 +99,8 @@ pub(crate) struct State {
     pub top: Option<Dir>,
     /// The target has links, modes and directories.
     pub is_posix: bool,
+    /// Those below the target, from its top.
+    pub mount_points: Vec<Bytes>,
     pub listings: Semaphore,
     /// Where the files with several names were first copied to.
     pub linked: Mutex<HashMap<Identity, Arc<OnceCell<Bytes>>>>,
@@ -116,7 +118,13 @@ impl Options {
 }
 
 impl State {
-    pub fn new(options: Options, progress: &Progress, top: Option<Dir>, is_posix: bool) -> State {
+    pub fn new(
+        options: Options,
+        progress: &Progress,
+        top: Option<Dir>,
+        is_posix: bool,
+        mount_points: Vec<Bytes>,
+    ) -> State {
         State {
             memory: Arc::new(Semaphore::new(options.files_kib() as usize)),
             options,
@@ -125,6 +133,7 @@ impl State {
             report: Mutex::default(),
             top,
             is_posix,
+            mount_points,
             listings: Semaphore::new(LISTINGS_MAX),
             linked: Mutex::default(),
             found_bytes: AtomicU64::new(0),

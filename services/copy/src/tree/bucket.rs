@@ -13,6 +13,10 @@ use super::{Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, Reader, W
 
 const READS_AT_ONCE: usize = 6;
 const ZEROS_BYTES: u64 = 1 << 20;
+/// The item of an object's metadata in which rclone keeps the modification time too.
+const TIME: &str = "mtime";
+/// The item that tells which version of its source an object has. Azure allows no hyphen here.
+const VERSION: &str = "sourceversion";
 
 struct Prefix {
     bucket: ForeignBucket,
@@ -41,6 +45,16 @@ fn file(object: ForeignObject) -> Entry {
 
 fn folder(name: impl Into<Bytes>) -> Entry {
     Entry { name: name.into(), ..Entry::default() }
+}
+
+fn time_of(original: &Entry) -> String {
+    format!("{}.{:09}", original.modified / NS_PER_SECOND, (original.modified % NS_PER_SECOND).abs())
+}
+
+/// Unlike the modification time, no program can set it. It is the same in all snapshots that have the file unchanged.
+fn version_of(original: &Entry) -> String {
+    let etag = original.etag.as_deref().unwrap_or_default().chars().filter(char::is_ascii_alphanumeric);
+    original.changed.to_string() + &String::from_iter(etag)
 }
 
 #[async_trait]
@@ -74,9 +88,8 @@ impl Directory for Prefix {
     }
 
     async fn create(&self, name: &Bytes, original: &Entry, _: Xattrs) -> Result<Box<dyn Writer>> {
-        // Where and how rclone keeps it.
-        let time = format!("{}.{:09}", original.modified / NS_PER_SECOND, (original.modified % NS_PER_SECOND).abs());
-        let upload = self.bucket.upload(&self.key(name)?, original.size, ("mtime", time))?;
+        let metadata = vec![(TIME, time_of(original)), (VERSION, version_of(original))];
+        let upload = self.bucket.upload(&self.key(name)?, original.size, metadata)?;
         Ok(Box::new(NewObject { upload, len: 0, size: original.size }))
     }
 
@@ -87,6 +100,14 @@ impl Directory for Prefix {
     /// An object has the time of its upload.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
         copy.modified > original.changed
+    }
+
+    /// A later upload may be of an older snapshot, or of another file that had the name. In doubt, the file is copied.
+    async fn is_of_version(&self, copy: &Entry, original: &Entry) -> bool {
+        let Ok(key) = self.key(&copy.name) else { return false };
+        let Ok([time, version]) = self.bucket.metadata(&key, [TIME, VERSION]).await else { return false };
+        // Earlier releases recorded only the time.
+        time == Some(time_of(original)) && version.is_none_or(|version| version == version_of(original))
     }
 }
 

@@ -63,6 +63,10 @@ impl Entry {
     pub fn is_directory(&self) -> bool {
         self.kind == Kind::Directory
     }
+
+    pub fn is_subvolume_root(&self) -> bool {
+        self.attr.as_ref().is_some_and(|attr| attr.is_subvolume_root())
+    }
 }
 
 /// A file that is open for reading.
@@ -92,6 +96,11 @@ pub trait Directory: Any + Send + Sync {
     /// True if the times say that `copy`, which is here, was made from the present `original`.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
         copy.modified == original.modified
+    }
+
+    /// Confirms [`Directory::is_as_new`] where a listing tells too little.
+    async fn is_of_version(&self, _copy: &Entry, _original: &Entry) -> bool {
+        true
     }
 
     /// False if [`Directory::set_attributes`] would change the owner or the mode.

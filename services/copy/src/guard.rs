@@ -1,0 +1,103 @@
+//! Refuses a copy that would write into its source, delete it, or touch the cluster's buckets.
+//!
+//! A directory of the volume has many names: `globalfs:/PATH`, and one in each mount. The two ends are therefore also
+//! compared by the parts of volumes that they show.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use cluster::error::Result;
+use cluster::progress::Progress;
+use fs_client::connect::topology;
+use fs_fuse::mounts::{self, MountEntry};
+
+use crate::location::{Location, names_of, way_in_volume};
+use crate::plan::{Plan, invalid};
+
+/// A directory of a volume that shows at or below one end of the copy.
+struct View {
+    /// From the end's top.
+    way: Vec<Bytes>,
+    /// The configuration file, which stands for the volume.
+    volume: PathBuf,
+    /// From the volume's root.
+    names: Vec<Bytes>,
+}
+
+/// Returns the mount points below the target, as paths from its top.
+pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
+    let Plan { source, target, options, .. } = plan;
+    // A container may lack /proc.
+    let table = mounts::table().unwrap_or_default();
+    let (of_source, of_target) = (views(plan, source, &table), views(plan, target, &table));
+    if source.contains(target) || reaches(plan, &of_source, &of_target) {
+        return Err(invalid(format!(
+            "{target} is inside {source}, or is the same: choose a target outside the source"
+        )));
+    }
+    if options.delete && target.contains(source) {
+        return Err(invalid(format!("--delete would delete the source, because {source} is inside {target}")));
+    }
+    if options.delete && reaches(plan, &of_target, &of_source) {
+        return Err(invalid(format!(
+            "--delete would delete the source, because a mount shows {source} inside {target}: choose another target"
+        )));
+    }
+    check_buckets(plan, progress)?;
+    Ok(mounts_below(target, &table).map(|(way, _)| way.join(&b'/').into()).collect())
+}
+
+fn check_buckets(Plan { source, target, options, cluster, .. }: &Plan, progress: &Progress) -> Result {
+    let Some(cluster) = cluster else { return Ok(()) };
+    for region in &cluster.regions {
+        let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else { continue };
+        let touches = |end: &Location, goes_below| own.contains(end) || (goes_below && end.contains(&own));
+        if touches(source, true) || touches(target, options.delete) {
+            let name = &region.name;
+            return Err(invalid(format!(
+                "the copy would touch {own}, where region {name} keeps its blobs: choose other paths, and name the \
+                 cluster's files as globalfs:/PATH"
+            )));
+        }
+    }
+    if cluster.is_topology_unknown && options.delete && !target.is_in_volume() {
+        progress.warn(format!("--delete spares only the buckets that are known: {}", topology::unknown(cluster)));
+    }
+    Ok(())
+}
+
+/// True if a walk of one end that obeys the filter comes to the top of the other.
+fn reaches(plan: &Plan, walked: &[View], other: &[View]) -> bool {
+    let Some(top) = other.iter().find(|view| view.way.is_empty()) else { return false };
+    walked.iter().filter(|view| view.volume == top.volume).any(|view| {
+        way_in_volume(&view.names, &top.names).is_some_and(|rest| {
+            let way = [&view.way[..], rest].concat();
+            (1..=way.len()).all(|len| plan.options.filter.admits(&way[..len].join(&b'/'), true))
+        })
+    })
+}
+
+fn views(plan: &Plan, end: &Location, table: &[MountEntry]) -> Vec<View> {
+    let Some(top) = end.local_path() else {
+        let cluster = plan.cluster.as_ref().filter(|_| end.is_in_volume());
+        let volume = cluster.and_then(|cluster| cluster.file.canonicalize().ok());
+        return Vec::from_iter(volume.map(|volume| View { way: Vec::new(), volume, names: end.names.clone() }));
+    };
+    // A mount that cannot tell what it shows is dead, and the copy fails there.
+    let view = |way, mount: &MountEntry, path: &Path| {
+        let volume = mount.origin()?.1.canonicalize().ok()?;
+        Some(View { way, volume, names: names_of(mounts::volume_path(mount, path).ok()?.as_bytes()) })
+    };
+    let own = mounts::holding_resolved(&top).ok().flatten().and_then(|mount| view(Vec::new(), &mount, &top));
+    own.into_iter().chain(mounts_below(end, table).filter_map(|(way, mount)| view(way, mount, &mount.point))).collect()
+}
+
+/// Each with the names that lead to it.
+fn mounts_below<'a>(end: &Location, table: &'a [MountEntry]) -> impl Iterator<Item = (Vec<Bytes>, &'a MountEntry)> {
+    let top = end.local_path();
+    table.iter().filter_map(move |mount| {
+        let way = names_of(mount.point.strip_prefix(top.as_ref()?).ok()?.as_os_str().as_bytes());
+        (!way.is_empty()).then_some((way, mount))
+    })
+}
