@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use admin::history::clone::{self, Plan, Report};
+use admin::history::clone::{self, Existing, Plan, Report};
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::bookmark::parse_time;
@@ -14,7 +14,7 @@ use super::history::Common;
 use super::subvolume::run_at;
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::progress::on_terminal;
+use crate::progress::Consent;
 use crate::target::Target;
 
 /// Command-line arguments of `clone`.
@@ -24,8 +24,8 @@ use crate::target::Target;
   globalfs clone /mnt/globalfs/eu/app /mnt/globalfs/eu/app-v1 --from v1
   globalfs clone /mnt/globalfs/eu/team /mnt/globalfs/eu/team --subvolume --replace      convert a directory
 
-The copy shares its contents with the source, and appears at once when it is complete. It is made from a snapshot, so \
-the command switches history on. After an interruption, run it again.")]
+The copy shares its contents with the source, and appears when it is complete. It is made from a snapshot, so the \
+command switches history on. What it replaces stays in a snapshot for a day. After an interruption, run it again.")]
 pub struct CloneArgs {
     /// A file or directory in a mount, or with --config a path in the volume
     source: PathBuf,
@@ -44,8 +44,9 @@ pub struct CloneArgs {
   globalfs restore /mnt/globalfs/eu/app --at 2027-01-05T11:59:00Z      undo a removal
   globalfs restore /mnt/globalfs/eu/app/src --from v1 --replace
 
-The path gets a copy of what it had then, with new inode numbers. What it replaces stays in the history window. After \
-an interruption, run the command again. Exit code 9 if the path exists and --replace is not given.
+The path gets a copy of what it had then, with new inode numbers. What it replaces stays in a snapshot for a day. \
+Subvolumes keep their encryption, quotas, tenants and mounts, and data policies stay. After an interruption, run the \
+command again. Exit code 9 if the path exists and --replace is not given.
 
 To replace a lost cluster, see `globalfs backup restore`.")]
 pub struct RestoreArgs {
@@ -66,6 +67,8 @@ struct Options {
     /// Replace what is at the copy's path
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     common: Common,
 }
@@ -94,10 +97,11 @@ fn copy(
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
-    let plan = Plan { source: &from.path, state, target: &to.path, replaces: options.replace, as_subvolume };
+    let existing = if options.replace { Existing::Replace } else { Existing::Refuse };
+    let plan = Plan { source: &from.path_as_meant(), state, target: &to.path_as_meant(), existing, as_subvolume };
     run_at(globals, &options.common, target, async |client, cluster, _| {
-        let report = clone::run(client, cluster, &plan, &on_terminal(!options.common.json)).await?;
-        let Report { files, directories, bytes } = report;
+        let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;
+        let Report { files, directories, bytes, .. } = report;
         Ok((json!(report), format!("{verb} {files} files in {directories} directories, {}\n", HumanBytes(bytes))))
     })
 }

@@ -1,13 +1,12 @@
 //! `globalfs history`.
 
-use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use admin::history::{self, Report};
 use clap::{Args, Subcommand};
 use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::error::{Failure, Result};
 use cluster::process;
 use cluster::units::TimeSpan;
 use fs_client::connect::ClientOptions;
@@ -18,6 +17,7 @@ use serde_json::json;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
+use crate::progress::Consent;
 use crate::target::Target;
 use crate::tool;
 
@@ -54,28 +54,30 @@ enum Action {
   globalfs history on /mnt/globalfs
   globalfs --config cluster.toml history on / --window 6h
 
-All that is overwritten or deleted stays in the nodes and buckets for the length of the window.")]
+All that is overwritten or deleted stays in the nodes and buckets for the length of the window. That is the \
+whole volume's, whichever path is given. On a terminal the command asks before it shortens the window.")]
     On {
         /// A path in a mount, or with --config a path in the volume
         #[arg(default_value = "/")]
         path: PathBuf,
-        /// For how long each second is kept, from 1m to 90d
-        #[arg(long, value_name = "TIME", default_value = "1d")]
-        window: TimeSpan,
+        /// For how long each second is kept, from 1m to 90d [default: 1d, or the present window if that is longer]
+        #[arg(long, value_name = "TIME")]
+        window: Option<TimeSpan>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Stop keeping the past of the whole volume, and free its space
     #[command(after_help = "Examples:
   globalfs history off /mnt/globalfs
 
 This deletes the past of all directories, whichever path is given. On a terminal it asks first. Snapshots, their \
-schedule and the backup must be deleted before.")]
+schedule and the backup must be deleted before; those that --replace has taken go with it.")]
     Off {
         /// A path in a mount, or with --config a path in the volume
         #[arg(default_value = "/")]
         path: PathBuf,
-        /// Do not ask on a terminal
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Show the window, and the space that the past takes
     #[command(after_help = "Examples:
@@ -123,13 +125,12 @@ pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
     let (Action::On { path, .. } | Action::Off { path, .. } | Action::Status { path }) = &args.action;
     let target = Target::find(globals, path)?;
     fs_client::connect::refuse_tenant(&target.cluster)?;
-    if matches!(args.action, Action::Off { yes: false, .. }) {
-        confirm_off(&target.cluster)?;
-    }
     args.common.with_target(&target, async |client, cluster| {
-        match args.action {
-            Action::On { window, .. } => history::switch_on(client, cluster, window.0).await?,
-            Action::Off { .. } => history::switch_off(client).await?,
+        match &args.action {
+            Action::On { window, consent, .. } => {
+                history::switch_on(client, cluster, window.map(|span| span.0), &consent.progress(false)).await?
+            }
+            Action::Off { consent, .. } => history::switch_off(client, cluster, &consent.progress(false)).await?,
             Action::Status { .. } => {}
         }
         let report = history::status(client, cluster).await?;
@@ -142,20 +143,6 @@ pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
         }
         Ok(())
     })
-}
-
-/// Asks only where somebody can read the question and answer it: scripts have never needed `--yes`.
-fn confirm_off(cluster: &Cluster) -> Result {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
-    }
-    let mut answer = String::new();
-    write!(io::stderr(), "Delete the history of the whole volume {}, in all directories? [y/N] ", cluster.name)?;
-    io::stdin().read_line(&mut answer)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),
-    }
 }
 
 fn show(report: &Report, with_groups: bool) {

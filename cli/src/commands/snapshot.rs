@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use admin::history::changes;
-use admin::history::snapshots::{self, Listed, Plan};
+use admin::history::snapshots::{self, Listed, Plan, ScheduleChange};
 use clap::{Args, Subcommand};
 use cluster::error::Result;
 use cluster::units::TimeSpan;
 use fs_client::bookmark::parse_time;
-use metadata::wire::history::{Bookmark, Schedule};
+use metadata::wire::history::Bookmark;
 use serde_json::json;
 
 use super::history::{Common, commit_mount, describe_schedule};
@@ -17,7 +17,7 @@ use super::watch;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
-use crate::progress::on_terminal;
+use crate::progress::{Consent, on_terminal};
 use crate::target::Target;
 
 /// Command-line arguments.
@@ -90,16 +90,20 @@ The first snapshot switches history on. Exit code 9 if the name is taken.")]
     /// Show or change which snapshots the cluster takes by itself
     #[command(after_help = "Examples:
   globalfs snapshot schedule /mnt/globalfs --keep hourly=24,daily=30,weekly=8
-  globalfs snapshot schedule /mnt/globalfs --off      the existing snapshots stay")]
+  globalfs snapshot schedule /mnt/globalfs --off      the existing snapshots stay
+
+The schedule is the whole volume's, whichever path is given. On a terminal the command asks before it reduces it.")]
     Schedule {
         /// A path in a mount, or with --config a path in the volume
         path: PathBuf,
-        /// How many hourly, daily and weekly snapshots to keep
+        /// How many hourly, daily and weekly snapshots to keep; a period that is not named stays, and 0 ends it
         #[arg(long, value_name = "PERIOD=N,...", value_parser = snapshots::parse_schedule)]
-        keep: Option<Schedule>,
+        keep: Option<ScheduleChange>,
         /// Take no more snapshots
         #[arg(long, conflicts_with = "keep")]
         off: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -147,9 +151,9 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                 snapshots::delete(client, name).await?;
                 (json!({ "schema": 1, "name": name }), format!("deleted snapshot {name}\n"))
             }
-            Action::Schedule { keep, off, .. } => {
-                if let Some(schedule) = keep.or(off.then(Schedule::default)) {
-                    snapshots::schedule(client, cluster, schedule, &progress).await?;
+            Action::Schedule { keep, off, consent, .. } => {
+                if let Some(schedule) = keep.or(off.then_some([Some(0); 3])) {
+                    snapshots::schedule(client, cluster, schedule, &consent.progress(false)).await?;
                 }
                 let report = admin::history::status(client, cluster).await?;
                 (json!({ "schema": 1, "schedule": report.schedule }), describe_schedule(&report) + "\n")

@@ -20,7 +20,7 @@ use super::history::{Common, commit_mount};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
-use crate::progress::on_terminal;
+use crate::progress::Consent;
 use crate::target::Target;
 
 /// The mount may have seen a region that is now cut off, and that the command does not need.
@@ -81,13 +81,15 @@ Running mounts follow within 30 s. `globalfs key` rotates the master key.")]
     #[command(after_help = "Examples:
   globalfs subvolume delete /mnt/globalfs/eu/team --recursive
 
-Exit code 9 if it is not empty and --recursive is not given.")]
+It says what goes, and on a terminal asks first. Exit code 9 if it is not empty and --recursive is not given.")]
     Delete {
         /// Its root, in a mount or with --config in the volume
         path: PathBuf,
         /// Delete its files too
         #[arg(long)]
         recursive: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -113,6 +115,8 @@ impl Limits {
 pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
     let (Action::Create { path, .. } | Action::List { path } | Action::Rekey { path } | Action::Delete { path, .. }) =
         &args.action;
+    // As for rmdir(2), `link/` does not stand for the directory that is to go.
+    let path = if matches!(args.action, Action::Delete { .. }) { path.components().as_path() } else { path };
     run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
         Action::Rekey { .. } => {
             super::tenant::confirmed(&keys::rekey(client, cluster, path).await?)?;
@@ -136,8 +140,8 @@ pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
             }
             Ok((json!({ "subvolumes": all, "unreachable_groups": silent }), table(&all)))
         }
-        Action::Delete { recursive, .. } => {
-            subvolume::delete(client, path, *recursive, &on_terminal(!args.common.json)).await?;
+        Action::Delete { recursive, consent, .. } => {
+            subvolume::delete(client, path, *recursive, &consent.progress(!args.common.json)).await?;
             Ok((json!({ "path": path }), format!("deleted subvolume {}\n", plain(path))))
         }
     })
@@ -165,7 +169,7 @@ pub fn run_as_anybody_at(
     work: impl AsyncFnOnce(&Client, &Cluster, &str) -> Result<(Value, String)>,
 ) -> Result<Exit> {
     let target = Target::find(globals, path)?;
-    let mount = fs_fuse::mounts::holding(path)?.map(|entry| entry.point);
+    let mount = target.mount.clone();
     let token = mount.as_deref().map(commit_mount).transpose()?.flatten();
     common.with_target(&target, async |client, cluster| {
         let is_caught_up = match &token {

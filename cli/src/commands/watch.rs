@@ -53,6 +53,9 @@ pub fn run(globals: &Globals, args: &WatchArgs) -> Result<Exit> {
     process::runtime()?.block_on(tool::with_any_client(&target.cluster, &options, async |client| {
         let mut signals = process::signals()?;
         target.await_seen(client).await;
+        if let Ok(found) = client.stat(&target.path).await {
+            admin::history::clone::check_slash(&target.path_as_meant(), &found)?;
+        }
         // Printing a batch and saving its cursor do not yield, so no signal comes between them.
         tokio::select! {
             ended = follow(client, &target.path, cursor, args) => ended,

@@ -47,7 +47,9 @@ fn history_off_asks_only_on_a_terminal() {
         ]);
         script.current_dir(cluster.mount("us")).stdin(fs::File::open(input).unwrap());
         let output = run(script, PATIENCE);
-        (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).contains("whole volume"))
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.contains("whole volume"), "{said}");
+        (output.status.code().unwrap(), said.contains("[y/N]"))
     };
     for (options, typed, code, asks) in
         [("", "\n", 130, true), ("", "no\n", 130, true), ("", "y\n", 0, true), ("--yes", "", 0, false)]

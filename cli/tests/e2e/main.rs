@@ -14,6 +14,7 @@ mod copies;
 mod crash;
 mod cut;
 mod damage;
+mod destroying;
 mod failover;
 mod fsck;
 mod help;

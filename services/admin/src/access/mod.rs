@@ -15,6 +15,7 @@ use futures::future::join_all;
 use metadata::wire::access::{Access, AccessChange, Secret};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::subvolume::Label;
 use multicast::levels::ACCESS_LEVEL;
 use partition_replica::NodeStatus;
 use tokio::time::{sleep, timeout};
@@ -31,6 +32,11 @@ pub(crate) async fn read(client: &Client) -> Result<Access> {
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     Ok(client.access(0).await.map_err(client_failure)?.unwrap_or_default())
+}
+
+/// The names of the tenants that have a right in a subvolume.
+pub(crate) fn tenants_of(access: &Access, label: Label) -> impl Iterator<Item = &String> {
+    access.tenants.iter().filter(move |(_, tenant)| tenant.grant.may_read(label)).map(|(name, _)| name)
 }
 
 /// Edits the document by compare-and-swap. Returns the nodes and cache nodes that have not confirmed the result.

@@ -1,38 +1,45 @@
 //! Copies a tree from a past state without copying its contents: clones, and the undoing of changes.
 //!
-//! The copy is built in a hidden directory beside its target, and appears by one rename. That directory's name follows
+//! The copy is built in a hidden directory beside its target, the *workshop*, and appears by one rename. Only where
+//! directories of the target [stay](super::replaced) is it built [in place](super::in_place). The workshop's name follows
 //! from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two running
 //! commands apart.
 
-use std::time::Duration;
+mod checks;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
+use cluster::units::ByteSize;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
-use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
+use fs_client::{Attr, Bytes, Client, Errno, GroupId};
 use metadata::wire::history::Bookmark;
 use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::subvolume::Quota;
-use metadata::wire::types::{InodeId, NodeRef};
+use metadata::wire::types::NodeRef;
 use multicast::Moment;
 use serde::Serialize;
 
-use super::tree_copy::{Subvolumes, TreeCopy};
-use super::{of_group, snapshots};
+pub use self::checks::check_slash;
+use super::in_place::{self, Room};
+use super::past::Past;
+use super::replaced::{Replaced, Site, WORKSHOP_PREFIX};
+use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_workshop};
+use super::{of_group, snapshots, undo};
 use crate::subvolume::{self, remove_tree};
+use crate::tenant;
 
 /// The snapshot that holds the source expires after this time if the command is killed.
 const PIN_LIFETIME: Duration = Duration::from_secs(86_400);
 const LOCK_PAUSE: Duration = Duration::from_millis(500);
-/// The name of the copy inside the hidden directory.
-static COPY: Bytes = Bytes::from_static(b"copy");
 
-/// What to copy, and where to.
+/// What to copy, and where to. A path that ends in a slash means a directory.
 pub struct Plan<'a> {
     /// A path in the volume, as it was in that state.
     pub source: &'a str,
@@ -40,10 +47,21 @@ pub struct Plan<'a> {
     pub state: Option<Bookmark>,
     /// The path of the copy. Its directory must exist.
     pub target: &'a str,
-    /// An existing target is replaced.
-    pub replaces: bool,
+    /// What becomes of an existing target.
+    pub existing: Existing,
     /// The copy becomes a subvolume, even if its source is none.
     pub as_subvolume: bool,
+}
+
+/// What becomes of a target that exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    /// It makes the command fail.
+    Refuse,
+    /// It is replaced, and a snapshot keeps it for a day.
+    Replace,
+    /// It is replaced without a snapshot, because it is the caller's own leftover.
+    Discard,
 }
 
 /// What was copied.
@@ -55,6 +73,8 @@ pub struct Report {
     pub directories: u64,
     /// The files' sizes. Their blobs are shared with the source.
     pub bytes: u64,
+    /// The snapshot that has what was replaced.
+    pub undo_snapshot: Option<String>,
 }
 
 /// Makes the copy. Until it is complete, the target is unchanged.
@@ -64,7 +84,16 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         subvolume::obstacle(client, plan.target).await?.map_or(Ok(()), Err)?;
     }
     let hash = metadata::wire::footprint::key_dirent(dir.ino, &name).0;
-    let job = Job { client, plan, progress, dir: dir.node(), is_in_subvolume: dir.label().is_subvolume(), name, hash };
+    let job = Job {
+        client,
+        cluster,
+        plan,
+        progress,
+        dir: dir.node(),
+        is_in_subvolume: dir.label().is_subvolume(),
+        name,
+        hash,
+    };
     if !job.lock(Some(LockKind::Write)).await? {
         progress.notice(format!(
             "waiting for another command that writes {}; if that was killed, until its session has expired",
@@ -74,7 +103,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             tokio::time::sleep(LOCK_PAUSE).await;
         }
     }
-    let copied = job.run(cluster).await;
+    let copied = job.run().await;
     if !is_unavailable(&copied) {
         // Otherwise the end of the session releases it.
         let _ = job.lock(None).await;
@@ -85,6 +114,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
 /// One run of the command.
 struct Job<'a> {
     client: &'a Client,
+    cluster: &'a Cluster,
     plan: &'a Plan<'a>,
     progress: &'a Progress,
     /// The target's directory.
@@ -96,40 +126,41 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    async fn run(&self, cluster: &Cluster) -> Result<Report> {
-        let replaced = self.lookup(self.dir, &self.name).await?;
-        if replaced.is_some() && !self.plan.replaces {
+    async fn run(&self) -> Result<Report> {
+        let Job { client, plan, dir, .. } = *self;
+        let caught_up = client.fs().names().catch_up_with(dir, Instant::now()).await;
+        caught_up.map_err(|errno| self.failure(errno.into()))?;
+        let old = self.lookup(dir, &self.name).await?;
+        if old.is_some() && plan.existing == Existing::Refuse {
             // A run may have been killed after its rename. One that was killed earlier still needs its snapshot.
-            if let Some(workshop) = self.lookup(self.dir, &self.workshop()).await?
-                && self.lookup(workshop.node(), &COPY).await?.is_none()
+            if let Some(workshop) = self.lookup(dir, &self.workshop()).await?
+                && client.fs().names().list(workshop.node()).await.is_ok_and(|entries| entries.is_empty())
             {
                 self.clean_up().await;
             }
-            return Err(exists(self.plan.target));
+            return Err(exists(plan.target));
         }
-        let quota = match replaced.filter(Attr::is_subvolume_root) {
-            Some(root) => Some(self.client.shares(root.label()).await.map_err(client_failure)?.ledger.quota),
-            None => None,
-        };
-        let moment = match &self.plan.state {
-            Some(Bookmark::Snapshot(name)) => moment_of(self.client, name).await?,
-            Some(Bookmark::Second(second)) => self.pin(cluster, Some(*second)).await?,
+        let moment = match &plan.state {
+            Some(Bookmark::Snapshot(name)) => moment_of(client, name).await?,
+            Some(Bookmark::Second(second)) => self.pin(Some(*second)).await?,
             None => {
                 // A wrong path must not switch history on.
-                self.client.stat(self.plan.source).await.map_err(|error| path_failure(self.plan.source, error))?;
-                self.pin(cluster, None).await?
+                client.stat(plan.source).await.map_err(|error| path_failure(plan.source, error))?;
+                self.pin(None).await?
             }
         };
-        let copied = self.copy(moment, quota).await;
+        let copied = self.copy(Past { client, moment }, old.as_ref()).await;
         // After an outage the next attempt needs the snapshot.
         if !is_unavailable(&copied) && self.lock(Some(LockKind::Write)).await.unwrap_or(false) {
             self.clean_up().await;
         }
-        copied
+        let (totals, undo_snapshot) = copied?;
+        self.pass_rights(old.as_ref(), &totals).await;
+        Ok(Report { files: totals.files, directories: totals.directories, bytes: totals.bytes, undo_snapshot })
     }
 
     fn workshop(&self) -> Bytes {
-        format!(".globalfs-{}", self.snapshot()).into()
+        format!("{WORKSHOP_PREFIX}{:016x}", self.hash).into()
     }
 
     fn snapshot(&self) -> String {
@@ -156,7 +187,7 @@ impl Job<'_> {
     }
 
     /// Holds the present or a second of the window in a temporary snapshot.
-    async fn pin(&self, cluster: &Cluster, at: Option<u32>) -> Result<Moment> {
+    async fn pin(&self, at: Option<u32>) -> Result<Moment> {
         let (client, name) = (self.client, &self.snapshot());
         // An interrupted run may have left the snapshot, and its time may have left the window since.
         let time = at.map(|second| format_time(i64::from(second) * 1_000_000_000));
@@ -166,49 +197,159 @@ impl Job<'_> {
                 snapshots::delete(client, name).await?;
             }
             let plan = snapshots::Plan { name, at, lifetime: Some(PIN_LIFETIME) };
-            snapshots::create(client, cluster, &plan, self.progress).await?;
+            snapshots::create(client, self.cluster, &plan, self.progress).await?;
         }
         moment_of(client, name).await
     }
 
-    /// `quota` is that of a subvolume that is replaced.
-    async fn copy(&self, moment: Moment, quota: Option<Quota>) -> Result<Report> {
+    /// Also returns the name of the snapshot that has `old`.
+    async fn copy(&self, past: Past<'_>, old: Option<&Attr>) -> Result<(Totals, Option<String>)> {
+        let source = past.find(self.plan.source).await.map_err(|error| self.failure(error))?;
+        let source = self.check_kinds(source, old)?;
+        let replaced = match old {
+            Some(old) => self.survey(past, &source, old).await?,
+            None => {
+                let policy = self.client.fs().writes().inode_policy(self.dir).await;
+                Replaced::nothing(policy.map_err(|errno| self.failure(errno.into()))?)
+            }
+        };
+        let sites = replaced.sites();
+        if sites.is_empty() {
+            return self.copy_beside(past, &source, old, &replaced).await;
+        }
+        let copied = self.copy_in_place(past, &sites, &replaced).await;
+        if copied.is_err() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
+            self.clear(&sites).await;
+        }
+        copied
+    }
+
+    async fn copy_beside(
+        &self,
+        past: Past<'_>,
+        source: &Attr,
+        old: Option<&Attr>,
+        replaced: &Replaced,
+    ) -> Result<(Totals, Option<String>)> {
         let Job { client, plan, dir, .. } = *self;
-        let failed = |error| self.failure(error);
-        let tree = TreeCopy::new(client, moment, self.progress.count("entries"));
-        let mut source = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
-        for name in plan.source.split('/').filter(|name| !matches!(*name, "" | ".")) {
-            source = tree.lookup(source, name).await.map_err(failed)?.ok_or_else(|| {
-                let problem =
-                    format!("{} did not exist in that state: choose another time or snapshot", plain(plan.source));
-                Failure::new(ErrorKind::InvalidInput, problem)
+        let built = async {
+            self.remove_workshop().await?;
+            let subvolumes = match old.filter(|old| old.is_subvolume_root()) {
+                _ if self.is_in_subvolume => Subvolumes::Never,
+                Some(root) => Subvolumes::Here(Some(client.shares(root.label()).await?.ledger.quota)),
+                None if plan.as_subvolume => Subvolumes::Here(None),
+                None => Subvolumes::AsInSource,
+            };
+            let workshop = make_workshop(client, dir, &self.workshop()).await?;
+            let tree = TreeCopy::new(past, self.progress.count("entries"));
+            tree.copy(source, workshop, subvolumes, replaced.top()).await?;
+            Ok((workshop, tree.into_totals()))
+        };
+        let (workshop, totals) = built.await.map_err(|error| self.failure(error))?;
+        self.check_lock().await?;
+        let publish = |mode| client.fs().names().rename((workshop, &COPY), (dir, &self.name), mode);
+        let (undo, published) = match publish(RenameMode::NoReplace).await {
+            Err(Errno::EEXIST) if plan.existing != Existing::Refuse => {
+                (self.keep_for_undo(replaced).await?, publish(RenameMode::Exchange).await)
+            }
+            published => (None, published),
+        };
+        published.map(|()| (totals, undo)).map_err(|errno| self.failure(errno.into()))
+    }
+
+    async fn copy_in_place<'a>(
+        &self,
+        past: Past<'a>,
+        sites: &[Site<'a>],
+        replaced: &Replaced,
+    ) -> Result<(Totals, Option<String>)> {
+        let (client, name) = (self.client, &self.workshop());
+        let build = async |room| {
+            self.remove_workshop().await?;
+            if in_place::raise_quotas(client, sites, make_workshop(client, self.dir, name).await?, room).await? {
+                let target = plain(self.plan.target);
+                self.progress.notice(format!(
+                    "quotas at or below {target} are raised until this command, or its repetition, ends"
+                ));
+            }
+            let (tree, mut copies) = (TreeCopy::new(past, self.progress.count("entries")), Vec::new());
+            for site in sites {
+                copies.push(in_place::build(client, &tree, site, name).await?);
+            }
+            fs_client::Result::Ok((tree, copies))
+        };
+        let (tree, copies) = match build(Room::Quota).await {
+            Err(fs_client::Error::Posix(Errno::EDQUOT)) if !self.is_in_subvolume => build(Room::Any).await,
+            built => built,
+        }
+        .map_err(|error| self.failure(error))?;
+        self.check_lock().await?;
+        let undo = self.keep_for_undo(replaced).await?;
+        for (site, copy) in sites.iter().zip(copies) {
+            // The permissions come first, because the new files may rely on them.
+            let exchanged = async {
+                tree.adopt_attributes(site).await?;
+                in_place::exchange(client, site, copy, name).await
+            };
+            exchanged.await.map_err(|error| {
+                let Failure { kind, error } = self.failure(error);
+                let problem = format!("{} may be partly replaced, so repeat the command", plain(self.plan.target));
+                Failure { kind, error: error.context(problem) }
             })?;
         }
-        if plan.as_subvolume && source.kind != FileKind::Directory {
-            let problem = format!("{} is not a directory: leave out --subvolume", plain(plan.source));
-            return Err(Failure::new(ErrorKind::InvalidInput, problem));
+        self.clear(sites).await;
+        for site in sites {
+            // All that is missing if this fails is the modification time.
+            let _ = tree.adopt_attributes(site).await;
         }
-        let built = async {
-            remove_tree(client, dir, &self.workshop(), tree.counter()).await?;
-            let workshop = tree.make_workshop(dir, &self.workshop()).await?;
-            let subvolumes = match quota {
-                _ if self.is_in_subvolume => Subvolumes::Never,
-                None if !plan.as_subvolume => Subvolumes::AsInSource,
-                quota => Subvolumes::Here(quota),
-            };
-            Ok((workshop, tree.copy(source, workshop, COPY.clone(), subvolumes).await?))
-        };
-        let (workshop, report) = built.await.map_err(failed)?;
-        // The session may have expired while this process was stopped.
-        if !self.lock(Some(LockKind::Write)).await? {
-            return Err(failed(Errno::ESTALE.into()));
+        Ok((tree.into_totals(), undo))
+    }
+
+    /// The session may have expired while this process was stopped.
+    async fn check_lock(&self) -> Result {
+        if self.lock(Some(LockKind::Write)).await? { Ok(()) } else { Err(self.failure(Errno::ESTALE.into())) }
+    }
+
+    /// Names the snapshot at once, because the command may be killed before it can report.
+    async fn keep_for_undo(&self, replaced: &Replaced) -> Result<Option<String>> {
+        if self.plan.existing != Existing::Replace {
+            return Ok(None);
         }
-        let publish = |mode| client.fs().names().rename((workshop, &COPY), (dir, &self.name), mode);
-        let published = match publish(RenameMode::NoReplace).await {
-            Err(Errno::EEXIST) if plan.replaces => publish(RenameMode::Exchange).await,
-            published => published,
+        let (target, files, bytes) = (plain(self.plan.target), replaced.files, ByteSize(replaced.bytes));
+        let kept = undo::keep(self.client, self.cluster, self.progress).await?;
+        match &kept {
+            Some(name) => self.progress.notice(format!(
+                "replacing {files} files of {bytes} at {target}; for a day, `globalfs restore` of that path with \
+                 `--from {name} --replace` undoes this"
+            )),
+            None => self.progress.warn(format!(
+                "there are too many snapshots for another, so only the history window keeps the {files} files at {target}"
+            )),
+        }
+        Ok(kept)
+    }
+
+    /// A new subvolume takes the tenants of the one that it replaces, or that it restores. A clone elsewhere gets none.
+    async fn pass_rights(&self, old: Option<&Attr>, totals: &Totals) {
+        let Job { client, cluster, plan, progress, .. } = *self;
+        let passed = async {
+            let mut heirs = Vec::new();
+            if let Some(old) = old.filter(|old| old.is_subvolume_root()) {
+                let new = self.lookup(self.dir, &self.name).await?.filter(Attr::is_subvolume_root);
+                heirs.extend(new.filter(|new| new.ino != old.ino).map(|new| (old.label(), new.label())));
+            }
+            if Path::new(plan.source) == Path::new(plan.target) {
+                heirs.extend(&totals.subvolumes);
+            }
+            if heirs.is_empty() { Ok(()) } else { tenant::heirs::pass_rights(client, cluster, &heirs, progress).await }
         };
-        published.map(|()| report).map_err(|errno| failed(errno.into()))
+        if let Err(failure) = passed.await {
+            progress.warn(format!(
+                "tenants may lack their rights in {}, so check `globalfs tenant list`: {}",
+                plain(plan.target),
+                failure.message()
+            ));
+        }
     }
 
     fn failure(&self, error: fs_client::Error) -> Failure {
@@ -230,9 +371,9 @@ impl Job<'_> {
         Failure::new(ErrorKind::Conflict, problem)
     }
 
-    /// The hidden directory goes last, because it tells the next run that something is left.
+    /// The workshop goes last, because it tells the next run that something is left.
     async fn clean_up(&self) {
-        let Job { client, plan, progress, dir, .. } = *self;
+        let Job { client, plan, progress, .. } = *self;
         let name = self.snapshot();
         // There is none if the user has named a snapshot.
         if let Err(failure) = snapshots::delete(client, &name).await
@@ -240,16 +381,37 @@ impl Job<'_> {
         {
             progress.warn(format!("the temporary snapshot {name} stays for a day: {}", failure.message()));
         }
-        if let Err(errno) = remove_tree(client, dir, &self.workshop(), &progress.count("old entries")).await {
+        if let Err(error) = self.remove_workshop().await {
             progress.warn(format!(
-                "cannot remove .globalfs-{name} beside {} ({errno}): remove it by hand",
+                "cannot remove .globalfs-{name} beside {} ({error}): remove it by hand, and check the quotas with \
+                 `globalfs subvolume list`",
                 plain(plan.target)
             ));
         }
     }
+
+    /// Removes the one beside the target, and first lowers the quotas that are noted in it.
+    async fn remove_workshop(&self) -> fs_client::Result<()> {
+        let Job { client, dir, .. } = *self;
+        match client.fs().names().lookup(dir, &self.workshop()).await {
+            Err(Errno::ENOENT) => return Ok(()),
+            workshop => in_place::lower_quotas(client, workshop?.node()).await?,
+        }
+        Ok(remove_tree(client, dir, &self.workshop(), &self.progress.count("old entries")).await?)
+    }
+
+    /// Removes those in the sites.
+    async fn clear(&self, sites: &[Site<'_>]) {
+        let counter = self.progress.count("old entries");
+        if let Err(error) = in_place::clear(self.client, sites, &self.workshop(), &counter).await {
+            let (name, target) = (self.snapshot(), plain(self.plan.target));
+            self.progress
+                .warn(format!("cannot remove .globalfs-{name} at or below {target} ({error}): remove it by hand"));
+        }
+    }
 }
 
-fn is_unavailable(copied: &Result<Report>) -> bool {
+fn is_unavailable<T>(copied: &Result<T>) -> bool {
     copied.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Unavailable)
 }
 

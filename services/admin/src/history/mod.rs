@@ -2,22 +2,28 @@
 
 pub mod changes;
 pub mod clone;
+mod in_place;
+mod past;
+mod replaced;
 pub mod snapshots;
 mod tree_copy;
+mod undo;
 
 use std::time::Duration;
 
 use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
+use cluster::units::TimeSpan;
 use fs_client::bookmark::format_time;
 use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
 use maintenance::retention;
-use metadata::wire::history::{CatalogChange, HistoryStatus, Period, Retention};
+use metadata::wire::history::{CatalogChange, HistoryStatus, Period, Retention, Schedule};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::levels::HISTORY_LEVEL;
 use serde::Serialize;
 
@@ -25,6 +31,8 @@ use serde::Serialize;
 pub const WINDOW_MIN: Duration = Duration::from_secs(60);
 /// The longest window. The calendar has a row for each of its seconds.
 pub const WINDOW_MAX: Duration = Duration::from_secs(90 * 86_400);
+/// The window of `history on`, unless that names one or finds a longer one.
+const WINDOW_DEFAULT: Duration = Duration::from_secs(86_400);
 /// A group that can be done without is left out after this time.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -81,12 +89,30 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
 }
 
 /// Switches history on, which needs all groups, or changes its window. It can be repeated after an interruption.
-pub async fn switch_on(client: &Client, cluster: &Cluster, window: Duration) -> Result {
+/// Without `window` it never shortens that.
+pub async fn switch_on(client: &Client, cluster: &Cluster, window: Option<Duration>, progress: &Progress) -> Result {
+    let catalog = of_group(client, GroupId::GLOBAL).await?.catalog;
+    let old = catalog.window_s.map(|seconds| Duration::from_secs(seconds.into()));
+    let window = window.unwrap_or(WINDOW_DEFAULT.max(old.unwrap_or_default()));
     if !(WINDOW_MIN..=WINDOW_MAX).contains(&window) {
         return Err(Failure::new(ErrorKind::InvalidInput, "the window must be from 1m to 90d"));
     }
     let set_window = CatalogChange::SetWindow { seconds: window.as_secs() as u32 };
-    if of_group(client, GroupId::GLOBAL).await?.catalog.is_complete {
+    if catalog.is_complete {
+        let old = old.unwrap_or(window);
+        let news = format!(
+            "the window of the whole volume {} goes from {} to {}",
+            cluster.name,
+            TimeSpan(old),
+            TimeSpan(window)
+        );
+        if window < old {
+            progress
+                .confirm([format!("{news}: the older past of all directories is deleted, except for snapshots")])
+                .await?;
+        } else if window > old {
+            progress.notice(news);
+        }
         return change(client, set_window).await?.map_err(refused);
     }
     let needed = |group: &Group, failure: Failure| {
@@ -109,15 +135,29 @@ pub(crate) async fn ensure_on(client: &Client, cluster: &Cluster, progress: &Pro
         return Ok(status);
     }
     let window = status.catalog.window_s.map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
-    switch_on(client, cluster, window).await?;
+    switch_on(client, cluster, Some(window), progress).await?;
     progress.notice("history is now on; `globalfs history status` shows its window and what it holds");
     of_group(client, GroupId::GLOBAL).await
 }
 
-/// Switches history off. Each group frees its space when it hears of that.
-pub async fn switch_off(client: &Client) -> Result {
-    if of_group(client, GroupId::GLOBAL).await?.catalog.window_s.is_none() {
+/// Switches history off, and deletes the snapshots that `--replace` has taken. Each group frees its space when it hears
+/// of that.
+pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
+    let catalog = of_group(client, GroupId::GLOBAL).await?.catalog;
+    let Some(window) = catalog.window_s.map(|seconds| TimeSpan(Duration::from_secs(seconds.into()))) else {
         return Ok(());
+    };
+    let all = snapshots::list(client).await?;
+    // Otherwise the catalog refuses, and nothing must be gone then.
+    if all.iter().all(undo::is_undo) && catalog.schedule == Schedule::default() && !has_backup(client).await? {
+        let past =
+            format!("the past of the whole volume {} is deleted: up to {window} in all directories", cluster.name);
+        let undone = (!all.is_empty()).then(|| format!("{} runs of --replace can no longer be undone", all.len()));
+        progress.confirm([past].into_iter().chain(undone)).await?;
+        for snapshot in all {
+            // It may have expired meanwhile.
+            let _ = change(client, CatalogChange::DropSnapshot { name: snapshot.name }).await?;
+        }
     }
     change(client, CatalogChange::SwitchOff).await?.map_err(|errno| match errno {
         Errno::Busy => Failure::new(
@@ -126,6 +166,11 @@ pub async fn switch_off(client: &Client) -> Result {
         ),
         errno => refused(errno),
     })
+}
+
+async fn has_backup(client: &Client) -> Result<bool> {
+    let status = client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)?;
+    Ok(!matches!(status, Ok(ReadAnswer::Backup(None))))
 }
 
 /// Makes a new group keep history if the others do, before it holds any file.

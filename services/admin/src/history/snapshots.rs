@@ -10,8 +10,7 @@ use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use metadata::wire::history::{
-    Bookmark, CatalogChange, HistoryStatus, Period, SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
-    is_snapshot_name,
+    Bookmark, CatalogChange, HistoryStatus, Period, SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, is_snapshot_name,
 };
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -140,9 +139,12 @@ pub(super) fn missing(name: &str) -> Failure {
     Failure::new(ErrorKind::InvalidInput, format!("there is no snapshot {name:?}: see `globalfs snapshot list`"))
 }
 
+/// New counts for some periods of the schedule, in the order of [`Period::ALL`].
+pub type ScheduleChange = [Option<u16>; Period::ALL.len()];
+
 /// Reads a schedule such as `hourly=24,daily=30`.
-pub fn parse_schedule(text: &str) -> std::result::Result<Schedule, String> {
-    let mut schedule = Schedule::default();
+pub fn parse_schedule(text: &str) -> std::result::Result<ScheduleChange, String> {
+    let mut schedule = ScheduleChange::default();
     for part in text.split(',') {
         let parse = |(name, count): (&str, &str)| {
             let period = Period::ALL.into_iter().find(|period| period.name() == name.trim())?;
@@ -150,16 +152,35 @@ pub fn parse_schedule(text: &str) -> std::result::Result<Schedule, String> {
         };
         let problem = || format!("{part:?} is not hourly=N, daily=N or weekly=N with N up to 1000");
         let (period, count) = part.split_once('=').and_then(parse).ok_or_else(problem)?;
-        schedule[period as usize] = count;
+        schedule[period as usize] = Some(count);
     }
     Ok(schedule)
 }
 
-/// Replaces the schedule. Snapshots of periods that it no longer has stay until they are deleted.
-pub async fn schedule(client: &Client, cluster: &Cluster, schedule: Schedule, progress: &Progress) -> Result {
-    if of_group(client, GroupId::GLOBAL).await?.catalog.schedule == schedule {
+/// Changes the periods that are named. Snapshots of a period that ends stay until they are deleted.
+pub async fn schedule(client: &Client, cluster: &Cluster, named: ScheduleChange, progress: &Progress) -> Result {
+    let old = of_group(client, GroupId::GLOBAL).await?.catalog.schedule;
+    let (mut new, mut losses) = (old, Vec::new());
+    for period in Period::ALL {
+        let (name, was) = (period.name(), old[period as usize]);
+        let count = named[period as usize].unwrap_or(was);
+        new[period as usize] = count;
+        let news =
+            format!("the schedule of the whole volume {} goes from {was} to {count} {name} snapshots", cluster.name);
+        match count {
+            0 if was > 0 => losses.push(format!("{news}: no more are taken")),
+            _ if count < was => losses.push(format!("{news}: the older ones are deleted when the next is taken")),
+            _ if count > was => progress.notice(news),
+            1.. if named[period as usize].is_none() => {
+                progress.notice(format!("the {was} {name} snapshots stay in the schedule; {name}=0 ends them"));
+            }
+            _ => {}
+        }
+    }
+    if new == old {
         return Ok(());
     }
+    progress.confirm(losses).await?;
     ensure_on(client, cluster, progress).await?;
-    change(client, CatalogChange::SetSchedule(schedule)).await?.map_err(refused)
+    change(client, CatalogChange::SetSchedule(new)).await?.map_err(refused)
 }

@@ -19,29 +19,41 @@ use metadata::wire::publish::{FinalAttributes, NewContent, Publish, Published};
 use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{Label, Quota};
 use metadata::wire::types::{Content, Extent, InodeId, NodeRef};
-use multicast::Moment;
 use tokio::sync::OnceCell;
 
-use super::clone::Report;
+use super::past::Past;
+use super::replaced::{Site, Spot, WORKSHOP_PREFIX};
 use crate::subvolume::{quota, remove_tree, take_label};
 
 /// Entries of one directory that are worked on together.
 const ENTRIES_AT_ONCE: usize = 256;
 /// Pages of listings that are worked on together.
 const PAGES_AT_ONCE: usize = 16;
+/// The name of the copy inside a workshop.
+pub(super) static COPY: Bytes = Bytes::from_static(b"copy");
 
 /// One copy in the making.
 pub(super) struct TreeCopy<'a> {
     client: &'a Client,
-    moment: Moment,
+    past: Past<'a>,
     counter: Counter,
-    report: RefCell<Report>,
-    /// The copies of the inodes with several names.
-    linked: RefCell<HashMap<InodeId, Shared>>,
+    totals: RefCell<Totals>,
+    /// The copies of the inodes with several names. No link crosses a subvolume's border.
+    linked: RefCell<HashMap<(InodeId, Label), Shared>>,
     /// Temporary directories, each in a workshop and placed on one group.
     benches: RefCell<HashMap<(NodeRef, GroupId), Shared>>,
     /// The new subvolumes. They get their quotas last, because a source may be over its own.
     quotas: RefCell<Vec<(Label, Quota)>>,
+}
+
+/// What was copied.
+#[derive(Default)]
+pub(super) struct Totals {
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    /// Each subvolume of the source that has become one, and the new one.
+    pub subvolumes: Vec<(Label, Label)>,
 }
 
 /// An inode that the first to need it makes.
@@ -66,57 +78,61 @@ struct Destination {
     /// A directory of the same subvolume, for the benches.
     workshop: NodeRef,
     subvolumes: Subvolumes,
-    is_encrypted: bool,
+    label: Label,
 }
 
-/// A directory of the source, and its copy.
+/// A directory of the source, its copy, and where that is going.
 #[derive(Clone)]
-struct Directory {
+struct Directory<'a> {
     source: Attr,
     copy: Destination,
+    spot: Spot<'a>,
+}
+
+/// Makes the directory in which a copy is built. Only root can enter it, and it passes on no ACL.
+pub(super) async fn make_workshop(client: &Client, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+    let workshop = create(client, parent, name, NewNode::Directory { placement: None }).await?;
+    match client.fs().attrs().remove_xattr(workshop, Bytes::from_static(acl::DEFAULT)).await {
+        Ok(()) | Err(Errno::ENODATA) => Ok(workshop),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Makes an inode that only root can use.
+pub(super) async fn create(client: &Client, parent: NodeRef, name: &Bytes, node: NewNode) -> Result<NodeRef> {
+    let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
+    match client.fs().names().create(parent, name, &entry).await? {
+        CreateOutcome::New(attr) => Ok(attr.node()),
+        CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
+    }
 }
 
 impl<'a> TreeCopy<'a> {
-    pub(super) fn new(client: &'a Client, moment: Moment, counter: Counter) -> Self {
-        let (report, linked, benches, quotas) = Default::default();
-        TreeCopy { client, moment, counter, report, linked, benches, quotas }
+    pub(super) fn new(past: Past<'a>, counter: Counter) -> Self {
+        let (totals, linked, benches, quotas) = Default::default();
+        TreeCopy { client: past.client, past, counter, totals, linked, benches, quotas }
     }
 
     pub(super) fn counter(&self) -> &Counter {
         &self.counter
     }
 
-    /// A name's target in the past state.
-    pub(super) async fn lookup(&self, dir: NodeRef, name: &str) -> Result<Option<NodeRef>> {
-        if dir.kind != FileKind::Directory {
-            return Ok(None);
-        }
-        let op = ReadOp::Lookup { parent: dir.ino, name: Bytes::copy_from_slice(name.as_bytes()) };
-        let ReadAnswer::Lookup(found) = self.read(dir.home, op).await? else { return Err(Errno::EIO.into()) };
-        Ok(found.map(|(node, _)| node))
+    pub(super) fn into_totals(self) -> Totals {
+        self.totals.into_inner()
     }
 
-    /// Makes the directory in which the copy is built. Only root can enter it, and it passes on no ACL.
-    pub(super) async fn make_workshop(&self, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
-        let workshop = self.create(parent, name, NewNode::Directory { placement: None }).await?;
-        match self.client.fs().attrs().remove_xattr(workshop, Bytes::from_static(acl::DEFAULT)).await {
-            Ok(()) | Err(Errno::ENODATA) => Ok(workshop),
-            Err(errno) => Err(errno.into()),
-        }
-    }
-
-    /// Copies `source` with all below it to a name in the workshop.
+    /// Copies `source` to [`COPY`] in the workshop, with all below it but the directories that stay below `spot`.
     pub(super) async fn copy(
         &self,
-        source: NodeRef,
+        source: &Attr,
         workshop: NodeRef,
-        name: Bytes,
         subvolumes: Subvolumes,
-    ) -> Result<Report> {
-        let is_encrypted = self.client.fs().attrs().attr(workshop).await?.label().is_encrypted();
-        let into = Destination { dir: workshop, placement: None, workshop, subvolumes, is_encrypted };
-        let top = ListEntry { cookie: 0, name, dirent: source, attr: None };
-        let mut directories: Vec<Directory> = Vec::from_iter(self.copy_entry(into, top).await?);
+        spot: Spot<'a>,
+    ) -> Result<()> {
+        let label = self.client.fs().attrs().attr(workshop).await?.label();
+        let into = Destination { dir: workshop, placement: None, workshop, subvolumes, label };
+        let top = ListEntry { cookie: 0, name: COPY.clone(), dirent: source.node(), attr: None };
+        let mut directories: Vec<Directory<'a>> = Vec::from_iter(self.copy_entry(into, top, spot).await?);
         let (mut waiting, mut running) =
             (Vec::from_iter(directories.first().map(|top| (top.clone(), 0))), FuturesUnordered::new());
         loop {
@@ -134,19 +150,38 @@ impl<'a> TreeCopy<'a> {
             quota::replace(self.client, label, limits).await?;
         }
         // Last, because new entries would change the times and inherit the ACLs.
-        let finished = futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir));
-        finished.buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE).try_collect::<()>().await?;
-        Ok(self.report.take())
+        let finished =
+            futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir, dir.spot));
+        finished.buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE).try_collect::<()>().await
+    }
+
+    /// Gives a directory that stays the attributes of its source, and no others.
+    pub(super) async fn adopt_attributes(&self, site: &Site<'_>) -> Result<()> {
+        let (attrs, dir, wanted) =
+            (self.client.fs().attrs(), site.dir.node(), self.past.xattr_names(site.source).await?);
+        for name in attrs.xattr_names(dir).await?.split(|byte| *byte == 0).map(Bytes::copy_from_slice) {
+            if !name.is_empty() && !wanted.contains(&name) {
+                attrs.remove_xattr(dir, name).await?;
+            }
+        }
+        self.copy_attributes(site.source, dir, site.spot).await
     }
 
     /// Copies the entries after a cookie. Returns where to continue, and the subdirectories, which are still empty.
-    async fn copy_page(&self, dir: Directory, after: u64) -> Result<(Option<(Directory, u64)>, Vec<Directory>)> {
+    async fn copy_page(
+        &self,
+        dir: Directory<'a>,
+        after: u64,
+    ) -> Result<(Option<(Directory<'a>, u64)>, Vec<Directory<'a>>)> {
         let op = ReadOp::ReadDir { dir: dir.source.ino, after, limit: ENTRIES_MAX as u32, plus: true };
-        let ReadAnswer::Entries { entries, end } = self.read(dir.source.home, op).await? else {
+        let ReadAnswer::Entries { entries, end } = self.past.read(dir.source.home, op).await? else {
             return Err(Errno::EIO.into());
         };
         let last = entries.last().map(|entry| entry.cookie).filter(|_| !end);
-        let copies = futures::stream::iter(entries).map(|entry| self.copy_entry(dir.copy, entry));
+        let entries = entries.into_iter().map(|entry| (dir.spot.below(&entry.name), entry));
+        let entries =
+            entries.filter(|(spot, entry)| !spot.stays() && !entry.name.starts_with(WORKSHOP_PREFIX.as_bytes()));
+        let copies = futures::stream::iter(entries).map(|(spot, entry)| self.copy_entry(dir.copy, entry, spot));
         let below: Vec<_> = copies.buffer_unordered(ENTRIES_AT_ONCE).try_collect().await?;
         Ok((last.map(|last| (dir, last)), below.into_iter().flatten().collect()))
     }
@@ -156,36 +191,34 @@ impl<'a> TreeCopy<'a> {
         &self,
         into: Destination,
         ListEntry { name, dirent, attr, .. }: ListEntry,
-    ) -> Result<Option<Directory>> {
+        spot: Spot<'a>,
+    ) -> Result<Option<Directory<'a>>> {
         let source = match attr {
             Some(attr) => *attr,
-            None => match self.read(dirent.home, ReadOp::GetAttr { ino: dirent.ino }).await? {
-                ReadAnswer::Attr(attr) => *attr,
-                _ => return Err(Errno::EIO.into()),
-            },
+            None => self.past.attr(dirent).await?,
         };
         self.counter.advance(1);
         if source.kind == FileKind::Directory {
-            self.report.borrow_mut().directories += 1;
+            self.totals.borrow_mut().directories += 1;
             let copy = self.copy_directory(&source, into, &name).await?;
-            return Ok(Some(Directory { source, copy }));
+            return Ok(Some(Directory { source, copy, spot }));
         }
-        if source.label().is_encrypted() != into.is_encrypted {
+        if source.label().is_encrypted() != into.label.is_encrypted() {
             return Err(Errno::EXDEV.into());
         }
-        self.report.borrow_mut().files += 1;
-        let Destination { dir: parent, placement, workshop, .. } = into;
+        self.totals.borrow_mut().files += 1;
+        let Destination { dir: parent, placement, workshop, label, .. } = into;
         if source.nlink == 1 && placement == Some(source.home) {
-            return self.copy_inode(&source, parent, &name).await.map(|_| None);
+            return self.copy_inode(&source, parent, &name, spot).await.map(|_| None);
         }
         // A link leaves an inode in its group, wherever the name is.
-        let linked = self.linked.borrow_mut().entry(source.ino).or_default().clone();
+        let linked = self.linked.borrow_mut().entry((source.ino, label)).or_default().clone();
         let make = async || {
             let bench = self.benches.borrow_mut().entry((workshop, source.home)).or_default().clone();
             let (group, placed) =
                 (bench_name(workshop, source.home), NewNode::Directory { placement: Some(source.home) });
-            let bench = *bench.get_or_try_init(|| self.create(workshop, &group, placed)).await?;
-            self.copy_inode(&source, bench, &source.ino.to_string().into()).await
+            let bench = *bench.get_or_try_init(|| create(self.client, workshop, &group, placed)).await?;
+            self.copy_inode(&source, bench, &source.ino.to_string().into(), spot).await
         };
         self.client.fs().names().link(*linked.get_or_try_init(make).await?, parent, &name).await?;
         Ok(None)
@@ -195,7 +228,7 @@ impl<'a> TreeCopy<'a> {
         let placement = Some(source.placement);
         let limits = match (into.subvolumes, source.is_subvolume_root()) {
             (Subvolumes::Never, _) | (Subvolumes::AsInSource, false) => {
-                let dir = self.create(into.dir, name, NewNode::Directory { placement }).await?;
+                let dir = create(self.client, into.dir, name, NewNode::Directory { placement }).await?;
                 return Ok(Destination { dir, placement, ..into });
             }
             (Subvolumes::Here(Some(limits)), _) => limits,
@@ -204,42 +237,37 @@ impl<'a> TreeCopy<'a> {
         };
         let label = take_label(self.client, Quota::default(), source.label().is_encrypted()).await?;
         self.quotas.borrow_mut().push((label, limits));
-        let dir = self.create(into.dir, name, NewNode::Subvolume { placement, label }).await?;
-        Ok(Destination {
-            dir,
-            placement,
-            workshop: dir,
-            subvolumes: Subvolumes::Never,
-            is_encrypted: label.is_encrypted(),
-        })
+        self.totals.borrow_mut().subvolumes.extend(source.is_subvolume_root().then_some((source.label(), label)));
+        let dir = create(self.client, into.dir, name, NewNode::Subvolume { placement, label }).await?;
+        Ok(Destination { dir, placement, workshop: dir, subvolumes: Subvolumes::Never, label })
     }
 
-    async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+    async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes, spot: Spot<'_>) -> Result<NodeRef> {
         let node = match source.kind {
-            FileKind::File | FileKind::Directory => return self.copy_file(source, parent, name).await,
+            FileKind::File | FileKind::Directory => return self.copy_file(source, parent, name, spot).await,
             FileKind::Fifo => NewNode::Fifo,
             FileKind::Socket => NewNode::Socket,
             FileKind::CharDevice => NewNode::CharDevice { rdev: source.rdev },
             FileKind::BlockDevice => NewNode::BlockDevice { rdev: source.rdev },
-            FileKind::Symlink => match self.read(source.home, ReadOp::ReadLink { ino: source.ino }).await? {
+            FileKind::Symlink => match self.past.read(source.home, ReadOp::ReadLink { ino: source.ino }).await? {
                 ReadAnswer::Target(target) => NewNode::Symlink { target },
                 _ => return Err(Errno::EIO.into()),
             },
         };
-        let copy = self.create(parent, name, node).await?;
-        self.copy_attributes(source, copy).await.map(|()| copy)
+        let copy = create(self.client, parent, name, node).await?;
+        self.copy_attributes(source, copy, spot).await.map(|()| copy)
     }
 
-    async fn copy_file(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
-        self.report.borrow_mut().bytes += source.size;
+    async fn copy_file(&self, source: &Attr, parent: NodeRef, name: &Bytes, spot: Spot<'_>) -> Result<NodeRef> {
+        self.totals.borrow_mut().bytes += source.size;
         let (mut changes, mut next) = self.content(source, 0).await?;
         // Most files need only this one update.
         if next.is_none()
             && let Some(copy) = self.publish(source, parent, name, changes.clone()).await?
         {
-            return self.copy_xattrs(source, copy).await.map(|()| copy);
+            return self.copy_xattrs(source, copy, spot).await.map(|()| copy);
         }
-        let copy = self.create(parent, name, NewNode::File).await?;
+        let copy = create(self.client, parent, name, NewNode::File).await?;
         loop {
             if !self.write(copy, changes.clone(), source.size).await? {
                 let (inline, shared) = changes.into_iter().partition(|change| matches!(change, Change::Inline { .. }));
@@ -249,7 +277,7 @@ impl<'a> TreeCopy<'a> {
                     self.write_tails(copy, offset, bytes).await?;
                 }
             }
-            let Some(offset) = next else { return self.copy_attributes(source, copy).await.map(|()| copy) };
+            let Some(offset) = next else { return self.copy_attributes(source, copy, spot).await.map(|()| copy) };
             (changes, next) = self.content(source, offset).await?;
         }
     }
@@ -260,7 +288,7 @@ impl<'a> TreeCopy<'a> {
             return Ok((Vec::new(), None));
         }
         let ReadAnswer::Content { content, .. } =
-            self.read(home, ReadOp::Content { ino, offset, len: size - offset }).await?
+            self.past.read(home, ReadOp::Content { ino, offset, len: size - offset }).await?
         else {
             return Err(Errno::EIO.into());
         };
@@ -316,48 +344,26 @@ impl<'a> TreeCopy<'a> {
     }
 
     /// In this order, because a change of owner drops capabilities.
-    async fn copy_attributes(&self, source: &Attr, node: NodeRef) -> Result<()> {
+    async fn copy_attributes(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
         self.update(FsOp::SetAttr { node, set: attributes(source) }).await?;
-        self.copy_xattrs(source, node).await
+        self.copy_xattrs(source, node, spot).await
     }
 
-    async fn copy_xattrs(&self, source: &Attr, node: NodeRef) -> Result<()> {
-        if source.xattrs == 0 {
-            return Ok(());
-        }
-        let ReadAnswer::Xattrs(names) = self.read(source.home, ReadOp::ListXattr { ino: source.ino }).await? else {
-            return Err(Errno::EIO.into());
+    async fn copy_xattrs(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
+        let names = self.past.xattr_names(source).await?;
+        let policy = match names.len() < source.xattrs as usize {
+            true => InodePolicy::decode(&self.past.xattr(source, Bytes::from_static(POLICY_XATTR)).await?),
+            false => Ok(InodePolicy::default()),
         };
-        let policy = (names.len() < source.xattrs as usize).then_some(Bytes::from_static(POLICY_XATTR));
-        for name in names.into_iter().chain(policy) {
-            let op = ReadOp::GetXattr { ino: source.ino, name: name.clone() };
-            let ReadAnswer::Xattr(value) = self.read(source.home, op).await? else { return Err(Errno::EIO.into()) };
-            if name == POLICY_XATTR {
-                self.copy_policy(node, InodePolicy::decode(&value).map_err(|_| Errno::EIO)?).await?;
-            } else {
-                self.update(FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }).await?;
-            }
+        for name in names {
+            let value = self.past.xattr(source, name.clone()).await?;
+            self.update(FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }).await?;
+        }
+        let policy = spot.policy_with(policy.map_err(|_| Errno::EIO)?);
+        if !policy.regions.is_empty() && matches!(node.kind, FileKind::File | FileKind::Directory) {
+            self.client.fs().writes().set_inode_policy(node, &policy).await?;
         }
         Ok(())
-    }
-
-    async fn copy_policy(&self, node: NodeRef, policy: InodePolicy) -> Result<()> {
-        let mut from = 0;
-        loop {
-            match self.client.update(FsOp::SetInodeData { node, policy: policy.clone(), from }).await? {
-                Ok(outcome::Done::Staged { upto, end: false }) => from = upto,
-                Ok(_) => return Ok(()),
-                Err(error) => return Err(Errno::from(&error).into()),
-            }
-        }
-    }
-
-    async fn create(&self, parent: NodeRef, name: &Bytes, node: NewNode) -> Result<NodeRef> {
-        let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
-        match self.client.fs().names().create(parent, name, &entry).await? {
-            CreateOutcome::New(attr) => Ok(attr.node()),
-            CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
-        }
     }
 
     /// `None` if the update has too many inline bytes.
@@ -368,13 +374,6 @@ impl<'a> TreeCopy<'a> {
             Err(OpError::Errno(errno)) => Err(Errno::from(errno).into()),
             Err(_) => Err(Errno::ESTALE.into()),
         }
-    }
-
-    async fn read(&self, group: GroupId, op: ReadOp) -> Result<ReadAnswer> {
-        self.client.query(group, op.at(self.moment)).await?.map_err(|error| match error {
-            OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),
-            error => Errno::from(&error).into(),
-        })
     }
 }
 

@@ -10,6 +10,7 @@ use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
+use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::fs::{CreateOutcome, NewEntry};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
@@ -22,6 +23,9 @@ use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quot
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::levels::SUBVOLUME_LEVEL;
 use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::access;
 
 /// A listing goes without a group that takes longer for one answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -159,8 +163,12 @@ pub(crate) async fn take_label(client: &Client, quota: Quota, is_encrypted: bool
 
 /// Deletes a subvolume, which must be empty unless `is_recursive`. It can be repeated after an interruption.
 pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &Progress) -> Result {
-    find(client, path).await?;
+    let root = find(client, path).await?;
     let (parent, name) = split(client, path).await?;
+    let entries = client.fs().names().list(root.node()).await.map_err(|errno| path_failure(path, errno.into()))?;
+    if is_recursive || entries.is_empty() {
+        progress.confirm(losses(client, path, root.label(), !entries.is_empty()).await).await?;
+    }
     let removed = match is_recursive {
         true => remove_tree(client, parent.node(), &name, &progress.count("entries")).await,
         false => client.fs().names().remove_subvolume(parent.node(), &name).await,
@@ -176,6 +184,30 @@ pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &
         }
         errno => path_failure(path, errno.into()),
     })
+}
+
+/// What goes with a subvolume, as far as the global group tells: deleting it needs only its own groups.
+async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> Vec<String> {
+    let (shares, history, access) = tokio::join!(
+        timeout(PATIENCE, client.shares(label)),
+        timeout(PATIENCE, client.history(GroupId::GLOBAL)),
+        timeout(PATIENCE, access::read(client)),
+    );
+    let amount = shares.ok().and_then(|shares| shares.ok()).map_or("all its files".into(), |shares| {
+        let (bytes, inodes) = Account::total(shares.accounts.values()).0.clamped();
+        format!("{inodes} files and directories of {}", ByteSize(bytes))
+    });
+    let undo = match history.ok().and_then(|history| history.ok()).map(|status| status?.catalog.window_s) {
+        Some(Some(window)) => {
+            format!("; `globalfs restore --at` undoes that for {}", TimeSpan(Duration::from_secs(window.into())))
+        }
+        Some(None) => "; history is off, so that cannot be undone".into(),
+        None => String::new(),
+    };
+    let (path, access) = (plain(path), access.ok().and_then(|access| access.ok()).unwrap_or_default());
+    let files = has_files.then(|| format!("subvolume {path} is deleted with {amount}{undo}"));
+    let loses = |name| format!("tenant {name} loses subvolume {path}, and its mounts of it become empty");
+    files.into_iter().chain(access::tenants_of(&access, label).map(loses)).collect()
 }
 
 /// Removes a directory with all below it, subvolumes too, if it exists.
@@ -216,7 +248,7 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Ve
         let root =
             |(&home, account): (_, &Account)| Some(NodeRef { ino: account.root?, kind: FileKind::Directory, home });
         let Some(root) = accounts.iter().find_map(root) else { continue };
-        match tokio::time::timeout(PATIENCE, path_of(client, root, &mut names)).await {
+        match timeout(PATIENCE, path_of(client, root, &mut names)).await {
             Ok(Err(Errno::ESTALE)) => {}
             path => listed.push(Listed::new(label, path.ok().and_then(|path| path.ok()), &accounts)),
         }
@@ -246,7 +278,7 @@ async fn in_use(
 
 async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Account)>> {
     // This also brings the client up to date, and tells whether the group knows the next read.
-    let is_upgraded = tokio::time::timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?.is_some();
+    let is_upgraded = timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?.is_some();
     let (mut all, mut next) = (Vec::new(), is_upgraded.then_some(Label::NONE));
     while let Some(from) = next {
         let ReadAnswer::Accounts(page) = client.query(group.id, ReadOp::Accounts { from }).await.ok()?.ok()? else {

@@ -1,5 +1,6 @@
 //! Creates, changes, lists and revokes tenants.
 
+pub(crate) mod heirs;
 pub mod join;
 pub mod token;
 

@@ -1,0 +1,70 @@
+//! Reads one past state.
+
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, Result};
+use metadata::wire::outcome::{self, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{InodeId, NodeRef};
+use multicast::Moment;
+
+/// The volume at a moment that history keeps.
+#[derive(Clone, Copy)]
+pub(super) struct Past<'a> {
+    pub client: &'a Client,
+    pub moment: Moment,
+}
+
+impl Past<'_> {
+    /// What had this path.
+    pub(super) async fn find(self, path: &str) -> Result<Option<Attr>> {
+        let mut node = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+        for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
+            let Some(next) = self.lookup(node, &Bytes::copy_from_slice(name.as_bytes())).await? else {
+                return Ok(None);
+            };
+            node = next;
+        }
+        self.attr(node).await.map(Some)
+    }
+
+    pub(super) async fn lookup(self, dir: NodeRef, name: &Bytes) -> Result<Option<NodeRef>> {
+        if dir.kind != FileKind::Directory {
+            return Ok(None);
+        }
+        match self.read(dir.home, ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await? {
+            ReadAnswer::Lookup(found) => Ok(found.map(|(node, _)| node)),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    pub(super) async fn attr(self, node: NodeRef) -> Result<Attr> {
+        match self.read(node.home, ReadOp::GetAttr { ino: node.ino }).await? {
+            ReadAnswer::Attr(attr) => Ok(*attr),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    pub(super) async fn xattr_names(self, inode: &Attr) -> Result<Vec<Bytes>> {
+        if inode.xattrs == 0 {
+            return Ok(Vec::new());
+        }
+        match self.read(inode.home, ReadOp::ListXattr { ino: inode.ino }).await? {
+            ReadAnswer::Xattrs(names) => Ok(names),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    pub(super) async fn xattr(self, inode: &Attr, name: Bytes) -> Result<Bytes> {
+        match self.read(inode.home, ReadOp::GetXattr { ino: inode.ino, name }).await? {
+            ReadAnswer::Xattr(value) => Ok(value),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// `ESTALE` if the moment is no longer kept.
+    pub(super) async fn read(self, group: GroupId, op: ReadOp) -> Result<ReadAnswer> {
+        self.client.query(group, op.at(self.moment)).await?.map_err(|error| match error {
+            OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),
+            error => Errno::from(&error).into(),
+        })
+    }
+}

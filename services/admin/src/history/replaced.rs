@@ -1,0 +1,280 @@
+//! Surveys the tree that a copy is to replace, and decides what of it stays.
+//!
+//! Encryption, a quota, tenants' rights and running mounts all hang on a directory's inode. Such a directory therefore
+//! *stays*, as do those on the way to it, and only its entries are replaced. Data policies pass to the copy by path.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use cluster::config::Cluster;
+use cluster::text::escaped;
+use fs_client::fs::{Named, PageRequest};
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, InodePolicy, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use metadata::wire::access::Access;
+
+use super::past::Past;
+use crate::access::tenants_of;
+
+/// Begins the name of a directory in which a copy is built. It is no part of any tree that is copied.
+pub(super) const WORKSHOP_PREFIX: &str = ".globalfs-clone-";
+const LISTINGS_AT_ONCE: usize = 16;
+const POLICIES_AT_ONCE: usize = 256;
+
+/// What is at the target.
+#[derive(Default)]
+pub(super) struct Replaced {
+    /// The top, all directories, and the files with a policy of their own; each after its parent.
+    nodes: Vec<Node>,
+    by_name: HashMap<(usize, Bytes), usize>,
+    /// If nothing is there, the policy of the target's directory.
+    inherited: InodePolicy,
+    /// The target's path.
+    path: String,
+    /// Names of all kinds but directories.
+    pub files: u64,
+    pub bytes: u64,
+}
+
+struct Node {
+    parent: Option<usize>,
+    name: Bytes,
+    attr: Attr,
+    policy: InodePolicy,
+    is_mounted: bool,
+    /// What the source has here. It is looked up only at and above subvolumes and mounted directories.
+    source: Option<Attr>,
+    stays: bool,
+}
+
+/// A path at or below the target.
+#[derive(Clone, Copy)]
+pub(super) struct Spot<'a> {
+    tree: &'a Replaced,
+    /// Its node, or else the nearest above it.
+    index: usize,
+    is_exact: bool,
+}
+
+impl<'a> Spot<'a> {
+    pub(super) fn below(self, name: &Bytes) -> Spot<'a> {
+        let found = self.tree.by_name.get(&(self.index, name.clone())).filter(|_| self.is_exact);
+        Spot { index: found.copied().unwrap_or(self.index), is_exact: found.is_some(), ..self }
+    }
+
+    pub(super) fn stays(self) -> bool {
+        self.is_exact && self.tree.nodes.get(self.index).is_some_and(|node| node.stays)
+    }
+
+    /// The policy of a copy here, which asks for no less than the present one and its source's.
+    pub(super) fn policy_with(self, mut source: InodePolicy) -> InodePolicy {
+        let policy = self.tree.nodes.get(self.index).map_or(&self.tree.inherited, |node| &node.policy);
+        source.regions.extend(&policy.regions);
+        source.regions.sort_unstable();
+        source.regions.dedup();
+        InodePolicy { sync: source.sync.max(policy.sync), ..source }
+    }
+}
+
+/// A directory that stays, and the one whose entries it gets.
+pub(super) struct Site<'a> {
+    pub dir: &'a Attr,
+    pub source: &'a Attr,
+    pub spot: Spot<'a>,
+}
+
+impl Replaced {
+    /// For a name that is free, in a directory with this policy.
+    pub(super) fn nothing(inherited: InodePolicy) -> Replaced {
+        Replaced { inherited, ..Replaced::default() }
+    }
+
+    /// Walks the tree at `path`.
+    pub(super) async fn survey(client: &Client, path: &str, top: Attr) -> Result<Replaced> {
+        let mut tree = Replaced { path: path.trim_end_matches('/').into(), ..Replaced::default() };
+        let (began, mut next) = (Instant::now(), 0);
+        client.fs().names().catch_up_with(top.node(), began).await?;
+        let policy = client.fs().writes().inode_policy(top.node()).await?;
+        tree.add(None, Bytes::new(), top, policy);
+        while next < tree.nodes.len() {
+            let batch = next..tree.nodes.len().min(next + LISTINGS_AT_ONCE);
+            let listings = tree.nodes[batch.clone()].iter().map(|node| entries_of(client, &node.attr, began));
+            for (parent, entries) in batch.clone().zip(futures::future::try_join_all(listings).await?) {
+                for (Named { name, attr, .. }, policy) in entries {
+                    tree.add(Some(parent), name, attr, policy);
+                }
+            }
+            next = batch.end;
+        }
+        Ok(tree)
+    }
+
+    fn add(&mut self, parent: Option<usize>, name: Bytes, attr: Attr, policy: InodePolicy) {
+        if attr.kind != FileKind::Directory {
+            (self.files, self.bytes) = (self.files + 1, self.bytes.saturating_add(attr.size));
+            if parent.is_some_and(|parent| policy.regions.is_empty() || policy == self.nodes[parent].policy) {
+                return;
+            }
+        }
+        self.by_name.extend(parent.map(|parent| ((parent, name.clone()), self.nodes.len())));
+        self.nodes.push(Node { parent, name, attr, policy, is_mounted: false, source: None, stays: false });
+    }
+
+    pub(super) fn top(&self) -> Spot<'_> {
+        Spot { tree: self, index: 0, is_exact: true }
+    }
+
+    /// Notes that a mount shows the directory with this path in the volume.
+    pub(super) fn note_mount(&mut self, path: &std::path::Path) {
+        let Ok(way) = path.strip_prefix(&self.path) else { return };
+        let names = way.iter().map(|name| Bytes::copy_from_slice(name.as_encoded_bytes()));
+        let Spot { index, is_exact, .. } = names.fold(self.top(), |spot, name| spot.below(&name));
+        if let Some(node) = self.nodes.get_mut(index).filter(|_| is_exact) {
+            node.is_mounted = true;
+        }
+    }
+
+    /// Decides which directories stay if `source` comes to the top.
+    pub(super) async fn compare(
+        &mut self,
+        past: Past<'_>,
+        source: &Attr,
+        as_subvolume: bool,
+        access: &Access,
+    ) -> Result<()> {
+        let is_needed = |node: &Node| node.attr.is_subvolume_root() || node.is_mounted;
+        let concerned = self.with_ancestors(self.nodes.iter().map(is_needed).collect());
+        let mut can_stay = vec![false; self.nodes.len()];
+        for index in (0..self.nodes.len()).filter(|index| concerned[*index] || *index == 0) {
+            let node = &self.nodes[index];
+            let found = match node.parent.map(|parent| &self.nodes[parent].source) {
+                None => Some(source.clone()),
+                Some(None) => None,
+                Some(Some(dir)) => match past.lookup(dir.node(), &node.name).await? {
+                    Some(found) => Some(past.attr(found).await?),
+                    None => None,
+                },
+            };
+            let label = node.attr.label();
+            let fits = |source: &Attr| match node.parent {
+                _ if [source.kind, node.attr.kind] != [FileKind::Directory; 2] => false,
+                // An inode never changes its label.
+                _ if source.label().is_encrypted() != label.is_encrypted() => false,
+                None => label.is_subvolume() || !(as_subvolume || source.is_subvolume_root()),
+                Some(_) if !label.is_subvolume() => !source.is_subvolume_root(),
+                // Nobody has named this subvolume, so its tenants must not get another one's files.
+                Some(_) => !node.attr.is_subvolume_root() || strangers(access, &node.attr, source).is_empty(),
+            };
+            can_stay[index] = node.parent.is_none_or(|parent| can_stay[parent]) && found.as_ref().is_some_and(fits);
+            self.nodes[index].source = found;
+        }
+        let stay = self.nodes.iter().zip(can_stay).map(|(node, can_stay)| can_stay && is_needed(node));
+        let stay = self.with_ancestors(stay.collect());
+        self.nodes.iter_mut().zip(stay).for_each(|(node, stays)| node.stays = stays);
+        Ok(())
+    }
+
+    fn with_ancestors(&self, mut marks: Vec<bool>) -> Vec<bool> {
+        for (index, node) in self.nodes.iter().enumerate().rev() {
+            if let Some(parent) = node.parent {
+                marks[parent] |= marks[index];
+            }
+        }
+        marks
+    }
+
+    /// The directories that stay, the top first. There are none unless the top stays.
+    pub(super) fn sites(&self) -> Vec<Site<'_>> {
+        let staying = self.nodes.iter().enumerate().filter(|(_, node)| node.stays);
+        staying
+            .filter_map(|(index, node)| {
+                Some(Site { dir: &node.attr, source: node.source.as_ref()?, spot: Spot { index, ..self.top() } })
+            })
+            .collect()
+    }
+
+    pub(super) fn has_subvolumes(&self) -> bool {
+        self.nodes.iter().any(|node| node.attr.is_subvolume_root())
+    }
+
+    /// The path of an encrypted subvolume in whose place the copy would be plain.
+    pub(super) fn losing_encryption(&self) -> Option<String> {
+        let is_plain = |source: &Attr| !source.label().is_encrypted();
+        let mut roots = self.nodes.iter().filter(|node| node.attr.is_subvolume_root());
+        let found = roots.find(|node| node.attr.label().is_encrypted() && node.source.as_ref().is_some_and(is_plain));
+        found.map(|node| self.path_of(node))
+    }
+
+    /// What goes or changes beside the files, each as a sentence.
+    pub(super) fn losses(&self, cluster: &Cluster, access: &Access) -> Vec<String> {
+        let mut losses = Vec::new();
+        if let Some(top @ Node { attr, source: Some(source), .. }) = self.nodes.first()
+            && attr.kind == FileKind::Directory
+        {
+            let path = self.path_of(top);
+            if source.kind != FileKind::Directory {
+                losses.push(format!("{path} is a directory with {} files, and a single file replaces it", self.files));
+            } else if !top.stays && source.placement != attr.placement {
+                let [from, to] = [attr, source].map(|dir| cluster.group_name(dir.placement));
+                losses.push(format!("{path} leaves group {from} for group {to}, and gets that group's data policy"));
+            }
+            if attr.is_subvolume_root() && source.kind == FileKind::Directory {
+                let gains =
+                    |name| format!("tenant {name} gets the files of another subvolume, because it may read {path}");
+                losses.extend(strangers(access, attr, source).into_iter().map(gains));
+            }
+        }
+        for node in self.nodes.iter().filter(|node| !node.stays && (node.attr.is_subvolume_root() || node.is_mounted)) {
+            let path = self.path_of(node);
+            let has_heir = node.parent.is_none() && node.source.as_ref().is_some_and(|dir| dir.kind == node.attr.kind);
+            if !node.attr.is_subvolume_root() || has_heir {
+                losses.push(format!("{path} gets a new inode or goes, so mounts of it must be made again"));
+                continue;
+            }
+            losses.push(format!("subvolume {path} is deleted, with its quota; mounts of it become empty"));
+            let loses = |name| format!("tenant {name} loses subvolume {path}");
+            losses.extend(tenants_of(access, node.attr.label()).map(loses));
+        }
+        losses
+    }
+
+    fn path_of(&self, node: &Node) -> String {
+        let way = std::iter::successors(Some(node), |node| node.parent.map(|parent| &self.nodes[parent]));
+        let mut names: Vec<&[u8]> =
+            way.map(|node| if node.parent.is_some() { &node.name[..] } else { self.path.as_bytes() }).collect();
+        names.reverse();
+        escaped(&names.join(&b'/'))
+    }
+}
+
+/// The tenants that may read a subvolume, but not the one from which its new files come.
+fn strangers<'a>(access: &'a Access, root: &Attr, source: &Attr) -> Vec<&'a String> {
+    let from = source.label();
+    let is_stranger = |name: &&String| from.is_subvolume() && !access.tenants[*name].grant.may_read(from);
+    tenants_of(access, root.label()).filter(is_stranger).collect()
+}
+
+/// A directory's entries with their policies. Others may go on working in the tree.
+async fn entries_of(client: &Client, dir: &Attr, began: Instant) -> Result<Vec<(Named, InodePolicy)>> {
+    fn unless_gone<T: Default>(found: std::result::Result<T, Errno>) -> Result<T> {
+        match found {
+            Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
+            found => Ok(found?),
+        }
+    }
+    if dir.kind != FileKind::Directory {
+        return Ok(Vec::new());
+    }
+    let fs = client.fs();
+    fs.names().catch_up_with(dir.node(), began).await?;
+    let mut entries = unless_gone(fs.names().all_sorted(dir.node(), PageRequest::default()).await)?;
+    entries.retain(|entry| !entry.name.starts_with(WORKSHOP_PREFIX.as_bytes()));
+    let with_policy = async |entry: Named| {
+        let policy = match entry.attr.xattrs {
+            0 => InodePolicy::default(),
+            _ => unless_gone(fs.writes().inode_policy(entry.attr.node()).await)?,
+        };
+        Ok((entry, policy))
+    };
+    stream::iter(entries).map(with_policy).buffer_unordered(POLICIES_AT_ONCE).try_collect().await
+}

@@ -1,0 +1,34 @@
+//! The snapshots that keep for a day what `--replace` has replaced.
+
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::Result;
+use cluster::progress::Progress;
+use fs_client::Client;
+use metadata::wire::history::SNAPSHOTS_MAX;
+
+use super::snapshots::{self, Listed};
+
+const PREFIX: &str = "undo-";
+const LIFETIME: Duration = Duration::from_secs(86_400);
+/// A script that replaces all day must leave room for other snapshots.
+const UNDO_MAX: usize = SNAPSHOTS_MAX / 4;
+
+/// True for a snapshot that [`keep`] has taken.
+pub(super) fn is_undo(snapshot: &Listed) -> bool {
+    let is_drawn = |rest: &str| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit());
+    snapshot.expires_in_seconds.is_some() && snapshot.name.strip_prefix(PREFIX).is_some_and(is_drawn)
+}
+
+/// Takes such a snapshot, and returns its name. `None` if there is no room for it.
+pub(super) async fn keep(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<Option<String>> {
+    let all = snapshots::list(client).await?;
+    if all.len() >= SNAPSHOTS_MAX || all.iter().filter(|snapshot| is_undo(snapshot)).count() >= UNDO_MAX {
+        return Ok(None);
+    }
+    let name = format!("{PREFIX}{:016x}", rand::random::<u64>());
+    let plan = snapshots::Plan { name: &name, at: None, lifetime: Some(LIFETIME) };
+    snapshots::create(client, cluster, &plan, progress).await?;
+    Ok(Some(name))
+}

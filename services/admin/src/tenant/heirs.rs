@@ -1,0 +1,51 @@
+//! Passes the rights in a deleted subvolume on to the one that takes its place.
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use cluster::text::plain;
+use fs_client::Client;
+use metadata::wire::access::Access;
+use metadata::wire::subvolume::Label;
+
+use super::{paths, steps_to};
+use crate::access::{self, tenants_of};
+
+/// Each pair is a subvolume and its heir. One that still exists, under whatever name, keeps its tenants.
+pub(crate) async fn pass_rights(
+    client: &Client,
+    cluster: &Cluster,
+    heirs: &[(Label, Label)],
+    progress: &Progress,
+) -> Result {
+    let before = access::read(client).await?;
+    let mut heirs = heirs.iter().filter(|(old, _)| tenants_of(&before, *old).next().is_some()).peekable();
+    if heirs.peek().is_none() {
+        return Ok(());
+    }
+    let (paths, is_complete) = paths(client, cluster).await?;
+    if !is_complete {
+        return Err(Failure::new(ErrorKind::Unavailable, "a group does not answer, and may have the old subvolume"));
+    }
+    for (old, new) in heirs.filter(|(old, _)| !paths.contains_key(old)) {
+        let Some(path) = paths.get(new) else { continue };
+        let steps = steps_to(client, path).await?;
+        // The epoch stays, and with it the tenant's running mounts: the old right leads to nothing but history.
+        let mut pass = |access: &mut Access| {
+            for grant in access.tenants.values_mut().map(|tenant| &mut tenant.grant) {
+                let Some(right) = grant.rights.remove(old) else { continue };
+                grant.rights.insert(*new, right);
+                grant.paths.extend(steps.iter().cloned());
+            }
+            Ok(())
+        };
+        access::change(client, cluster, &format!("pass the rights in subvolume {old} on to {new}"), &mut pass).await?;
+        for name in tenants_of(&before, *old) {
+            let path = plain(path);
+            progress.notice(format!(
+                "tenant {name} has its right in {path} again; mounts with subvolume={path} must be made again"
+            ));
+        }
+    }
+    Ok(())
+}
