@@ -45,7 +45,8 @@ enum Action {
   globalfs place set --no-move /mnt/globalfs/projects --group eu      only new entries live there
   globalfs --config cluster.toml place set /projects --group eu       a path in the volume
 
-The directory stays usable while it moves. After an interruption, run the command again.")]
+The directory stays usable while it moves. After an interruption, run the command again. Regions that only the \
+data policy of its old group has become part of its own policy.")]
     Set {
         /// The directory: a path in a mount, or with --config a path in the volume
         path: PathBuf,
@@ -145,14 +146,26 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
 
 async fn set(client: &Client, target: &Target, group: &Group, moves: bool, json: bool) -> Result<Exit> {
     let (path, progress) = (&target.path, on_terminal(moves && !json));
-    let MoveProgress { moved, kept, .. } = place::set(client, &target.cluster, path, group, moves, &progress).await?;
+    let place::Report { progress: MoveProgress { moved, kept, .. }, kept_regions } =
+        place::set(client, &target.cluster, path, group, moves, &progress).await?;
     if json {
-        say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
+        let document = json!({
+            "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
+        });
+        say!("{document}");
         return Ok(Exit::Done);
     }
     say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
     if kept > 0 {
         say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
+    }
+    if !kept_regions.is_empty() {
+        let (path, listed, option) = (plain(path), kept_regions.join(", "), kept_regions.join(","));
+        say!(
+            "group {} does not copy contents to {listed}, so {path} keeps that as its own data policy; `globalfs data \
+             set {path} --tree --remove {option}` drops it",
+            group.name
+        );
     }
     Ok(Exit::Done)
 }

@@ -1,12 +1,15 @@
 //! Where metadata and contents are kept: placements and data policies.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
+use parking_lot::Mutex;
 
 use super::paths::{names_of, root};
 use super::relocation::{self, MoveProgress};
@@ -14,6 +17,10 @@ use super::user::SEARCH;
 use super::{Client, policies};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::fs::log_errno;
+
+/// Requests under way while placements are listed.
+const READS_AT_ONCE: usize = 128;
 
 /// A directory whose placement differs from its parent's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,13 +76,53 @@ impl Client {
         Ok(relocation::move_below(&self.fs, top, group, progress, report).await?)
     }
 
-    async fn place(&self, path: &str, group: GroupId) -> Result<NodeRef> {
+    /// Prepares a directory for its placement on `group`, and if it `moves` all below it: each inode's own data policy
+    /// gets the regions of its present group's policy that the new group lacks. Returns all such regions.
+    pub async fn keep_group_policies(&self, path: &str, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
+        let top = self.own_directory(path).await?;
+        // Only the tree's groups are asked: any other may be down.
+        let known = tokio::sync::Mutex::new(BTreeMap::<GroupId, Vec<u16>>::new());
+        let regions_of = async |group: GroupId| {
+            let mut known = known.lock().await;
+            if let Entry::Vacant(entry) = known.entry(group) {
+                let status = self.copies(group).await.map_err(|error| log_errno(&error))?;
+                entry.insert(status.and_then(|status| status.policy).unwrap_or_default().regions);
+            }
+            Ok::<_, Errno>(known[&group].clone())
+        };
+        let (covered, kept) = (&regions_of(group).await?, &Mutex::new(BTreeSet::new()));
+        let (regions_of, writes) = (&regions_of, self.fs.writes());
+        let keep = |node: NodeRef| async move {
+            let old =
+                if node.kind == FileKind::Directory { self.fs.attrs().attr(node).await?.placement } else { node.home };
+            let mut lacking = regions_of(old).await?;
+            lacking.retain(|region| !covered.contains(region));
+            if lacking.is_empty() {
+                return Ok(());
+            }
+            kept.lock().extend(lacking.iter().copied());
+            let own = writes.inode_policy(node).await?;
+            let regions: BTreeSet<u16> = own.regions.into_iter().chain(lacking).collect();
+            writes.set_inode_policy(node, &InodePolicy { regions: regions.into_iter().collect(), sync: own.sync }).await
+        };
+        match moves {
+            true => _ = policies::set_trees(&self.fs, vec![top], &keep, 0, &mut |_, _| {}).await?,
+            false => keep(top).await?,
+        }
+        Ok(std::mem::take(&mut kept.lock()))
+    }
+
+    async fn own_directory(&self, path: &str) -> Result<NodeRef> {
         let attr = self.walk(path).await?;
-        let node = attr.node();
         if attr.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
         self.user.check_owner(&attr)?;
+        Ok(attr.node())
+    }
+
+    async fn place(&self, path: &str, group: GroupId) -> Result<NodeRef> {
+        let node = self.own_directory(path).await?;
         self.fs.names().set_placement(node, group).await?;
         Ok(node)
     }
@@ -87,29 +134,29 @@ impl Client {
         let mut found = vec![Placed { path: "/".into(), placement: attr.placement, home: attr.home }];
         let mut level = vec![(String::new(), root(), attr.placement)];
         for _ in 0..depth {
-            let mut next = Vec::new();
-            for (path, dir, placement) in level {
-                let entries = match self.fs.names().list(dir).await {
-                    Err(Errno::ENOENT | Errno::ESTALE) => continue,
-                    entries => entries?,
-                };
-                for entry in entries {
-                    if entry.dirent.kind != FileKind::Directory {
-                        continue;
+            let list = |(path, dir, placement)| async move { (path, self.fs.names().list(dir).await, placement) };
+            let (mut listings, mut below) = (stream::iter(level).map(list).buffered(READS_AT_ONCE / 8), Vec::new());
+            while let Some((path, entries, placement)) = listings.next().await {
+                for entry in policies::unless_gone(entries)? {
+                    if entry.dirent.kind == FileKind::Directory {
+                        below.push((
+                            format!("{path}/{}", String::from_utf8_lossy(&entry.name)),
+                            entry.dirent,
+                            placement,
+                        ));
                     }
-                    let attr = match self.fs.attrs().attr(entry.dirent).await {
-                        Ok(attr) => attr,
-                        Err(Errno::ENOENT | Errno::ESTALE) => continue,
-                        Err(error) => return Err(error.into()),
-                    };
-                    let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
-                    if attr.placement != placement {
-                        found.push(Placed { path: path.clone(), placement: attr.placement, home: attr.home });
-                    }
-                    next.push((path, attr.node(), attr.placement));
                 }
             }
-            level = next;
+            let stat = |(path, dir, above)| async move { (path, self.fs.attrs().attr(dir).await.map(Some), above) };
+            let mut attrs = stream::iter(below).map(stat).buffered(READS_AT_ONCE);
+            level = Vec::new();
+            while let Some((path, attr, above)) = attrs.next().await {
+                let Some(attr) = policies::unless_gone(attr)? else { continue };
+                if attr.placement != above {
+                    found.push(Placed { path: path.clone(), placement: attr.placement, home: attr.home });
+                }
+                level.push((path, attr.node(), attr.placement));
+            }
         }
         Ok(found)
     }

@@ -14,7 +14,7 @@ use crate::fs::{Fs, FsResult};
 const AT_ONCE: usize = 128;
 
 /// Others go on working in the tree.
-fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
+pub(crate) fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
     match result {
         Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
         result => result,
@@ -32,18 +32,21 @@ pub(crate) async fn set_below(
     change: Change<'_>,
     mut report: impl FnMut(u64, u64),
 ) -> FsResult<u64> {
+    let set = |node: NodeRef| async move {
+        fs.writes().set_inode_policy(node, &change(&fs.writes().inode_policy(node).await?)).await
+    };
     let policy = change(&fs.writes().inode_policy(top).await?);
     if policy != InodePolicy::default() || top.kind != FileKind::Directory {
-        return set_trees(fs, vec![top], change, 0, &mut report).await;
+        return set_trees(fs, vec![top], &set, 0, &mut report).await;
     }
     // The top is cleared last: after an interruption its policy shows that some below it are left.
     let first = children(fs, top).await?;
     let known: BTreeSet<InodeId> = first.iter().map(|node| node.ino).collect();
-    let done = set_trees(fs, first, change, 0, &mut report).await?;
+    let done = set_trees(fs, first, &set, 0, &mut report).await?;
     fs.writes().set_inode_policy(top, &policy).await?;
     let mut new = children(fs, top).await?;
     new.retain(|node| !known.contains(&node.ino));
-    set_trees(fs, new, change, done + 1, &mut report).await
+    set_trees(fs, new, &set, done + 1, &mut report).await
 }
 
 /// The entries that can have a policy.
@@ -53,10 +56,10 @@ async fn children(fs: &Arc<Fs>, dir: NodeRef) -> FsResult<Vec<NodeRef>> {
 }
 
 /// Counts on from `done`. A directory is set before it is listed, so what is created meanwhile inherits the policy.
-async fn set_trees(
+pub(crate) async fn set_trees<F: Future<Output = FsResult<()>>>(
     fs: &Arc<Fs>,
     mut waiting: Vec<NodeRef>,
-    change: Change<'_>,
+    set: &impl Fn(NodeRef) -> F,
     mut done: u64,
     report: &mut impl FnMut(u64, u64),
 ) -> FsResult<u64> {
@@ -65,7 +68,7 @@ async fn set_trees(
         let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
         let found = done + (waiting.len() + batch.len()) as u64;
         let visit = |node: NodeRef| async move {
-            fs.writes().set_inode_policy(node, &change(&fs.writes().inode_policy(node).await?)).await?;
+            set(node).await?;
             if node.kind == FileKind::Directory { children(fs, node).await } else { Ok(Vec::new()) }
         };
         let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);

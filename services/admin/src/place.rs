@@ -8,6 +8,7 @@ use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
 
+use crate::names::region_names;
 use crate::operator::Operator;
 use crate::subvolume::quota;
 use crate::{data, follow};
@@ -27,6 +28,14 @@ pub fn check(path: &str, group: &Group, moves: bool) -> Result {
     Ok(())
 }
 
+/// The result of [`set`].
+pub struct Report {
+    /// What has moved.
+    pub progress: MoveProgress,
+    /// The regions to which only the tree's old groups copy, and which are in its own data policy now.
+    pub kept_regions: Vec<String>,
+}
+
 /// Places a directory on a group and, if it `moves`, moves the contents there. See [`check`].
 pub async fn set(
     client: &Client,
@@ -35,8 +44,10 @@ pub async fn set(
     group: &Group,
     moves: bool,
     progress: &Progress,
-) -> Result<MoveProgress> {
+) -> Result<Report> {
     data::inherit(client, cluster, group).await?;
+    let kept =
+        client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
     let (counter, has_begun) = (progress.count("entries"), AtomicBool::new(false));
     let show = |moving: MoveProgress| {
         counter.set_total(moving.found);
@@ -58,7 +69,7 @@ pub async fn set(
     {
         progress.warn(format!("group {} has no share of the quota yet ({error}): repeat the command", group.name));
     }
-    Ok(done)
+    Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
 }
 
 /// Publishes the file's additions, then creates the placed directories and the learners that are missing. Outputs a

@@ -49,13 +49,14 @@ enum Action {
     #[command(after_help = "Examples:
   globalfs --config cluster.toml data set / --regions ap              all groups, also later ones
   globalfs data set /mnt/globalfs/eu --regions eu,ap                  the group of a placed subtree
+  globalfs data set /mnt/globalfs/eu --regions ap --tree              that subtree, and no other of its group
   globalfs data set /mnt/globalfs/eu/models --regions ap              any other directory, or a file
   globalfs data set /mnt/globalfs/eu/orders --regions eu,us --sync 1  close and fsync wait for a second region
   globalfs data set /mnt/globalfs --add ap --remove eu                the other regions stay
   globalfs data set /mnt/globalfs/eu --none
 
 The root and placed subtrees stand for whole groups: that is one update, and covers every file that lives there. \
-Elsewhere, and with --sync, the command walks the tree and sets each file and directory; repeat it after an \
+Elsewhere, and with --tree or --sync, the command walks the tree and sets each file and directory; repeat it after an \
 interruption. New files then take the policy of their directory, and keep it when they are moved. A file is kept where \
 it was written, in its group's regions, and in its own. The command names the regions that it drops from a policy; \
 their copies stay until `globalfs data trim`.")]

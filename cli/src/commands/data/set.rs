@@ -8,6 +8,7 @@ use admin::data::set::{self, Plan, Report};
 use clap::{ArgGroup, Args};
 use cluster::config::Cluster;
 use cluster::error::Result;
+use cluster::text::plain;
 use fs_client::Client;
 use serde_json::json;
 
@@ -36,6 +37,9 @@ pub struct SetArgs {
     /// Make no further copies
     #[arg(long, conflicts_with_all = ["regions", "add", "remove"])]
     none: bool,
+    /// Set only the files and directories at and below the path, also where it would stand for whole groups
+    #[arg(long)]
+    tree: bool,
     /// Skip the check of the buckets, for example if this machine cannot reach them
     #[arg(long)]
     no_check: bool,
@@ -49,6 +53,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         add: &args.add,
         remove: &args.remove,
         sync: args.sync,
+        is_tree: args.tree,
         checks_buckets: !args.no_check,
     };
     let report = set::run(client, cluster, &plan, &on_terminal(!json)).await?;
@@ -58,12 +63,13 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         let document = json!({
             "schema": 1, "path": path, "groups": groups, "inodes": report.inodes, "regions": regions,
             "sync": report.sync, "policies": report.groups, "dropped": report.dropped,
-            "dropped_sync": report.dropped_sync,
+            "dropped_sync": report.dropped_sync, "other_trees": report.other_trees,
         });
         say!("{document}");
         return Ok(Exit::Done);
     }
     show_policies(cluster, path, &report);
+    show_other_trees(path, &report);
     if !report.dropped.is_empty() {
         let (listed, option) = (report.dropped.join(", "), report.dropped.join(","));
         say!("dropped from the policy: {listed}. New contents are not copied there; --add {option} resumes that");
@@ -81,6 +87,23 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         say!("writers in these regions wait for only {others} others: name one region more than the value of --sync");
     }
     Ok(Exit::Done)
+}
+
+fn show_other_trees(path: &str, report: &Report) {
+    const NAMED_MAX: usize = 10;
+    let [GroupPolicy { group, .. }] = &report.groups[..] else { return };
+    let holds = match report.other_trees.as_deref() {
+        Some([]) => return,
+        Some(trees) => {
+            let named = trees.iter().take(NAMED_MAX).map(|tree| plain(tree)).collect::<Vec<_>>().join(", ");
+            match trees.len().saturating_sub(NAMED_MAX) {
+                0 => format!("also holds {named}"),
+                more => format!("also holds {named} and {more} more trees"),
+            }
+        }
+        None => "may also hold other trees (see `globalfs place list`)".to_owned(),
+    };
+    say!("group {group} {holds}, and its policy applies there too; with --tree, only {} is changed", plain(path));
 }
 
 /// Prints one line for all groups with the same regions, in the order of the regions' numbers.

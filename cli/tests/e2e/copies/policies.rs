@@ -168,6 +168,34 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
 }
 
 #[test]
+fn a_tree_keeps_its_copies_when_it_is_placed_and_can_have_a_policy_apart_from_its_group() {
+    let cluster = Cluster::up(Options::default().separate());
+    cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
+    for path in ["us/moved/deep", "us/placed", "ap/plain"] {
+        fs::create_dir_all(cluster.path("us", path)).unwrap();
+    }
+    write(&cluster, "us/moved/deep/old", BLOB);
+    let said = cluster.globalfs_ok(&["place", "set", "/us/moved", "--group", "ap"]);
+    assert!(said.contains("data policy") && said.contains("/us/moved --tree --remove us,eu"), "{said}");
+    assert_eq!(json(&cluster, "place set /us/placed --group ap --no-move").1["kept_regions"], json!(["us", "eu"]));
+    assert_eq!(json(&cluster, "place set /ap/plain --group us").1["kept_regions"], json!([]));
+    cluster.sync_all();
+    write(&cluster, "us/moved/deep/new", BLOB);
+    write(&cluster, "us/placed/new", BLOB);
+    await_copies(&cluster);
+    assert_eq!((blobs(&cluster, "eu").len(), blobs(&cluster, "eu")), (3, blobs(&cluster, "us")));
+    assert_eq!(json(&cluster, "explain /us/moved/deep/old").1["content"], json!([["us", "eu"]]));
+
+    let of_ap = || json(&cluster, "data list").1["groups"][3].clone();
+    let set = json(&cluster, "data set /us/moved --tree --regions eu").1;
+    assert_eq!([&set["groups"], &set["inodes"], &set["other_trees"]], [&json!([]), &json!(4), &json!([])]);
+    assert_eq!(of_ap(), json!({ "group": "ap", "regions": [] }));
+    let said = cluster.globalfs_ok(&["data", "set", "/us/moved", "--regions", "eu"]);
+    assert!(said.contains("also holds /ap, /us/placed") && said.contains("--tree"), "{said}");
+    assert_eq!(of_ap(), json!({ "group": "ap", "regions": ["eu"] }));
+}
+
+#[test]
 fn a_directory_passes_its_policy_on_and_files_keep_it_when_they_move() {
     let cluster = Cluster::up(Options::default().separate());
     fs::create_dir_all(cluster.path("us", "us/part/deep")).unwrap();

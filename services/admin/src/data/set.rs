@@ -1,6 +1,8 @@
 //! Sets the policy of whole groups, or of a tree's inodes.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
 
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -15,6 +17,11 @@ use parking_lot::Mutex;
 
 use super::{GroupPolicy, copies, set_policy};
 use crate::names::region_names;
+
+/// Other trees of a group are looked for down to this level, as in `place list`, or to that of the path.
+const TREES_DEPTH: usize = 2;
+/// The search crosses other groups, which may be down.
+const TREES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Region numbers.
 type Regions = BTreeSet<u16>;
@@ -103,6 +110,8 @@ pub struct Plan<'a> {
     pub remove: &'a [String],
     /// With `regions`: the number of other regions for which `close` and `fsync` wait.
     pub sync: u8,
+    /// Change only the inodes at and below the path, even if it could stand for whole groups.
+    pub is_tree: bool,
     /// Check that the buckets work.
     pub checks_buckets: bool,
 }
@@ -111,6 +120,8 @@ pub struct Plan<'a> {
 pub struct Report {
     /// The groups that the path stands for, if any.
     pub groups: Vec<GroupPolicy>,
+    /// The other placed directories of the one group that the path stands for. `None` if they could not be listed.
+    pub other_trees: Option<Vec<String>>,
     /// The number of inodes whose own policy was set.
     pub inodes: u64,
     /// The regions of the path's own policy.
@@ -151,7 +162,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
     }
-    let groups = whole_groups(client, cluster, path, &attr).await?;
+    let groups = if plan.is_tree { Vec::new() } else { whole_groups(client, cluster, path, &attr).await? };
     let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
     let own = change.of_inode(&old, is_whole);
     let walks = !is_whole || plan.sync > 0 || old != InodePolicy::default();
@@ -187,8 +198,13 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let names = |numbers: &[u16]| region_names(cluster, numbers);
     let gone = names(&Vec::from_iter(dropped.regions));
     let (regions, targets) = (names(&own.regions), change.targets());
+    let other_trees = match groups[..] {
+        [group] => other_trees(client, path, group).await,
+        _ => Some(Vec::new()),
+    };
     Ok(Report {
         groups: policies,
+        other_trees,
         inodes,
         regions,
         sync: own.sync,
@@ -242,6 +258,17 @@ async fn whole_groups<'a>(client: &Client, cluster: &'a Cluster, path: &str, att
     let is_placed =
         attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
     Ok(cluster.groups.iter().filter(|group| is_placed && group.id == attr.placement).collect())
+}
+
+/// The directories outside `path` that are placed on a group.
+async fn other_trees(client: &Client, path: &str, group: &Group) -> Option<Vec<String>> {
+    let depth = path.split('/').filter(|name| !name.is_empty()).count();
+    if depth == 0 {
+        return Some(Vec::new());
+    }
+    let placed = tokio::time::timeout(TREES_TIMEOUT, client.placements(depth.max(TREES_DEPTH))).await.ok()?.ok()?;
+    let others = placed.into_iter().filter(|one| one.placement == group.id && !Path::new(&one.path).starts_with(path));
+    Some(others.map(|one| one.path).collect())
 }
 
 /// Returns the number of different buckets.
