@@ -21,6 +21,9 @@ pub trait Relay: Send + Sync + 'static {
     /// Returns when the bucket of the blob's origin has it.
     async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<(), RelayError>;
 
+    /// See [`BlobStore::put_copy`].
+    async fn put_copy(&self, blob: &BlobRef, data: Option<Bytes>, target: Region) -> Result<(), RelayError>;
+
     /// A region's name, and the region in which its bucket stands.
     fn describe(&self, region: Region) -> Option<(String, Region)>;
 }

@@ -29,6 +29,7 @@ pub mod bookmark;
 pub mod config;
 #[doc(hidden)]
 pub mod connect;
+mod enough;
 pub mod errno;
 pub mod error;
 

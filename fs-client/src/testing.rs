@@ -418,7 +418,7 @@ impl Volume for MemVolume {
     }
 
     /// This cluster has one copy of each group, and no regions.
-    fn await_region(&self, _region: String, _home: GroupId) -> BoxFuture<'_, Result<()>> {
+    fn await_regions(&self, _policy: Vec<String>, _losses: usize, _home: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -154,6 +154,25 @@ def test_clone_history_quota_and_copies(cluster, tenant):
         assert "again" in changes and "hidden" not in changes
 
 
+def test_cache_node_copies_a_synced_blob_before_its_commit(cluster, tenant):
+    cluster.command("data", "set", tenant.path, "--regions", "eu,ap", "--sync", "1")
+    outside = cluster.mounted(tenant.path) / "file"
+    with tenant.mounting() as mount:
+        before = cluster.blobs()
+        descriptor = os.open(mount / "file", os.O_CREAT | os.O_WRONLY)
+        os.fsync(descriptor)
+        with cluster.with_full_bucket():
+            os.write(descriptor, CONTENT[:100_000])
+            with fails(errno.ENOSPC):
+                os.fsync(descriptor)
+            assert outside.stat().st_size == 0
+        os.fsync(descriptor)
+        os.write(descriptor, CONTENT[100_000:200_000])
+        os.close(descriptor)
+        assert [len(list(cluster.root.glob(f"buckets/ap/**/{name}"))) for name in cluster.blobs() - before] == [1, 1]
+    assert outside.read_bytes() == CONTENT[:200_000]
+
+
 def test_fsx_while_one_of_two_cache_nodes_is_killed(cluster, tenant):
     machine, cache = cluster.add_cache("eu-c2")
     with tenant.mounting("cache_size=0") as mount, fsx(mount / "fsx") as process:

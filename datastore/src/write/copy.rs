@@ -24,16 +24,11 @@ impl BlobStore {
             if may_exist && shared.has(backend, blob).await? {
                 return Ok(());
             }
-            let data = match shared.read_cached(blob, 0..blob.len_bytes).await {
-                Some(data) => data,
-                None => {
-                    match shared.fetch_verified(blob, Some(target), Instant::now() + shared.limits.deadline).await {
-                        Ok((data, _)) => data,
-                        // An earlier attempt may have made the copy before the source was lost.
-                        Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
-                        Err(error) => return Err(error),
-                    }
-                }
+            let data = match shared.source(blob, target).await {
+                Ok(data) => data,
+                // An earlier attempt may have made the copy before the source was lost.
+                Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
+                Err(error) => return Err(error),
             };
             shared.put(backend, blob, data, true).await?;
             // A bucket may damage what it stores. From far away, reading it back would double the traffic.
@@ -42,6 +37,25 @@ impl BlobStore {
                 return Err(bucket_error(backend, "copy", failure));
             }
             Ok(())
+        })
+    }
+
+    /// Puts a blob into the bucket of `target` before an update names it, and so replaces no object. Without `data`, it
+    /// takes the bytes from the cache or another bucket.
+    pub fn put_copy<'a>(&'a self, blob: &'a BlobRef, data: Option<Bytes>, target: Region) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            self.check_range(blob, &(0..blob.len_bytes))?;
+            if let Some(relay) = shared.relay() {
+                return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
+            }
+            let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
+            shared.confirm(backend).await?;
+            let data = match data {
+                Some(data) => data,
+                None => shared.source(blob, target).await?,
+            };
+            shared.put(backend, blob, data, false).await
         })
     }
 
@@ -97,6 +111,14 @@ impl StoreInner {
             Ok(())
         } else {
             self.ask_once(backend, "verify", 0, backend.bucket.confirm()).await
+        }
+    }
+
+    /// The verified bytes for a copy in `target`.
+    async fn source(&self, blob: &BlobRef, target: Region) -> Result<Bytes> {
+        match self.read_cached(blob, 0..blob.len_bytes).await {
+            Some(data) => Ok(data),
+            None => Ok(self.fetch_verified(blob, Some(target), Instant::now() + self.limits.deadline).await?.0),
         }
     }
 

@@ -50,16 +50,21 @@ impl BlobStore {
             && self.shared.backends.get(self.shared.local).is_none_or(|backend| backend.breaker.is_open())
     }
 
-    /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
+    /// True if two regions are known to have one bucket.
     #[must_use]
-    pub fn further(&self, regions: &[Region]) -> Vec<Region> {
+    pub fn share_bucket(&self, one: Region, other: Region) -> bool {
         let holds = |one, other| match self.shared.relay() {
             Some(relay) => relay.describe(one).zip(relay.describe(other)).is_some_and(|(one, other)| one.1 == other.1),
             None => self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other)),
         };
+        one == other || holds(one, other) || holds(other, one)
+    }
+
+    /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
+    fn further(&self, regions: &[Region]) -> Vec<Region> {
         let mut distinct = vec![self.shared.local];
         for &region in regions {
-            if distinct.iter().all(|&known| known != region && !holds(known, region) && !holds(region, known)) {
+            if !distinct.iter().any(|&known| self.share_bucket(known, region)) {
                 distinct.push(region);
             }
         }

@@ -92,6 +92,8 @@ pub struct Regions<'a> {
     pub local: u16,
     /// False for a region that was removed or given up.
     pub is_in_use: &'a dyn Fn(u16) -> bool,
+    /// The `sync` of the file's policy.
+    pub sync: u8,
 }
 
 /// The rewrites that a part of a file needs, by offset. Once they are done, the same part needs none.
@@ -188,7 +190,12 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
     }
     let old = bytes_by_origin.into_iter().max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
     let without_blobs = policy.first().filter(|_| !policy.contains(&regions.local)).unwrap_or(&regions.local);
-    let origin = old.map_or(*without_blobs, |(origin, _)| origin);
+    let mut origin = old.map_or(*without_blobs, |(origin, _)| origin);
+    // Tails were in the replicas of more regions than such a policy names.
+    let has_tails = pieces.iter().any(|piece| blob_of(piece).is_none());
+    if has_tails && policy.len() <= regions.sync.into() && policy.contains(&origin) {
+        origin = regions.local;
+    }
     let places: BTreeSet<u16> = policy.iter().copied().chain([origin]).collect();
     Batch { pieces, origin, places: places.into_iter().collect() }
 }
@@ -202,7 +209,7 @@ mod tests {
 
     const KIB: u64 = 1 << 10;
     const MIB: u64 = 1 << 20;
-    const ALL: Regions<'_> = Regions { local: 9, is_in_use: &|region| region != 5 };
+    const ALL: Regions<'_> = Regions { local: 9, is_in_use: &|region| region != 5, sync: 0 };
 
     /// A piece that is the only one of its blob.
     fn piece(offset: u64, len: u64, blob_len: u64, origin: u16) -> StoredPiece {
@@ -248,6 +255,13 @@ mod tests {
         let file = layout([piece(0, MIB, 4 * MIB, 0), tail]);
         assert_eq!(sizes(&file, Scope::Tails), [0; 0], "ordinary inline bytes stay");
         assert_eq!(sizes(&Layout { has_tails: true, ..file }, Scope::Tails), [3]);
+    }
+
+    #[test]
+    fn tails_of_a_file_with_sync_are_not_folded_into_too_few_regions() {
+        let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
+        let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }).places;
+        assert_eq!([places(&[1], 0), places(&[1], 1), places(&[1, 2], 1)], [vec![1], vec![1, 9], vec![1, 2]]);
     }
 
     #[test]

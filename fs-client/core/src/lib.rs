@@ -9,6 +9,7 @@
 //! * What to prefetch: [`streams`] within a file, [`scan`] across the files of a directory, [`walk`] of metadata.
 //! * [`journal`]: updates that are answered before they are committed, under leases.
 //! * [`uploads`]: which of its own blobs a client may delete. [`compaction`]: which pieces of a file to rewrite.
+//! * [`copies`]: which regions a writer waits for under a policy with `sync`.
 //! * [`changes`]: what differs between two past states, for diffs, the trash and the change feed.
 
 pub mod append_only_map;
@@ -18,6 +19,7 @@ pub mod call;
 pub mod changes;
 pub mod compaction;
 pub mod content;
+pub mod copies;
 pub mod fill;
 pub mod group;
 pub mod journal;

@@ -12,6 +12,7 @@ use crate::blob_ids::blob_id;
 pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 pub const VERSION: u8 = 1;
 pub const DIALECT_OF_BLOCKS: u16 = 5;
+pub const DIALECT_OF_COPIES: u16 = 6;
 pub const REQUEST_BYTES_MAX: usize = 256;
 pub const REPLY_BYTES_MAX: usize = BLOB_LEN_BYTES_MAX as usize + 256;
 
@@ -30,6 +31,13 @@ pub enum Request {
     Put(BlobRef),
     /// That of the access document which the node enforces. Needs dialect 5.
     AccessVersion,
+    /// Puts a blob into another region's bucket. Only from tenants, and with [`DIALECT_OF_COPIES`] or higher.
+    Copy {
+        blob: BlobRef,
+        target: Region,
+        /// The blob follows as after [`Request::Put`]. Otherwise the node fetches it.
+        is_sent: bool,
+    },
 }
 
 /// What a tenant sends instead of a bare [`Request`].
@@ -45,9 +53,11 @@ pub struct TenantRequest {
 impl Request {
     pub fn blob(&self) -> Option<BlobId> {
         match self {
-            Request::Get(blob) | Request::Warm(blob, _) | Request::GetBlocks { blob, .. } | Request::Put(blob) => {
-                Some(blob_id(blob.id))
-            }
+            Request::Get(blob)
+            | Request::Warm(blob, _)
+            | Request::GetBlocks { blob, .. }
+            | Request::Put(blob)
+            | Request::Copy { blob, .. } => Some(blob_id(blob.id)),
             Request::Status | Request::AccessVersion => None,
         }
     }
@@ -61,7 +71,10 @@ impl TenantRequest {
         let admitted =
             access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
         let is_allowed = match self.request {
-            Request::Put(blob) => {
+            Request::Copy { blob, is_sent: false, .. } => {
+                admitted.welcome.grant.check_write(blob_id(blob.id).label()).is_ok() && writable.is_some()
+            }
+            Request::Put(blob) | Request::Copy { blob, is_sent: true, .. } => {
                 admitted.welcome.may_put(blob_id(blob.id))
                     && writable == Some(blob.id.origin)
                     && blob.len_bytes <= BLOB_LEN_BYTES_MAX

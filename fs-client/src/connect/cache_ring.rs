@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cache_protocol::{
-    CACHE_CHANNEL, DIALECT_OF_BLOCKS, REPLY_BYTES_MAX, Reply, Request, TenantRequest, VERSION,
+    CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, REPLY_BYTES_MAX, Reply, Request, TenantRequest, VERSION,
 };
 use crate::tenancy::Tenancy;
 
@@ -29,6 +29,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REDIAL_PAUSE: Duration = Duration::from_secs(1);
 /// Below the channels that a connection may have.
 const REQUESTS_MAX: usize = 12;
+/// Copies to one region. While that is down, they must leave turns for other requests.
+const COPIES_MAX: usize = REQUESTS_MAX / 2;
 
 const UNEXPECTED: &str = "a cache node sent an unexpected reply";
 pub(super) const NO_CACHE_NODE: &str = "this region has no cache node, without which tenants can read and write only \
@@ -51,6 +53,8 @@ pub struct Ring {
     members: RwLock<Vec<Arc<Member>>>,
     /// See [`Relay::describe`].
     regions: RwLock<BTreeMap<Region, (String, Region)>>,
+    /// The turns for copies, by their target.
+    copies: Mutex<BTreeMap<Region, Arc<Semaphore>>>,
 }
 
 /// One cache node, with the connection to it.
@@ -68,7 +72,8 @@ pub struct Member {
 impl Ring {
     /// A ring without members.
     pub fn new(endpoint: Endpoint, asker: Asker) -> Arc<Ring> {
-        Arc::new(Ring { endpoint, asker, members: RwLock::default(), regions: RwLock::default() })
+        let (members, regions, copies) = Default::default();
+        Arc::new(Ring { endpoint, asker, members, regions, copies })
     }
 
     /// Adopts a region's present cache nodes.
@@ -193,6 +198,15 @@ impl Relay for Ring {
         }
     }
 
+    async fn put_copy(&self, blob: &BlobRef, data: Option<Bytes>, target: Region) -> Result<(), RelayError> {
+        let turns = self.copies.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(COPIES_MAX))).clone();
+        let _turn = turns.acquire().await;
+        match self.relay(blob, Request::Copy { blob: *blob, target, is_sent: data.is_some() }, data).await? {
+            Reply::Stored => Ok(()),
+            _ => Err(RelayError::Failed(UNEXPECTED.into())),
+        }
+    }
+
     fn describe(&self, region: Region) -> Option<(String, Region)> {
         self.regions.read().get(&region).cloned()
     }
@@ -216,7 +230,7 @@ impl Member {
         self.send(request, None).await
     }
 
-    /// As [`Member::ask`], with the blob of a [`Request::Put`].
+    /// As [`Member::ask`], with the blob of a [`Request::Put`] or [`Request::Copy`].
     pub async fn send(self: &Arc<Self>, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
         let _turn = self.turns.acquire().await;
         if let Some((tried, why)) = &mut *self.down.lock() {
@@ -235,6 +249,10 @@ impl Member {
             let connection = self.connect().await?;
             let request = match request {
                 Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
+                Request::Copy { .. } if connection.dialect() < DIALECT_OF_COPIES => {
+                    let why = format!("cache node {} is too old to copy blobs to other regions", self.entry.name);
+                    return Ok(Reply::Refused(RelayError::Failed(why)));
+                }
                 request => request,
             };
             let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;

@@ -398,8 +398,8 @@ impl Volume for Journaling {
         self.inner.is_read_only()
     }
 
-    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>> {
-        self.inner.await_region(region, home)
+    fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>> {
+        self.inner.await_regions(policy, losses, home)
     }
 
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {

@@ -68,6 +68,7 @@ pub struct Engine {
     config: ClientConfig,
     past: past::Past,
     rounds: quota::Rounds,
+    confirmed: regions::Confirmed,
     /// See [`ClockToken::cluster`].
     cluster: [u8; 6],
 }
@@ -126,9 +127,19 @@ impl Engine {
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
         let (past, cluster) = (past::Past::new(&config), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
-        let (reach, rounds) = Default::default();
-        let engine =
-            Arc::new(Engine { dispatcher, links, permits, reach, is_read_only, config, past, rounds, cluster });
+        let (reach, rounds, confirmed) = Default::default();
+        let engine = Arc::new(Engine {
+            dispatcher,
+            links,
+            permits,
+            reach,
+            is_read_only,
+            config,
+            past,
+            rounds,
+            confirmed,
+            cluster,
+        });
         engine.spawn_keep_alive();
         engine.spawn_directory();
         if engine.config.on_cut == OnCut::Error {
@@ -378,8 +389,8 @@ impl Volume for Engine {
         self.is_read_only.load(Ordering::Relaxed)
     }
 
-    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.await_clock_in(&region, home).await })
+    fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.await_clock_in(&policy, losses, home).await })
     }
 
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {

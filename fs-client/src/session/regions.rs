@@ -1,9 +1,10 @@
 //! Requests to all nodes of one region.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use client_core::copies::{Writer, log_need, may_give_up};
 use client_core::session::Expect;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
@@ -11,34 +12,117 @@ use futures::stream::FuturesUnordered;
 use metadata::wire::protocol::{DIALECT_OF_MIRRORS, Reply, Request};
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::InodeId;
-use multicast::ids::{GroupId, VectorClock};
+use multicast::ids::{GroupId, LogIndex, VectorClock};
+use parking_lot::Mutex;
 
 use super::Engine;
 use super::link::Link;
 use super::volume::Volume;
+use crate::enough::enough;
 use crate::error::{Error, Result};
 use crate::waiting;
 
 const PAUSE: Duration = Duration::from_millis(20);
 /// Open files in one report.
 const REPORTED_MAX: usize = 1 << 14;
+/// A voter of a third region that is silent for so long no longer holds up files with `sync`.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// A clock's index and newest effect in one group.
+type Position = (LogIndex, LogIndex);
+
+/// The position up to which each region is known to have each group's log. Under `None` is the one up to which nobody
+/// waits any more, because the group has lost its quorum.
+#[derive(Default)]
+pub(super) struct Confirmed(Mutex<BTreeMap<(GroupId, Option<String>), Position>>);
+
+impl Confirmed {
+    fn has(&self, group: GroupId, region: Option<&String>, (index, effect): Position) -> bool {
+        self.0.lock().get(&(group, region.cloned())).is_some_and(|known| known.0 >= index && known.1 >= effect)
+    }
+
+    fn note(&self, group: GroupId, region: Option<&String>, position: Position) {
+        let mut all = self.0.lock();
+        let known = all.entry((group, region.cloned())).or_insert(position);
+        *known = (known.0.max(position.0), known.1.max(position.1));
+    }
+}
 
 impl Engine {
     fn links_in(&self, region: &str) -> Vec<Arc<Link>> {
         self.links.all().into_iter().filter(|link| link.node.region == region).collect()
     }
 
-    /// See [`Volume::await_region`].
-    pub(super) async fn await_clock_in(&self, region: &str, home: GroupId) -> Result<()> {
+    /// The links to a group's voters.
+    fn voter_links(&self, group: GroupId) -> Result<Vec<Arc<Link>>> {
+        let voters = self.group(group)?.route().voters();
+        Ok(voters.into_iter().filter_map(|voter| self.links.get(voter)).collect())
+    }
+
+    fn voter_regions(&self, group: GroupId) -> Result<Vec<String>> {
+        Ok(self.voter_links(group)?.iter().map(|link| link.node.region.clone()).collect())
+    }
+
+    /// See [`Volume::await_regions`].
+    pub(super) async fn await_clock_in(&self, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
         let (clock, present) = (self.clock(), self.groups());
+        let writer = &Writer { local: &self.config.region, policy, losses, home: &self.voter_regions(home)? };
         let seen = clock.iter().map(|(group, _)| group).filter(|group| present.contains(group));
         let groups: BTreeSet<GroupId> = seen.chain([home]).collect();
-        let waits = groups.into_iter().map(|group| self.await_replica(region, group, &clock, group == home));
+        let waits = groups.into_iter().map(|group| self.await_group(writer, group, &clock, group == home));
         try_join_all(waits).await.map(drop)
     }
 
-    /// A replica answers only from entries that are on its disk.
-    async fn await_replica(&self, region: &str, group: GroupId, clock: &VectorClock, is_needed: bool) -> Result<()> {
+    async fn await_group(
+        &self,
+        writer: &Writer<'_, String>,
+        group: GroupId,
+        clock: &VectorClock,
+        is_home: bool,
+    ) -> Result<()> {
+        let (voters, seen) = (self.voter_regions(group)?, (clock.index(group), clock.effects(group)));
+        let mut need = log_need(writer, &voters);
+        let confirmed = need.among.extract_if(.., |region| self.confirmed.has(group, Some(region), seen)).count();
+        need.count = need.count.saturating_sub(confirmed);
+        let copied = enough(need, |region| async move {
+            let has_replica = self.await_replica(&region, group, clock).await?;
+            if has_replica {
+                self.confirmed.note(group, Some(&region), seen);
+            } else if is_home && region != *writer.local {
+                let remedy = format!("run `globalfs region follow {region}`");
+                return Err(Error::Config(format!(
+                    "a file waits for region {region}, which has no replica of group {group}: {remedy}"
+                )));
+            }
+            Ok(has_replica)
+        });
+        if is_home || !may_give_up(writer, &voters) {
+            return copied.await;
+        }
+        if self.confirmed.has(group, None, seen) {
+            return Ok(());
+        }
+        tokio::select! {
+            copied = copied => copied,
+            lost = self.await_lost_quorum(group) => lost.map(|()| self.confirmed.note(group, None, seen)),
+        }
+    }
+
+    /// Returns when no majority of a group's voters answers.
+    async fn await_lost_quorum(&self, group: GroupId) -> Result<()> {
+        let patience = SILENCE_MAX.min(self.config.patience() / 4);
+        loop {
+            tokio::time::sleep(patience / 2).await;
+            let (links, until) = (self.voter_links(group)?, Instant::now() + patience);
+            let answers = join_all(links.iter().map(|link| link.call(Request::Members, Expect::Other, until))).await;
+            if 2 * answers.iter().flatten().count() <= links.len() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// False if the region has no replica. A replica answers only from entries that are on its disk.
+    async fn await_replica(&self, region: &str, group: GroupId, clock: &VectorClock) -> Result<bool> {
         let since = waiting::since();
         let deadline = since + self.config.patience();
         loop {
@@ -50,29 +134,21 @@ impl Engine {
             let mut may_have_replica = false;
             while let Some(answer) = answers.next().await {
                 match answer {
-                    Ok(Reply::Read { .. }) => return Ok(()),
+                    Ok(Reply::Read { .. }) => return Ok(true),
                     Ok(Reply::UnknownGroup { .. }) => {}
                     Ok(_) | Err(_) => may_have_replica = true,
                 }
             }
-            match (may_have_replica, is_needed) {
-                (false, false) => return Ok(()),
-                (false, true) => {
-                    let remedy = format!("run `globalfs region follow {region}`");
-                    return Err(Error::Config(format!(
-                        "a file waits for region {region}, which has no replica of group {group}: {remedy}"
-                    )));
-                }
-                (true, _) if Instant::now() + PAUSE >= deadline => {
-                    let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-                    let why = format!(
-                        "a file waits for the group's replica in region {region}, which lags or is \
-                     unreachable"
-                    );
-                    return Err(Error::Timeout { group, elapsed_ms, why });
-                }
-                (true, _) => tokio::time::sleep(PAUSE).await,
+            if !may_have_replica {
+                return Ok(false);
             }
+            if Instant::now() + PAUSE >= deadline {
+                let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+                let why =
+                    format!("a file waits for the group's replica in region {region}, which lags or is unreachable");
+                return Err(Error::Timeout { group, elapsed_ms, why });
+            }
+            tokio::time::sleep(PAUSE).await;
         }
     }
 

@@ -112,9 +112,9 @@ pub trait Volume: Send + Sync + 'static {
     /// True while updates are refused because the client's region is a mirror.
     fn is_read_only(&self) -> bool;
 
-    /// Returns when a region has on its disks all that this client has seen: of `home`, and of each other group that it
-    /// has a replica of.
-    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>>;
+    /// Returns when all that this client has seen would outlive the loss of so many regions, as far as the replicas in
+    /// those of `policy` can ensure that. Each of these must have a replica of `home`.
+    fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
     /// Sends an operator's request to a node.
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>>;

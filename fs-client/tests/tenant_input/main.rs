@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 /// Each with the right decision.
-fn requests() -> [(TenantRequest, bool); 9] {
+fn requests() -> [(TenantRequest, bool); 15] {
     let introduction = Introduction { secret: Secret::default(), nonce: 0 };
     let own = check::access().admit("acme", &introduction, TimeNs(0)).unwrap().welcome.session.0;
     let blob = |origin, writer, label| BlobRef {
@@ -20,7 +20,14 @@ fn requests() -> [(TenantRequest, bool); 9] {
         len_bytes: 9,
         crc32c: 0,
     };
+    let copy = |blob, is_sent| Request::Copy { blob, target: Region(2), is_sent };
     let cases = [
+        (copy(blob(1, own, 1), true), true),
+        (copy(blob(1, 9, 1), true), false),
+        (copy(blob(1, own, 2), true), false),
+        (copy(blob(3, 9, 1), false), true),
+        (copy(blob(3, 9, 2), false), false),
+        (copy(blob(3, 9, 3), false), false),
         (Request::Get(blob(2, 9, 2)), true),
         (Request::Get(blob(1, own, 0)), false),
         (Request::GetBlocks { blob: blob(1, own, 3), start: 0, end: 1 }, false),
@@ -48,7 +55,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 5000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn changes_gain_nothing(which in 0..9_usize, changes in prop::collection::vec(any::<(usize, u8)>(), 0..4)) {
+    fn changes_gain_nothing(which in 0..15_usize, changes in prop::collection::vec(any::<(usize, u8)>(), 0..4)) {
         let mut bytes = net::codec::encode(VERSION, &requests()[which].0).unwrap().to_vec();
         let len = bytes.len();
         for (at, byte) in changes {

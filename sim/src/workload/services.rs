@@ -130,7 +130,7 @@ impl Application {
         let Ok(ReadAnswer::Layout(layout)) = self.read(node, ReadOp::Layout { ino: node.ino, offset: 0 }).await else {
             return;
         };
-        let regions = Regions { local: REGIONS[0], is_in_use: &|_| true };
+        let regions = Regions { local: REGIONS[0], is_in_use: &|_| true, sync: 0 };
         for batch in plan(&layout, Scope::All, regions) {
             let blob = StoredBlob { id: self.context.upload().await, len: batch.bytes() as u32, crc32c: 0 };
             let places = if self.chance(900) { REGIONS.into() } else { Vec::new() };

@@ -10,6 +10,7 @@ mod mirrors;
 mod policies;
 mod regions;
 mod scrub;
+mod sync;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -150,7 +150,10 @@ impl Writes<'_> {
                 return Ok(());
             };
             let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes);
-            let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
+            let submitted = blobs.uploader.submit_with(id, bytes.clone(), Some(self.fallback(file))).await;
+            if let Ok(blob) = &submitted {
+                self.start_copies(file, blob, bytes);
+            }
             let unused = self.with_state(file, |state| {
                 let blob = submitted.as_ref().map(blob_range);
                 if let Ok(blob) = &blob {

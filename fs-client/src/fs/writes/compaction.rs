@@ -67,7 +67,12 @@ impl<'a> Writes<'a> {
                     return Ok(Compacted { is_busy: true, ..done });
                 }
                 next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
-                let regions = Regions { local: store.local().0, is_in_use: how.is_in_use };
+                let sync = if layout.has_tails && !layout.regions.is_empty() {
+                    self.inode_policy(node).await?.sync
+                } else {
+                    0
+                };
+                let regions = Regions { local: store.local().0, is_in_use: how.is_in_use, sync };
                 let batches = compaction::plan(&layout, how.scope, regions);
                 let rewrite = |batch: Batch| async move {
                     tokio::time::sleep((how.pace)(batch.bytes())).await;

@@ -1,18 +1,18 @@
 //! A mount's part in [data policies](metadata::wire::copies): `close` and `fsync` of a file whose policy says `sync`
 //! wait for other regions, and new blobs go to a region of the policy while the local bucket fails.
 //!
-//! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are
-//! made even if the writer dies.
+//! A writer makes its copies [before its commit](super::early_copies). Only blobs that are older than the policy, or
+//! than the mount's knowledge of it, are copied here, as a replicator would.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use datastore::{BlobStore, Fallback, Region};
-use futures::stream::{self, FuturesUnordered};
-use futures::{StreamExt, TryStreamExt};
+use futures::future::try_join;
+use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
@@ -22,7 +22,9 @@ use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 
 use super::Writes;
+use super::early_copies::{EarlyCopies, Holders, need, with_buckets};
 use crate::blob_ids;
+use crate::enough::enough;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
@@ -31,7 +33,9 @@ use crate::fs::{Fs, FsResult, MOVES_MAX, log_errno};
 use crate::handover::{Handover, Record, RecordList};
 
 /// Copies under way per file and region.
-const COPIES_AT_ONCE: usize = 8;
+pub(super) const COPIES_AT_ONCE: usize = 8;
+/// An older copy is not reported: it may have been lost since, and replicators have looked at it anyway.
+const REPORTED_AGE_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Writes<'_> {
@@ -151,13 +155,15 @@ impl Writes<'_> {
             Err(errno) => return Err(errno),
         };
         let mut unsynced = file.unsynced.lock();
-        unsynced.blobs.extend(blobs);
+        for blob in blobs {
+            unsynced.blobs.entry(blob).or_default();
+        }
         unsynced.is_inherited = false;
         Ok(true)
     }
 
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
-    pub(super) async fn await_copies(self, mut node: NodeRef, blobs: &[StoredBlob]) -> FsResult<()> {
+    pub(super) async fn await_copies(self, mut node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
         let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
         for _ in 0..MOVES_MAX {
             let attr = match self.fs.attrs().attr(node).await {
@@ -167,61 +173,88 @@ impl Writes<'_> {
             };
             node.home = attr.home;
             let policy = self.inode_policy(node).await?;
-            let regions = store.further(&policy.regions.into_iter().map(Region).collect::<Vec<_>>());
-            let mut needed = regions.len().min(policy.sync.into());
-            // The fastest ones count; replicators finish the others.
-            let mut all: FuturesUnordered<_> =
-                regions.iter().map(|region| self.bring(store, node.home, blobs, *region)).collect();
-            while needed > 0 {
-                match all.next().await {
-                    Some(Err(error)) if all.len() < needed => return Err(log_errno(&error)),
-                    Some(Err(error)) => {
-                        tracing::debug!(%error, "a file was not copied to one region of its policy; other regions may have it")
-                    }
-                    Some(Ok(())) | None => needed -= 1,
-                }
-            }
-            drop(all);
+            let further = with_buckets(store, |buckets| buckets.further(&policy));
+            let lacks = |blob: &StoredBlob| need(store, &policy, blob.id, &blobs[blob], true).count > 0;
+            let late: &Vec<StoredBlob> = &blobs.keys().copied().filter(lacks).collect();
+            let own = policy.regions.iter().find(|region| store.share_bucket(Region(**region), store.local()));
+            let regions = further.among.iter().copied().chain(own.copied());
+            let names = regions.filter_map(|region| store.region_name(Region(region))).collect();
+            let logged = self.fs.volume.await_regions(names, further.count, node.home);
+            // The fastest regions count; replicators finish the others.
+            let copied = enough(further, |region| self.copy_late(store, attr.home, late, Region(region)));
+            try_join(copied, logged).await.map_err(|error| log_errno(&error))?;
             // The old group of a file that has moved knows none of its blobs.
-            if blobs.is_empty() || !self.fs.attrs().attr(node).await.is_ok_and(|attr| attr.home != node.home) {
+            if late.is_empty() || !self.fs.attrs().attr(node).await.is_ok_and(|attr| attr.home != node.home) {
+                self.report_early_copies(node.home, blobs);
                 return Ok(());
             }
         }
         Err(Errno::ESTALE)
     }
 
-    async fn bring(self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
+    /// Spares the replicators a look at the copies that this mount has made. Nobody waits for that.
+    fn report_early_copies(self, home: GroupId, blobs: &BTreeMap<StoredBlob, Holders>) {
+        let mut made: BTreeMap<u16, Vec<StoredBlob>> = BTreeMap::new();
+        for (blob, holders) in blobs.iter().filter(|_| self.fs.tenancy.is_none()) {
+            for (region, _) in holders.iter().filter(|(_, put)| put.is_some_and(|put| put.elapsed() < REPORTED_AGE_MAX))
+            {
+                made.entry(*region).or_default().push(*blob);
+            }
+        }
+        for (target, blobs) in made {
+            let fs = self.fs.clone();
+            tokio::spawn(async move {
+                for part in blobs.chunks(TASKS_MAX) {
+                    let tasks = fs.writes().tasks(home, part, Region(target)).await?;
+                    fs.writes().report(home, tasks, Region(target)).await?;
+                }
+                Ok::<(), Error>(())
+            });
+        }
+    }
+
+    /// Makes the copies of committed blobs that a region lacks.
+    async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<bool> {
         let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
-        let name = store.region_name(target).ok_or_else(unknown)?;
+        store.region_name(target).ok_or_else(unknown)?;
         if self.fs.tenancy.is_some() {
-            self.await_replicators(home, blobs, target).await?;
-            return self.fs.volume.await_region(name, home).await;
+            return self.await_replicators(home, blobs, target).await.map(|()| true);
         }
         for part in blobs.chunks(TASKS_MAX) {
-            let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
-            let task = |(blob, places): (&StoredBlob, Option<Places>)| {
-                Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
-            };
-            let tasks: Vec<(StoredBlob, u64)> = part.iter().zip(places).filter_map(task).collect();
+            let tasks = self.tasks(home, part, target).await?;
             let copy = |(blob, _): (StoredBlob, u64)| async move {
                 store.copy(&blob_ids::blob_ref(blob), target, false).await
             };
             stream::iter(tasks.clone()).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
             crate::waiting::note_progress();
-            let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
-            for (blob, number) in tasks {
-                by_origin.entry(blob.id.origin).or_default().push(CopyReport { blob: blob.id, number, failure: None });
-            }
-            for (origin, reports) in by_origin {
-                let direction = Direction { target: target.0, origin };
-                // Without the report a replicator only looks again.
-                let _ = self.fs.volume.update(FsOp::Replicate { home, direction, reports, claim: None }).await?;
-            }
+            self.report(home, tasks, target).await?;
         }
-        self.fs.volume.await_region(name, home).await
+        Ok(true)
     }
 
-    /// A tenant can neither copy blobs nor report copies.
+    /// Those of the blobs whose copy in a region is pending, each with the number of its task.
+    async fn tasks(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<Vec<(StoredBlob, u64)>> {
+        let places = self.places(home, blobs.iter().map(|blob| blob.id).collect()).await?;
+        let task = |(blob, places): (&StoredBlob, Option<Places>)| {
+            Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
+        };
+        Ok(blobs.iter().zip(places).filter_map(task).collect())
+    }
+
+    async fn report(self, home: GroupId, done: Vec<(StoredBlob, u64)>, target: Region) -> Result<()> {
+        let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
+        for (blob, number) in done {
+            by_origin.entry(blob.id.origin).or_default().push(CopyReport { blob: blob.id, number, failure: None });
+        }
+        for (origin, reports) in by_origin {
+            let direction = Direction { target: target.0, origin };
+            // Without the report a replicator only looks again.
+            let _ = self.fs.volume.update(FsOp::Replicate { home, direction, reports, claim: None }).await?;
+        }
+        Ok(())
+    }
+
+    /// A tenant cannot report copies.
     async fn await_replicators(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
         for part in blobs.chunks(TASKS_MAX) {
             let (mut left, mut since) = (part.len(), Instant::now());
@@ -256,7 +289,8 @@ pub struct Unsynced {
     ino: InodeId,
     committed: u64,
     synced: u64,
-    blobs: BTreeSet<StoredBlob>,
+    blobs: BTreeMap<StoredBlob, Holders>,
+    pub(super) early: EarlyCopies,
     /// The blobs that the file had when a handle below this number was opened are among them, or are synced.
     listed_below: u64,
     /// Some are updates of an earlier process, whose blobs are unknown.
@@ -266,8 +300,8 @@ pub struct Unsynced {
 
 impl Unsynced {
     pub(in crate::fs) fn new(ino: InodeId, handover: Handover) -> Unsynced {
-        let (blobs, records) = (BTreeSet::new(), RecordList::new(handover));
-        Unsynced { ino, committed: 0, synced: 0, blobs, listed_below: 0, is_inherited: false, records }
+        let (blobs, early, records) = (BTreeMap::new(), EarlyCopies::default(), RecordList::new(handover));
+        Unsynced { ino, committed: 0, synced: 0, blobs, early, listed_below: 0, is_inherited: false, records }
     }
 
     /// Takes over from the mount's previous process.
@@ -295,7 +329,7 @@ impl Unsynced {
         self.committed += 1;
         self.record();
         self.blobs.extend(op.changes().iter().filter_map(|change| match change {
-            Change::Blob { source, .. } => Some(StoredBlob::from(*source)),
+            Change::Blob { source, .. } => Some(((*source).into(), self.early.holders(&(*source).into()))),
             _ => None,
         }));
     }
@@ -304,14 +338,14 @@ impl Unsynced {
         self.synced < self.committed
     }
 
-    fn outstanding(&self) -> (u64, Vec<StoredBlob>) {
-        (self.committed, self.blobs.iter().copied().collect())
+    fn outstanding(&self) -> (u64, BTreeMap<StoredBlob, Holders>) {
+        (self.committed, self.blobs.clone())
     }
 
-    fn settle(&mut self, updates: u64, blobs: &[StoredBlob]) {
+    fn settle(&mut self, updates: u64, blobs: &BTreeMap<StoredBlob, Holders>) {
         self.synced = self.synced.max(updates);
         self.record();
-        for blob in blobs {
+        for blob in blobs.keys() {
             self.blobs.remove(blob);
         }
     }

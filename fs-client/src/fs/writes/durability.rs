@@ -1,5 +1,6 @@
 //! fsync(2): commits what was answered before it was committed, which is buffered data, drafts and journal entries.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -70,7 +71,7 @@ impl<'a> Writes<'a> {
         if self.may_wait_for_copies(dir) == Some(false) {
             Ok(())
         } else {
-            self.await_copies(self.fs.table.directory(dir), &[]).await
+            self.await_copies(self.fs.table.directory(dir), &BTreeMap::new()).await
         }
     }
 

@@ -34,6 +34,8 @@ impl Writes<'_> {
             && delivery.segments.iter().all(|segment| matches!(segment.data, Data::Frozen { .. }))
             && bytes <= FILE_BYTES_MAX
             && bytes + blobs.uploader.buffered_bytes() as u64 <= UNDER_WAY_BYTES_MAX
+            // An entry that waited for a far region would hold up the changes of all other files.
+            && self.may_wait_for_copies(file.ino) == Some(false)
             // Otherwise `close` can report the bucket's error, and nothing else is lost with the file.
             && !self.is_bucket_failing()
             && !blobs.store.is_local_away()

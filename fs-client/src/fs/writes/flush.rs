@@ -328,7 +328,7 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Uploads all segments and waits until they are in a bucket.
+    /// Uploads all segments and waits until they are in all buckets that must have them.
     async fn upload(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(blobs) = &self.fs.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
         let encoding = self.encoding(file).await?;
@@ -348,7 +348,15 @@ impl<'a> Writes<'a> {
         self.note_bucket(uploaded.await).map_err(|errno| match self.fs.is_locked_out() {
             true => Failure::Dropped(Errno::EACCES),
             false => Failure::Retry(errno),
-        })
+        })?;
+        self.copy_delivery(file, delivery).await
+    }
+
+    /// A delivery has all uncommitted blobs of its file.
+    async fn copy_delivery(self, file: &OpenFile, delivery: &Delivery) -> Result<(), Failure> {
+        let changes: Vec<Change> = delivery.segments.iter().filter_map(blob_change).collect();
+        file.unsynced.lock().early.retain(&changes);
+        self.copy_before_commit(file, &changes).await.map_err(|error| Failure::Retry(log_errno(&error)))
     }
 
     async fn encoding(self, file: &OpenFile) -> Result<Encoding, Failure> {
@@ -449,7 +457,11 @@ impl<'a> Writes<'a> {
                 }
                 Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
                     match &draft {
-                        Some(draft) => self.place_draft(file, draft, error, facts).await?,
+                        Some(draft) => {
+                            self.place_draft(file, draft, error, facts).await?;
+                            // It may have become a file with another policy.
+                            self.copy_delivery(file, delivery).await?;
+                        }
                         None => facts.learn(&self.fs.table, error).await.map_err(Failure::Retry)?,
                     }
                     if std::mem::take(&mut facts.attr_refused)
@@ -478,9 +490,12 @@ impl<'a> Writes<'a> {
     ) -> datastore::Result<()> {
         let submit = |content| {
             let (id, bytes) = blobs.encode(self.fs.session(), encoding, content);
-            let submitted = blobs.uploader.submit_with(id, bytes, fallback.clone());
-            async {
-                submitted.await.inspect(|blob| self.with_state(file, |state| state.note_upload(blob_range(blob).blob)))
+            let submitted = blobs.uploader.submit_with(id, bytes.clone(), fallback.clone());
+            async move {
+                submitted.await.inspect(|blob| {
+                    self.with_state(file, |state| state.note_upload(blob_range(blob).blob));
+                    self.start_copies(file, blob, bytes);
+                })
             }
         };
         let mut packed: Vec<usize> = Vec::new();
@@ -512,6 +527,7 @@ impl<'a> Writes<'a> {
     ) -> FsResult<Facts> {
         self.write_back(file).await?;
         let _work = file.work.lock().await;
+        self.copy_before_commit(file, &changes).await.map_err(|error| log_errno(&error))?;
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
             let op = FsOp::Write {

@@ -8,6 +8,7 @@ pub(super) mod copies;
 pub(super) mod drafts;
 mod durability;
 mod early_close;
+mod early_copies;
 mod flush;
 mod flusher;
 mod held_attrs;
@@ -53,6 +54,8 @@ pub(super) struct State {
     folds: RwLock<()>,
     /// The bytes that [`Unpublished`] files may still keep to themselves.
     small_files: Arc<Semaphore>,
+    /// The bytes that the head starts of [`early_copies`] may still keep in memory.
+    head_starts: Arc<Semaphore>,
 }
 
 impl State {
@@ -67,6 +70,7 @@ impl State {
             drafts,
             folds: RwLock::new(()),
             small_files: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 4).min(Semaphore::MAX_PERMITS))),
+            head_starts: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 2).min(Semaphore::MAX_PERMITS))),
         }
     }
 }

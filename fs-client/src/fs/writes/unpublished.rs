@@ -9,11 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::wire::op::{Change, SetAttr, XattrCondition};
 use metadata::wire::publish::{FinalAttributes, NewContent, Published};
-use metadata::wire::subvolume::Label;
 use metadata::wire::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::early_copies::Holders;
 use super::{Write, Writes};
 use crate::errno::Errno;
 use crate::fs::blobs::blob_range;
@@ -205,7 +205,7 @@ impl Unpublished {
         let attributes = &FinalAttributes { set, ..attributes.clone() };
         let mut outcome = Publication::NeedsNameless;
         if self.nameless.is_none() {
-            outcome = self.publish_small(parent.label(), name, condition, attributes).await?;
+            outcome = self.publish_small(parent, name, condition, attributes).await?;
         }
         if let Publication::NeedsNameless = outcome {
             // Boxed, because thousands of small files may be under way.
@@ -229,18 +229,19 @@ impl Unpublished {
 
     async fn publish_small(
         &self,
-        label: Label,
+        parent: &Attr,
         name: &Bytes,
         condition: Condition,
         attributes: &FinalAttributes,
     ) -> FsResult<Publication> {
         let (bytes, len) = (Bytes::copy_from_slice(&self.small), self.small.len() as u64);
         self.fs.traffic.note_written(bytes.len());
+        let mut holders = Holders::new();
         let (changes, blob) = match len {
             0 => (Vec::new(), None),
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
             _ => {
-                let source = self.upload(label, bytes).await?;
+                let source = self.upload(parent, bytes, &mut holders).await?;
                 (vec![Change::Blob { offset: 0, len, source, fresh: true }], Some(source))
             }
         };
@@ -250,7 +251,8 @@ impl Unpublished {
         let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::New(content))).await?;
         match &outcome {
             Publication::Done(attr) if attr.waits_for_copies() => {
-                Box::pin(self.fs.writes().await_copies(attr.node(), blob.map(Into::into).as_slice())).await?;
+                let blobs = blob.map(|range| (range.into(), holders)).into_iter().collect();
+                Box::pin(self.fs.writes().await_copies(attr.node(), &blobs)).await?;
             }
             Publication::Done(_) => {}
             _ => self.fs.writes().abandon(Vec::from_iter(blob.map(|range| range.blob))),
@@ -258,18 +260,34 @@ impl Unpublished {
         Ok(outcome)
     }
 
-    async fn upload(&self, label: Label, bytes: Bytes) -> FsResult<BlobRange> {
+    /// Returns when the blob is in all buckets that the directory's policy needs before the commit.
+    async fn upload(&self, parent: &Attr, bytes: Bytes, holders: &mut Holders) -> FsResult<BlobRange> {
         let (blobs, writes, near) = (self.fs.blobs.as_ref().ok_or(Errno::EIO)?, self.fs.writes(), self.near);
-        let encoding = self.fs.encoding_in(label).await.map_err(|error| log_errno(&error))?;
+        let encoding = self.fs.encoding_in(parent.label()).await.map_err(|error| log_errno(&error))?;
+        let policy = if parent.waits_for_copies() { Box::pin(writes.sync_policy(near)).await? } else { None };
         let ((id, bytes), uploader) = (blobs.encode(self.fs.session(), &encoding, bytes), &blobs.uploader);
-        let uploaded = async {
-            let mut blob = uploader.submit_with(id, bytes, Some(writes.fallback_of(move |_| near))).await?;
-            uploader.flush(&[id]).await.inspect_err(|_| uploader.abandon(&[id]))?;
-            blob.id = uploader.stored_as(id);
-            uploader.release(&[id]);
-            Ok(blob_range(&blob))
+        let submitted = match uploader.submit_with(id, bytes.clone(), Some(writes.fallback_of(move |_| near))).await {
+            Ok(blob) => blob,
+            Err(error) => return writes.note_bucket(Err(error)),
         };
-        writes.note_bucket(uploaded.await)
+        let mut blob = submitted;
+        let uploaded = async {
+            let mut copied = Ok(());
+            if let Some(policy) = &policy {
+                copied = writes.spread(policy, (blob_range(&blob).into(), true), Some(bytes.clone()), holders).await;
+            }
+            writes.note_bucket(uploader.flush(&[id]).await)?;
+            blob.id = uploader.stored_as(id);
+            // A diverted blob has another name, also in the other buckets.
+            if let Some(policy) = policy.as_ref().filter(|_| blob != submitted) {
+                holders.clear();
+                copied = writes.spread(policy, (blob_range(&blob).into(), true), Some(bytes), holders).await;
+            }
+            copied.map_err(|error| log_errno(&error))
+        };
+        uploaded.await.inspect_err(|_| uploader.abandon(&[id]))?;
+        uploader.release(&[id]);
+        Ok(blob_range(&blob))
     }
 
     async fn publish_nameless(

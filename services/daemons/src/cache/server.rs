@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use datastore::{BlobRef, BlobStore, RelayError};
+use datastore::{BlobRef, BlobStore, Region, RelayError};
 use fs_client::connect::cache_protocol::{
     CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
 };
@@ -36,6 +37,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 /// At its start, a cache node waits this long for the topology before it uses the saved one.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
+
+type Relayed<T> = std::result::Result<T, RelayError>;
 
 /// The settings of a cache node.
 pub struct Plan<'a> {
@@ -103,6 +106,8 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             ring.follow(&live.cluster(), &region);
             let is_writable = live.cluster().region(&region).is_ok_and(|own| own.is_in_use() && !own.is_read_only());
             *tenants.writable.lock() = is_writable.then(|| store.local());
+            *tenants.in_use.lock() =
+                live.cluster().regions.iter().filter(|one| one.is_in_use()).map(|one| Region(one.number)).collect();
             connect::learn_regions(&live.cluster(), &store);
             if let Err(error) = live.topology().save(folder) {
                 tracing::warn!(%error, folder = %folder.display(), "cannot save the topology; check the disk");
@@ -161,6 +166,19 @@ async fn keep_saved(latest: &Mutex<Topology>, folder: &Path) {
     }
 }
 
+/// Asks a tenant for the blob that it has announced.
+async fn receive_blob(blob: BlobRef, sender: &FrameSender, receiver: &mut FrameReceiver) -> Relayed<Bytes> {
+    receiver.allow_frames(blob.len_bytes as usize);
+    let receive = async {
+        sender.send(codec::encode(VERSION, &Reply::Ready)?).await?;
+        receiver.recv().await
+    };
+    match timeout(PEER_TIMEOUT, receive).await {
+        Ok(Ok(Some(data))) if blob.matches(&data) => Ok(data),
+        _ => Err(RelayError::Unavailable("the blob did not arrive whole".into())),
+    }
+}
+
 impl Server {
     async fn serve(self: Arc<Self>, Incoming { peer, kind, sender, mut receiver, connection }: Incoming) {
         if kind != CACHE_CHANNEL {
@@ -187,6 +205,9 @@ impl Server {
             (_, Request::Put(blob), Role::Tenant) => {
                 self.put(blob, &sender, &mut receiver).await.unwrap_or_else(Reply::Refused)
             }
+            (_, Request::Copy { blob, target, is_sent }, Role::Tenant) => {
+                self.copy(blob, target, is_sent.then_some(&sender), &mut receiver).await.unwrap_or_else(Reply::Refused)
+            }
             (.., Role::Tenant) => self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into())),
             _ => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
         };
@@ -203,22 +224,30 @@ impl Server {
     }
 
     /// Never replaces an object, and succeeds again for the same bytes.
-    async fn put(
+    async fn put(&self, blob: BlobRef, sender: &FrameSender, receiver: &mut FrameReceiver) -> Relayed<Reply> {
+        self.store.put(blob.id, receive_blob(blob, sender, receiver).await?).await?;
+        Ok(Reply::Stored)
+    }
+
+    /// As [`Server::put`], into another region's bucket. With a `sender`, the tenant sends the blob.
+    async fn copy(
         &self,
         blob: BlobRef,
-        sender: &FrameSender,
+        target: Region,
+        sender: Option<&FrameSender>,
         receiver: &mut FrameReceiver,
-    ) -> std::result::Result<Reply, RelayError> {
-        receiver.allow_frames(blob.len_bytes as usize);
-        let receive = async {
-            sender.send(codec::encode(VERSION, &Reply::Ready)?).await?;
-            receiver.recv().await
+    ) -> Relayed<Reply> {
+        if !self.tenants.in_use.lock().contains(&target) {
+            return Err(RelayError::Unavailable(format!("{target} is unknown, lost or being removed")));
+        }
+        let data = match sender {
+            Some(sender) => Some(receive_blob(blob, sender, receiver).await?),
+            None => None,
         };
-        match timeout(PEER_TIMEOUT, receive).await {
-            Ok(Ok(Some(data))) if blob.matches(&data) => {
-                Ok(self.store.put(blob.id, data).await.map(|_| Reply::Stored)?)
-            }
-            _ => Err(RelayError::Unavailable("the blob did not arrive whole".into())),
+        tokio::select! {
+            put = self.store.put_copy(&blob, data, target) => Ok(put.map(|()| Reply::Stored)?),
+            // Other regions were faster. A put to one that is down would keep the tenant's turn until the deadline.
+            _ = receiver.recv() => Err(RelayError::Unavailable("the tenant has withdrawn the request".into())),
         }
     }
 
@@ -250,7 +279,7 @@ impl Server {
                 Reply::Status(Usage { blobs: status.blobs as u64, bytes: status.bytes, ..*self.usage.lock() })
             }
             Request::AccessVersion => Reply::AccessVersion(self.tenants.access.read().version),
-            Request::Put(_) => Reply::Failed("only tenants write through cache nodes".into()),
+            Request::Put(_) | Request::Copy { .. } => Reply::Failed("only tenants write through cache nodes".into()),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Decides on tenants' requests to a cache node, and keeps one tenant from taking all of its memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use datastore::{Region, RelayError};
@@ -17,6 +17,8 @@ pub struct Tenants {
     pub access: RwLock<Access>,
     /// The node's region, while that may be written to.
     pub writable: Mutex<Option<Region>>,
+    /// The regions that may get copies.
+    pub in_use: Mutex<BTreeSet<Region>>,
     turns: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
