@@ -3,7 +3,7 @@
 //! lags, failovers to it, and snapshots and backups that hold blobs.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
-//! grace periods, which take minutes to show.
+//! grace periods, which take minutes to show. Each seed also plays [`overwrites`] of a file with `sync`.
 
 mod checks;
 mod collector;
@@ -11,6 +11,7 @@ mod compactor;
 mod failover;
 mod groups;
 mod history;
+mod overwrites;
 mod services;
 mod workload;
 
@@ -75,6 +76,14 @@ pub enum BucketBug {
     IgnoreSavedExtents,
     /// History is freed as if a stalled backup were up to date.
     IgnoreBackupAge,
+    /// A writer with `sync` commits a blob, and then copies it.
+    CommitBeforeCopies,
+    /// It waits for the log of a third region that is dead.
+    AwaitDeadGroups,
+    /// It counts a group's own region as a further copy of that group's log.
+    CountHomeRegion,
+    /// It folds its tails into a blob in the only region of the policy.
+    FoldIgnoresSync,
 }
 
 /// What runs have covered.
@@ -102,6 +111,12 @@ pub struct Coverage {
     pub discarded: u64,
     /// States that were restored from a backup.
     pub restores: u64,
+    /// Regions that have died amid overwrites.
+    pub regions_lost: u64,
+    /// Flushes that have committed nothing, because too few buckets answered.
+    pub flushes_held: u64,
+    /// Calls of `fsync` that have succeeded while a region was dead.
+    pub synced_after_loss: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -117,6 +132,9 @@ impl std::ops::AddAssign for Coverage {
         self.rewrites += other.rewrites;
         self.discarded += other.discarded;
         self.restores += other.restores;
+        self.regions_lost += other.regions_lost;
+        self.flushes_held += other.flushes_held;
+        self.synced_after_loss += other.synced_after_loss;
     }
 }
 
@@ -183,6 +201,7 @@ struct World {
 
 /// Plays one seed.
 pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
+    let coverage = overwrites::run(seed, bug)?;
     let mut rnd = Rnd::new(seed, 0);
     let groups = Groups::new(*rnd.pick(&[8, 64, 1024]))?;
     let mut world = World {
@@ -202,7 +221,7 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         history: None,
         mirror_cut_until: 0,
         collector: Collector::default(),
-        coverage: Coverage::default(),
+        coverage,
     };
     world.create_files()?;
     world.start_services();

@@ -11,7 +11,7 @@ use super::{Checked, Event, File, GROUPS, REGIONS, SECOND, World};
 
 const FILES: usize = 5;
 pub const BLOB_BYTES: u32 = 100;
-const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
 
 impl World {
     pub(super) fn create_files(&mut self) -> Checked {
