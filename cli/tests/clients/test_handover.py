@@ -170,11 +170,12 @@ def test_only_handles_that_have_lost_data_fail_after_a_crash(cluster, path):
 @pytest.mark.parametrize("replace", [reload, crash])
 def test_close_still_waits_for_the_copies_of_what_the_previous_worker_committed(cluster, path, replace):
     content = os.urandom(MIB // 16)
+    cluster.command("data", "set", path, "--regions", "eu,ap")
     with cluster.mounting(f"subdir={path},deadline=5s") as point:
         unchanged, changed = (os.open(point / name, os.O_CREAT | os.O_WRONLY) for name in ["unchanged", "changed"])
         os.fsync(unchanged)
         with cluster.with_full_bucket():
-            # The blob is older than the policy, so it was not copied before its commit.
+            # The blob is older than --sync, so it was not copied before its commit.
             os.write(changed, content)
             os.fsync(changed)
             cluster.command("data", "set", path, "--regions", "eu,ap", "--sync", "1", "--no-check")

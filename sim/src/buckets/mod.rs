@@ -3,7 +3,7 @@
 //! lags, failovers to it, and snapshots and backups that hold blobs.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
-//! grace periods, which take minutes to show. Each seed also plays [`overwrites`] of a file with `sync`.
+//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
 
 mod checks;
 mod collector;
