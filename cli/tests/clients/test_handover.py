@@ -148,7 +148,7 @@ def test_unflushed_data_mappings_and_a_transaction_pass_a_reload(cluster, path):
 
 def test_only_handles_that_have_lost_data_fail_after_a_crash(cluster, path):
     with cluster.mounting(f"subdir={path}") as point:
-        synced, dirty = (os.open(point / name, os.O_CREAT | os.O_RDWR) for name in ["synced", "dirty"])
+        synced, dirty = (os.open(point / name, os.O_CREAT | os.O_WRONLY) for name in ["synced", "dirty"])
         for file in [synced, dirty]:
             os.write(file, CONTENT)
             os.fsync(file)

@@ -393,7 +393,13 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
         rounds += 1;
         fate.restores_members();
         heal_and_check(&cluster, &mut workers);
-        cluster.globalfs_ok(&["sync", cluster.mount("ap").to_str().unwrap()]);
+        // The first one reports the data of each `close` that has failed.
+        let synced = cluster.globalfs(&["sync", cluster.mount("ap").to_str().unwrap()]);
+        if String::from_utf8_lossy(&synced.stderr).contains("has lost changes") {
+            cluster.globalfs_ok(&["sync", cluster.mount("ap").to_str().unwrap()]);
+        } else {
+            assert!(synced.status.success(), "{synced:?}");
+        }
         journal_workers.iter_mut().for_each(|worker| worker.check(&cluster.mount("ap")));
         if is_quick && journal_workers.iter().all(has_synced) && workers.iter().all(has_worked) {
             break;

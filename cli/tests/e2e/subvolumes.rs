@@ -44,6 +44,11 @@ fn fill(dir: &Path, len: u64) -> u64 {
     count * len
 }
 
+/// `globalfs sync` fails once for the data that a full quota has dropped.
+fn sync_reports_loss(cluster: &Cluster, region: &str) {
+    fails(cluster, &format!("sync {}", cluster.mount(region).display()), 1, "has lost changes");
+}
+
 /// Size and free bytes, as df(1) shows them.
 fn df(path: &Path) -> (u64, u64) {
     let found = rustix::fs::statvfs(path).unwrap();
@@ -86,6 +91,7 @@ fn three_regions_fill_a_quota_to_the_byte() {
         eventually(Duration::from_secs(30), "a writer hears of the quota", || file.write_all(&[1; 65536]).err());
     refused(Err::<(), _>(endless), Errno::DQUOT);
     drop(file);
+    REGIONS.iter().for_each(|region| sync_reports_loss(&cluster, region));
 
     run(&cluster, "quota set /team --bytes none --inodes 10");
     write(&team.join("eu/0"), 13 * MIB).unwrap();
@@ -162,6 +168,7 @@ fn bad_input_changes_nothing_and_a_deleted_group_leaves_its_share() {
     run(&cluster, "place set /eu/team --group us");
     cluster.globalfs_ok(&words("group delete extra"));
     assert_eq!(fill(&team, MIB), 2 * MIB);
+    sync_reports_loss(&cluster, "eu");
     run(&cluster, "quota repair /");
     run(&cluster, "subvolume delete /eu/team --recursive");
     assert!(!exists(&team));
@@ -202,5 +209,6 @@ fn clones_and_restores_work_in_of_and_above_subvolumes() {
     is_whole(&team, 5);
     assert_eq!(json(&cluster, &words("subvolume list /"))["subvolumes"].as_array().unwrap().len(), 1);
     assert_eq!(fill(&team, MIB), 3 * MIB);
+    sync_reports_loss(&cluster, "eu");
     run(&cluster, "fsck --online");
 }

@@ -15,6 +15,7 @@ use crate::directory_aliases::DirectoryAliases;
 use crate::interrupts::signalled;
 use crate::kernel_cache::KernelCaches;
 use crate::name_leases::{DirectoryRequest, Place};
+use crate::pages::Pages;
 use crate::signals::interrupted;
 use crate::{FuseFilesystem, errno, timing};
 
@@ -97,7 +98,16 @@ impl FuseFilesystem {
     pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
         let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
         let _request = caches.begin_request(parent.0);
-        EntryReplier { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone(), _request }
+        EntryReplier {
+            fs,
+            aliases,
+            caches,
+            pages: self.pages.clone(),
+            asker: asker.pid(),
+            parent,
+            name: name.clone(),
+            _request,
+        }
     }
 }
 
@@ -106,6 +116,7 @@ pub(super) struct EntryReplier {
     pub(super) fs: Arc<Fs>,
     pub(super) aliases: Arc<DirectoryAliases>,
     pub(super) caches: Arc<KernelCaches>,
+    pages: Arc<Pages>,
     pub(super) asker: Thread,
     /// The directory, by the kernel's number.
     pub(super) parent: INodeNo,
@@ -165,7 +176,9 @@ impl EntryReplier {
     }
 
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
-        let mut shown = file_attr(&self.fs, &self.fs.attrs().show(attr));
+        let shown = self.fs.attrs().show(attr);
+        self.pages.withhold_size(&self.fs, &shown);
+        let mut shown = file_attr(&self.fs, &shown);
         if attr.kind == FileKind::Directory {
             shown.ino = INodeNo(self.aliases.show(attr.ino, self.parent.0, &self.name));
         }

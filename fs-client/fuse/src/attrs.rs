@@ -46,12 +46,13 @@ impl FuseFilesystem {
             && let Some((attr, shown)) = self.fs.attrs().seen_attr_cached(ino)
             && self.is_settled()
             && !self.caches.is_closed(number.0)
+            && self.pages.may_tell_size(&self.fs, ino, &shown)
         {
             let shown = file_attr(&self.fs, &shown);
             return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
         }
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
-        let (asker, leases) = (fs.clone(), caches.clone());
+        let (asker, leases, pages) = (fs.clone(), caches.clone(), self.pages.clone());
         let work = async move {
             if exact {
                 asker.attrs().settle_size(ino).await;
@@ -60,6 +61,7 @@ impl FuseFilesystem {
             let is_other = asker.table().stands_for(ino).is_some();
             let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
             let seen = asker.attrs().seen_attr(node).await?;
+            pages.prepare_size(&asker, ino, seen.1.size).await;
             leases.settle_names(number.0).await;
             Ok(seen)
         };
@@ -86,11 +88,19 @@ impl FuseFilesystem {
         let changes_owner = node.kind != FileKind::Directory && (set.uid.is_some() || set.gid.is_some());
         let truncates = set.size.is_some() && Caller::of(req).is_unprivileged();
         set.kill_privileges = set.mode.is_none() && (set.kill_privileges || changes_owner || truncates);
-        let fs = self.fs.clone();
+        let (fs, pages, keeps_size) = (self.fs.clone(), self.pages.clone(), set.size.is_none());
         let work = async move {
             let _request = request;
             let node = fs.writes().settled_node(ino).await?;
-            if set == SetAttr::default() { fs.attrs().stat(node).await } else { fs.attrs().set_attr(node, set).await }
+            let attr = match set == SetAttr::default() {
+                true => fs.attrs().stat(node).await?,
+                false => fs.attrs().set_attr(node, set).await?,
+            };
+            // During a truncation the kernel writes no page back, so an invalidation could wait for ever.
+            if keeps_size {
+                pages.prepare_size(&fs, ino, attr.size).await;
+            }
+            Ok(attr)
         };
         let fs = self.fs.clone();
         self.answer_to(req, work, move |attr| match attr {

@@ -27,7 +27,7 @@ use crate::names::KernelName;
 use crate::opening::Caller;
 use crate::session::configure;
 use crate::takeover::Kernel;
-use crate::writing::FileOffset;
+use crate::writing::{FileOffset, refuse_write};
 use crate::{FuseFilesystem, errno, timing};
 
 impl Filesystem for FuseFilesystem {
@@ -256,14 +256,15 @@ impl Filesystem for FuseFilesystem {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let _span = self.begin(RequestKind::Read, req, ino);
         if let Err(error) = self.handles.check(fh) {
             return reply.error(errno(error));
         }
-        self.read_file(req, ino, offset, size, reply);
+        // Only reads that bypass the page cache name an owner.
+        self.read_file(req, ino, offset, size, lock_owner.is_none(), reply);
     }
 
     fn write(
@@ -280,9 +281,10 @@ impl Filesystem for FuseFilesystem {
     ) {
         let _span = self.begin(RequestKind::Write, req, ino);
         timing::note_bytes(data.len());
+        let mapped = self.mapped_write(ino, write_flags);
         match self.begin_write(req, ino, fh, offset, write_flags, flags) {
-            Ok(request) => self.write_and_reply(request, data, reply),
-            Err(error) => reply.error(errno(error)),
+            Ok(request) => self.write_and_reply(request, mapped, data, reply),
+            Err(error) => refuse_write(mapped, error, reply),
         }
     }
 
@@ -309,6 +311,8 @@ impl Filesystem for FuseFilesystem {
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _span = self.begin(RequestKind::Fsync, req, ino);
         if let Err(error) = self.handles.check(fh) {
+            // Those who open the file from now on need not hear of it again.
+            let _ = self.fs.losses().report(InodeId(ino.0), fh.0);
             return reply.error(errno(error));
         }
         self.sync_file(req, ino, fh, reply);

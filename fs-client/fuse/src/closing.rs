@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use fs_client::fs::{Fs, asked_by};
+use fs_client::handover::Record;
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
 use metadata::wire::types::InodeId;
 
@@ -102,8 +103,10 @@ impl FuseFilesystem {
             return reply.ok();
         };
         let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
+        let syncing = fs.handover().record(Record::Syncing(file.ino));
         self.answer_to(req, async move { fs.writes().sync_file(&file, recipient).await }, move |flushed| {
-            reply_empty(flushed, reply)
+            reply_empty(flushed, reply);
+            drop(syncing);
         });
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use fs_client::Errno;
+use fs_client::handover::Record;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
 };
@@ -55,7 +56,7 @@ impl FuseFilesystem {
         mut reply: ReplyDirectoryPlus,
     ) {
         let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
-        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
+        let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
         let request = caches.begin_request(ino.0);
         self.answer_to(req, async move { asker.names().read_dir(&dir, offset, true).await }, move |listed| {
@@ -74,6 +75,7 @@ impl FuseFilesystem {
                 let shown = FileAttr { ino: INodeNo(number), ..file_attr(&fs, &attr) };
                 let (mut attr_lease, mut name_lease) = (NO_TTL, NO_TTL);
                 if !dot {
+                    pages.withhold_size(&fs, &attr);
                     let is_known = number == attr.ino.0 && fs.table().is_known(attr.ino);
                     attr_lease = attr_ttl(&fs, &caches, shown.ino, &attr, &shown, is_known);
                     let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
@@ -109,6 +111,10 @@ impl FuseFilesystem {
             let _request = request;
             fs.writes().sync_dir(dir).await
         };
-        self.answer_to(req, work, move |synced| reply_empty(synced, reply));
+        let syncing = self.fs.handover().record(Record::Syncing(dir));
+        self.answer_to(req, work, move |synced| {
+            reply_empty(synced, reply);
+            drop(syncing);
+        });
     }
 }

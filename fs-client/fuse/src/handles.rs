@@ -35,11 +35,13 @@ impl FuseFilesystem {
                 Err(Errno::ESTALE)
             }
         };
-        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
+        let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
         self.answer_to(req, work, move |found| match found {
             Ok(attr) => {
                 fs.table().remember(&attr);
-                let mut shown = file_attr(&fs, &fs.attrs().show(&attr));
+                let shown = fs.attrs().show(&attr);
+                pages.withhold_size(&fs, &shown);
+                let mut shown = file_attr(&fs, &shown);
                 if attr.ino == fs.table().top() {
                     shown.ino = INodeNo::ROOT;
                 } else if attr.kind == FileKind::Directory {

@@ -43,11 +43,12 @@ mod writing;
 
 use std::ffi::OsStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use fs_client::Errno;
 use fs_client::fs::Fs;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
+use fs_client::fs::losses::HANDLE_STEP;
 use fuser::{FileHandle, INodeNo, InitFlags, Request};
 use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
@@ -89,7 +90,6 @@ struct FuseFilesystem {
     handles: Arc<OpenHandles>,
     gate: Arc<Gate>,
     reloads: Arc<Reloads>,
-    next_handle: Arc<AtomicU64>,
     /// What the kernel has offered, and the requested capabilities that it lacks.
     handshake: Arc<Mutex<(Kernel, InitFlags)>>,
     /// As [`MountOptions::synchronous`].
@@ -121,7 +121,6 @@ impl FuseFilesystem {
             interrupts: Arc::default(),
             gate: Arc::new(Gate::new(handover, options.threads.max(1))),
             reloads: Arc::default(),
-            next_handle: Arc::new(AtomicU64::new(handover.first_number() + OpenHandle::STEP)),
             handshake: Arc::new(Mutex::new((Kernel::default(), InitFlags::empty()))),
             is_synchronous: options.synchronous,
         }
@@ -134,7 +133,7 @@ impl FuseFilesystem {
 
     /// A new handle, with a number greater than all earlier ones.
     fn next_handle(&self, flags: i32) -> OpenHandle {
-        OpenHandle::new(self.next_handle.fetch_add(OpenHandle::STEP, Ordering::Relaxed), flags)
+        OpenHandle::new(self.fs.next_handle().fetch_add(HANDLE_STEP, Ordering::Relaxed), flags)
     }
 
     /// As [`Self::begin`], for a request about a name in a directory.
@@ -171,7 +170,7 @@ impl FuseFilesystem {
 
     /// The handle as the recipient of write errors.
     fn recipient(&self, handle: FileHandle) -> ErrorRecipient {
-        ErrorRecipient { handle: handle.0, next: self.next_handle.clone() }
+        ErrorRecipient { handle: handle.0, next: self.fs.next_handle().clone() }
     }
 }
 

@@ -115,10 +115,13 @@ impl FuseFilesystem {
     ) {
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
         let replier = self.entry_replier(req, newparent, &name);
+        let pages = self.pages.clone();
         let work = async move {
             fs.names().complete_nameless(InodeId(ino.0)).await?;
             let node = fs.writes().settled_node(InodeId(ino.0)).await?;
-            fs.names().link(node, fs.table().directory(dir), &name).await
+            let attr = fs.names().link(node, fs.table().directory(dir), &name).await?;
+            pages.prepare_size(&fs, attr.ino, attr.size).await;
+            Ok(attr)
         };
         self.answer_to(req, work, move |linked| match linked {
             Ok(attr) => replier.reply_new(&attr, reply),

@@ -38,7 +38,10 @@ impl FuseFilesystem {
         let (fs, token) = (self.fs.clone(), suffix.strip_prefix('.').map(str::parse));
         let work = async move {
             match token {
-                None => Ok(fs.clock_token().await?.to_string().into()),
+                None => {
+                    let token = fs.clock_token().await;
+                    Ok(fs.writes().report_losses().and(token)?.to_string().into())
+                }
                 Some(token) => fs.await_token(token.map_err(|_| Errno::EINVAL)?).await.map(|()| Bytes::new()),
             }
         };
@@ -48,7 +51,10 @@ impl FuseFilesystem {
     /// See [`SYNC_ATTRIBUTE`].
     pub(super) fn catch_up(&self, req: &Request, size: u32, reply: ReplyXattr) {
         let fs = self.fs.clone();
-        let work = async move { fs.names().catch_up().await.map(|()| Bytes::new()) };
+        let work = async move {
+            let caught_up = fs.names().catch_up().await;
+            fs.writes().report_losses().and(caught_up).map(|()| Bytes::new())
+        };
         self.answer_to(req, work, move |done| reply_xattr(done, size, reply));
     }
 }

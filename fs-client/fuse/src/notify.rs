@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use client_core::cache::Invalidation;
 use crossbeam_channel::{Receiver, TrySendError, bounded};
 use fs_client::fs::Fs;
-use fuser::{INodeNo, Notifier};
 use multicast::ids::GroupId;
 
 use crate::pages::Pages;
@@ -27,12 +26,11 @@ const WAITING_MAX: usize = 256;
 ///
 /// # Errors
 /// The thread cannot be spawned.
-pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) -> std::io::Result<()> {
-    pages.start(notifier.clone());
+pub fn notify_of_changes(fs: &Arc<Fs>, pages: Arc<Pages>) -> std::io::Result<()> {
     let (sender, receiver) = bounded(WAITING_MAX);
     let (weak, overflown) = (Arc::downgrade(fs), Arc::new(AtomicBool::new(false)));
-    let was_full = overflown.clone();
-    let run = move || invalidate_groups(&receiver, &was_full, &weak, &notifier);
+    let (was_full, of_groups) = (overflown.clone(), pages.clone());
+    let run = move || invalidate_groups(&receiver, &was_full, &weak, &of_groups);
     std::thread::Builder::new().name("fuse-notify".into()).spawn(run)?;
     let (weak, grown) = (Arc::downgrade(fs), pages.clone());
     fs.attrs().changed_files().on_refresh(Box::new(move |attr| {
@@ -45,7 +43,7 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
         Invalidation::Key(key) => {
             let Some(file) = open.lock().get(&key).cloned() else { return };
             changed_files.note(file.ino);
-            pages.file_changed(&file);
+            pages.file_changed(file);
         }
         Invalidation::Group(group) => {
             let now = Instant::now();
@@ -63,7 +61,7 @@ fn invalidate_groups(
     receiver: &Receiver<(Instant, GroupId)>,
     overflown: &AtomicBool,
     fs: &Weak<Fs>,
-    notifier: &Notifier,
+    pages: &Arc<Pages>,
 ) {
     for (at, group) in receiver {
         if at.elapsed() < PAUSE {
@@ -78,12 +76,9 @@ fn invalidate_groups(
         };
         for file in files {
             fs.attrs().changed_files().note(file.ino);
-            // This mount's own writes are in the pages already. The kernel may have forgotten the inode, which is
-            // harmless.
-            if !file.is_dirty()
-                && let Err(error) = notifier.inval_inode(INodeNo(file.ino.0), 0, 0)
-            {
-                tracing::debug!(ino = %file.ino, %error, "invalidating the kernel's pages failed");
+            // This mount's own writes are in the pages already.
+            if !file.is_dirty() {
+                pages.outdated(&file, 0).invalidate_now();
             }
         }
     }

@@ -50,6 +50,7 @@ impl OpenHandles {
             }
             if let Some(file) = fs.table().file(ino) {
                 file.kernel_view.note_open();
+                file.kernel_view.note_padding(0);
                 note_opened(fs, ino, handles.add_file(ino, FileHandle(number)));
             } else {
                 handles.add_directory(ino, FileHandle(number));

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use fs_client::fs::file::OpenFile;
+use fs_client::fs::losses::HANDLE_STEP;
 use fs_client::fs::{CreateOutcome, Fs, FsResult, NewEntry};
 use fs_client::{Errno, is_past};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyCreate, ReplyOpen, Request};
@@ -92,7 +93,7 @@ impl FuseFilesystem {
             return reply.created(&NO_TTL, &file_attr(&self.fs, &attr), GENERATION, handle, caching);
         }
         drop(context);
-        let request = self.caches.begin_request(parent.0);
+        let (request, pages) = (self.caches.begin_request(parent.0), self.pages.clone());
         let work = async move {
             let _request = request;
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
@@ -108,6 +109,7 @@ impl FuseFilesystem {
                 None if fs.names().is_gone(attr.ino) => return Err(Errno::ESTALE),
                 None => {}
             }
+            pages.prepare_size(&fs, attr.ino, attr.size).await;
             opening.settle().await;
             opening.end();
             fs.table().remember(&attr);
@@ -181,9 +183,6 @@ impl OpenHandle {
     const IS_DIRECT: u64 = 2;
     const MAY_MAP: u64 = 4;
 
-    /// The distance between two numbers, which leaves the low bits free.
-    pub(super) const STEP: u64 = 8;
-
     /// The handle with this number, for these flags of open(2).
     pub(super) fn new(number: u64, flags: i32) -> OpenHandle {
         let may = match flags & libc::O_ACCMODE {
@@ -213,7 +212,7 @@ impl OpenHandle {
 }
 
 const _: () = assert!(
-    OpenHandle::MAY_WRITE == 1 && OpenHandle::IS_DIRECT == 2 && OpenHandle::MAY_MAP == 4,
+    HANDLE_STEP == 8 && OpenHandle::MAY_WRITE == 1 && OpenHandle::IS_DIRECT == 2 && OpenHandle::MAY_MAP == 4,
     "after a reload the kernel still has the handles of a released worker"
 );
 
@@ -300,8 +299,14 @@ pub(super) fn caching_flags(flags: i32, fs: &Arc<Fs>) -> FopenFlags {
 fn with_keep_cache(caching: FopenFlags, fs: &Arc<Fs>, ino: InodeId) -> FopenFlags {
     let is_certain =
         fs.table().stands_for(ino).is_none() && fs.table().file(ino).is_some_and(|file| !file.is_unsaved());
-    let version = fs.attrs().cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
-    if fs.table().keep_pages(ino, version) { caching | FopenFlags::FOPEN_KEEP_CACHE } else { caching }
+    let attr = fs.attrs().cached_attr(ino).filter(|_| is_certain);
+    if !fs.table().keep_pages(ino, attr.as_ref().map(|attr| attr.data_version)) {
+        return caching;
+    }
+    if let Some((file, attr)) = fs.table().file(ino).zip(attr) {
+        file.kernel_view.note_padding(attr.size);
+    }
+    caching | FopenFlags::FOPEN_KEEP_CACHE
 }
 
 /// True if a create with these flags may be deferred. `O_EXCL` needs the group's decision, and a read-only opener waits

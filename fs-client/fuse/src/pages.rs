@@ -11,22 +11,31 @@
 //! * When a file has grown elsewhere, the mount stores its last byte into the page cache, from which the kernel takes
 //!   the new size. That is put off while the file may be mapped for writing: the pages may hold newer data than the
 //!   mount.
+//!
+//! The kernel pads a file's last page with zeros, and takes a new size *before* it drops any page. A reader in between
+//! would get the zeros. So no reply, and no store, gives it a size while it may have padding below that:
+//!
+//! * Each size is first announced to the file's kernel view. A read that is under way then goes on to that size.
+//! * A page that has its padding already is invalidated first, however long that takes.
+//! * Lookups and listings do not wait. They make the kernel ignore their attributes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use fs_client::fs::Fs;
 use fs_client::fs::file::OpenFile;
+use fs_client::fs::{Fs, Padding};
 use fuser::{INodeNo, Notifier};
-use metadata::wire::types::{Attr, InodeId, NodeRef};
+use metadata::wire::types::{Attr, FileKind, InodeId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 /// How long replies wait for a page invalidation.
 const PATIENCE: Duration = Duration::from_millis(20);
+/// How long a reply waits for the byte that gives the kernel a file's size.
+const STORE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The page invalidations of one mount.
 #[derive(Debug)]
@@ -47,6 +56,36 @@ struct Invalidation {
     again: bool,
 }
 
+/// An open file's pages from an offset on, and any with padding, until they are invalidated.
+pub struct Outdated {
+    pages: Arc<Pages>,
+    file: Arc<OpenFile>,
+    from: u64,
+    padded: Option<u64>,
+}
+
+impl Outdated {
+    /// Drops the pages before this returns.
+    pub async fn invalidate(self) {
+        let _ = self.pages.runtime.clone().spawn_blocking(move || self.invalidate_now()).await;
+    }
+
+    /// May wait for reads that are under way.
+    pub fn invalidate_now(self) {
+        let from = self.from.min(self.padded.unwrap_or(u64::MAX));
+        self.pages.send_invalidation(self.file.ino, i64::try_from(from).unwrap_or(i64::MAX));
+    }
+}
+
+impl Drop for Outdated {
+    fn drop(&mut self) {
+        if let Some(end) = self.padded {
+            self.file.kernel_view.end_drop(end);
+            self.pages.ended.notify_waiters();
+        }
+    }
+}
+
 impl Pages {
     /// Sends no invalidations before [`Pages::start`].
     pub fn new(runtime: Handle) -> Arc<Pages> {
@@ -60,7 +99,7 @@ impl Pages {
     }
 
     /// Others have changed an open file. Never waits: [`Pages::settle`] does.
-    pub fn file_changed(self: &Arc<Self>, file: &OpenFile) {
+    pub fn file_changed(self: &Arc<Self>, file: Arc<OpenFile>) {
         // This mount's own writes are in the pages already.
         if file.is_dirty() || !file.kernel_view.take_pages() {
             return;
@@ -75,12 +114,13 @@ impl Pages {
         self.count.store(pending.len(), Ordering::Release);
         drop(pending);
         let pages = self.clone();
-        self.runtime.spawn_blocking(move || pages.drop_all(ino));
+        self.runtime.spawn_blocking(move || pages.drop_all(&file));
     }
 
-    fn drop_all(&self, ino: InodeId) {
+    fn drop_all(self: &Arc<Self>, file: &Arc<OpenFile>) {
+        let ino = file.ino;
         loop {
-            self.forget(ino, 0);
+            self.outdated(file, 0).invalidate_now();
             let mut pending = self.pending.lock();
             match pending.get_mut(&ino) {
                 Some(file) if file.again => *file = Invalidation { since: Instant::now(), again: false },
@@ -113,10 +153,78 @@ impl Pages {
         }
     }
 
-    /// Drops the pages from `offset` on, before this returns.
-    pub async fn forget_from(self: &Arc<Self>, ino: InodeId, offset: u64) {
-        let pages = self.clone();
-        let _ = self.runtime.spawn_blocking(move || pages.forget(ino, offset)).await;
+    /// Begins to invalidate a file's pages from an offset on.
+    pub fn outdated(self: &Arc<Self>, file: &Arc<OpenFile>, from: u64) -> Outdated {
+        Outdated { pages: self.clone(), file: file.clone(), from, padded: file.kernel_view.begin_drop() }
+    }
+
+    fn announce(&self, file: &OpenFile, size: u64) -> Padding {
+        match file.kernel_view.announce(size) {
+            Padding::Cached if self.pending.lock().contains_key(&file.ino) => Padding::Dropping,
+            // An invalidation makes the kernel ignore the reply, and no store could make up for that. With an old size
+            // a writer would overwrite what others have appended.
+            Padding::Cached if file.kernel_view.may_be_mapped() => Padding::Absent,
+            padding => padding,
+        }
+    }
+
+    /// True if a reply may have these attributes at once. `ino` is the kernel's number.
+    pub fn may_tell_size(&self, fs: &Fs, ino: InodeId, shown: &Attr) -> bool {
+        shown.kind != FileKind::File
+            || fs.table().file(ino).is_none_or(|file| self.announce(&file, shown.size) == Padding::Absent)
+    }
+
+    /// For a reply that cannot wait: unless it may have these attributes, makes the kernel ignore them.
+    pub fn withhold_size(&self, fs: &Fs, shown: &Attr) {
+        if !self.may_tell_size(fs, shown.ino, shown) {
+            self.send_invalidation(shown.ino, -1);
+        }
+    }
+
+    /// Returns when a reply may have this size.
+    pub async fn prepare_size(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId, size: u64) {
+        let Some(file) = fs.table().file(ino) else { return };
+        // After an invalidation the kernel ignores the reply.
+        if self.remove_padding(&file, size).await && !file.kernel_view.may_be_mapped() {
+            let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file, size)).await;
+        }
+    }
+
+    /// True if there was any padding below `size`.
+    async fn remove_padding(self: &Arc<Self>, file: &Arc<OpenFile>, size: u64) -> bool {
+        let mut was_padded = false;
+        loop {
+            let ended = self.ended.notified();
+            match self.announce(file, size) {
+                Padding::Absent => return was_padded,
+                Padding::Dropping => ended.await,
+                Padding::Cached => self.outdated(file, u64::MAX).invalidate().await,
+            }
+            was_padded = true;
+        }
+    }
+
+    /// Stores a file's last byte. Call [`Pages::remove_padding`] first.
+    async fn extend(self: &Arc<Self>, fs: &Arc<Fs>, file: Arc<OpenFile>, size: u64) {
+        let (pages, last) = (self.clone(), size - 1);
+        let byte = match fs.reads().read(fs.node(file.ino), last, 1).await {
+            Ok(byte) if byte.len() == 1 => byte,
+            // The file has changed again or cannot be read: this size is of no use.
+            _ => return,
+        };
+        let store = move || {
+            let Some(notifier) = pages.notifier.get() else { return };
+            file.kernel_view.store(|| {
+                // The rest of that byte's page is not valid.
+                file.kernel_view.note_padding(size);
+                let outdated = pages.outdated(&file, last);
+                if let Err(error) = notifier.store(INodeNo(file.ino.0), last, &byte) {
+                    tracing::debug!(ino = %file.ino, %error, "sending a file's new size to the kernel failed");
+                }
+                outdated.invalidate_now();
+            });
+        };
+        let _ = self.runtime.spawn_blocking(store).await;
     }
 
     /// Extends the kernel's size of an open file that has grown elsewhere, so that a reader at its end sees more.
@@ -125,25 +233,10 @@ impl Pages {
         if attr.size == 0 || file.is_dirty() || !file.kernel_view.take_growth(attr.size) {
             return;
         }
-        let (pages, fs, last) = (self.clone(), fs.clone(), attr.size - 1);
-        let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+        let (pages, fs, size) = (self.clone(), fs.clone(), attr.size);
         self.runtime.spawn(async move {
-            let byte = match fs.reads().read(node, last, 1).await {
-                Ok(byte) if byte.len() == 1 => byte,
-                // The file has changed again or cannot be read: this size is of no use.
-                _ => return,
-            };
-            let _ = tokio::task::spawn_blocking(move || {
-                let Some(notifier) = pages.notifier.get() else { return };
-                file.kernel_view.store(|| {
-                    if let Err(error) = notifier.store(INodeNo(node.ino.0), last, &byte) {
-                        tracing::debug!(ino = %node.ino, %error, "sending a file's new size to the kernel failed");
-                    }
-                    // The rest of that byte's page is not valid.
-                    pages.forget(node.ino, last);
-                });
-            })
-            .await;
+            pages.remove_padding(&file, size).await;
+            pages.extend(&fs, file, size).await;
         });
     }
 
@@ -156,11 +249,10 @@ impl Pages {
         }
     }
 
-    /// May wait for reads that are under way.
-    fn forget(&self, ino: InodeId, offset: u64) {
+    /// Invalidates the attributes, and the pages from an offset on unless that is negative.
+    fn send_invalidation(&self, ino: InodeId, from: i64) {
         let Some(notifier) = self.notifier.get() else { return };
         // Length zero means to the end. The kernel may have forgotten the inode, which is harmless.
-        let from = i64::try_from(offset).unwrap_or(i64::MAX);
         if let Err(error) = notifier.inval_inode(INodeNo(ino.0), from, 0) {
             tracing::debug!(%ino, %error, "invalidating the kernel's pages failed");
         }

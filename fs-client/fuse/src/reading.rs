@@ -1,29 +1,79 @@
 //! read(2) and lseek(2).
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use fs_client::Errno;
+use fs_client::fs::file::OpenFile;
+use fs_client::fs::{Fs, FsResult};
 use fuser::{INodeNo, ReplyData, ReplyLseek, Request};
-use metadata::wire::types::InodeId;
+use metadata::wire::types::{InodeId, NodeRef};
 
 use crate::answers::reply_data;
 use crate::{FuseFilesystem, REQUEST_BYTES_MAX, errno};
 
+/// A read that must not end before a size that the kernel has learned meanwhile; see [`crate::pages`].
+struct PageRead {
+    /// `None` if the read bypasses the page cache.
+    file: Option<Arc<OpenFile>>,
+    offset: u64,
+    size: u32,
+}
+
+impl PageRead {
+    fn announcements(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.kernel_view.announcements())
+    }
+
+    fn is_complete(&self, bytes: &[u8], announcements: u64) -> bool {
+        let end = self.offset + bytes.len() as u64;
+        bytes.len() >= self.size as usize
+            || self.file.as_ref().is_none_or(|file| file.kernel_view.admit_short_read(end, announcements))
+    }
+
+    async fn fetch(&self, fs: &Arc<Fs>, node: NodeRef) -> FsResult<Bytes> {
+        let mut bytes = Bytes::new();
+        loop {
+            let (announcements, len) = (self.announcements(), bytes.len() as u32);
+            let more = fs.reads().read(node, self.offset + u64::from(len), self.size - len).await?;
+            bytes = if bytes.is_empty() { more } else { [bytes, more].concat().into() };
+            if self.is_complete(&bytes, announcements) {
+                return Ok(bytes);
+            }
+        }
+    }
+}
+
 impl FuseFilesystem {
-    pub(super) fn read_file(&self, req: &Request, ino: INodeNo, offset: u64, size: u32, reply: ReplyData) {
+    /// `fills_pages`: the data go into the kernel's page cache.
+    pub(super) fn read_file(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        offset: u64,
+        size: u32,
+        fills_pages: bool,
+        reply: ReplyData,
+    ) {
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         self.fs.writes().note_look(ino, req.pid());
         self.fs.attrs().note_read(node.ino);
         let size = size.min(REQUEST_BYTES_MAX);
         // Read-ahead spawns tasks, and this FUSE thread is outside the runtime.
         let _context = self.runtime.enter();
+        let file = self.fs.table().file(ino).filter(|_| fills_pages);
+        let read = PageRead { file, offset, size };
+        let announcements = read.announcements();
         let at_hand = self.fs.reads().read_cached(node, offset, size);
         self.pages.catch_up(&self.fs, ino);
         if let Some(bytes) = at_hand
             && self.caches.is_settled()
+            && read.is_complete(&bytes, announcements)
         {
             return reply_data(Ok(bytes), reply);
         }
         let fs = self.fs.clone();
-        let work = async move { fs.reads().read(fs.writes().settled_node(ino).await?, offset, size).await };
+        let work = async move { read.fetch(&fs, fs.writes().settled_node(ino).await?).await };
         self.answer_to_reader(req, work, move |bytes| reply_data(bytes, reply));
     }
 

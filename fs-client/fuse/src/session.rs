@@ -143,10 +143,11 @@ pub(crate) fn serve(
         caches.start_names(NameLeases::new(device()?, runtime));
     }
     caches.start(device()?)?;
+    pages.start(session.notifier());
     if let Some((recorded, ended)) = inherited {
         kernel = recorded;
         kernel.settle_requests(handover, &device()?);
-        takeover::invalidate(fs, device()?, session.notifier())?;
+        takeover::invalidate(fs, device()?, pages.clone())?;
         if caches.has_name_leases() {
             // Nothing records which names the kernel has, and no reply may contradict them.
             std::thread::sleep(name_leases::OUTLASTED_AFTER.saturating_sub(ended.elapsed()));
@@ -155,10 +156,10 @@ pub(crate) fn serve(
         kernel.can_resend = std::env::var_os(NO_RESEND_VARIABLE).is_none() && device()?.resend().is_ok();
     }
     kernel.record(handover);
-    handover.discard_inherited();
     store(session.as_fd())?;
+    handover.discard_inherited();
     pruning::start(fs, device()?, options.inode_bytes_max)?;
-    notify_of_changes(fs, session.notifier(), pages)?;
+    notify_of_changes(fs, pages)?;
     let (over, ended) = tokio::sync::watch::channel(false);
     let served = FuseSession {
         ended,

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use fs_client::fs::Fs;
 use fs_client::handover::{Handover, Record};
-use fuser::{Config, Filesystem, INodeNo, Notifier, Session};
+use fuser::{Config, Filesystem, Session};
 use metadata::wire::types::InodeId;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::REQUEST_BYTES_MAX;
 use crate::device::Device;
+use crate::pages::Pages;
 
 const FUSE_INIT: u32 = 26;
 /// A request that was read and not yet recorded has an id this close to the latest one.
@@ -99,13 +100,13 @@ impl Kernel {
 }
 
 /// Ends the previous process's leases on attributes. The pages of open files follow in the background.
-pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, notifier: Notifier) -> io::Result<()> {
+pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, pages: Arc<Pages>) -> io::Result<()> {
     let numbers = fs.handover().inherited().filter_map(|record| match record {
         Record::Inode { node, .. } => Some(node.ino.0),
         Record::Alias { number, ino, .. } if number != ino.0 => Some(number),
         _ => None,
     });
-    let files = Vec::from_iter(fs.table().files().iter().map(|file| INodeNo(file.ino.0)));
+    let files = fs.table().files();
     let (progress, steps) = crossbeam_channel::bounded(1);
     std::thread::Builder::new().name("fuse-takeover".into()).spawn(move || {
         // The kernel may have forgotten an inode, which is harmless.
@@ -117,7 +118,7 @@ pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, notifier: Notifier) -> io
         }
         drop(progress);
         for file in files {
-            let _ = notifier.inval_inode(file, 0, 0);
+            pages.outdated(&file, 0).invalidate_now();
         }
     })?;
     while steps.recv_timeout(STALL_TIMEOUT).is_ok() {}

@@ -3,14 +3,17 @@
 use std::sync::Arc;
 
 use fs_client::Errno;
+use fs_client::fs::Padding;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
 use fs_client::fs::{Fs, FsResult, Write, WriteOutcome};
+use fs_client::handover::{Record, Recorded};
 use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, WriteFlags};
 use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
 use crate::interrupts::{InterruptWatch, signalled};
 use crate::opening::{Caller, OpenHandle};
+use crate::pages::{Outdated, Pages};
 use crate::signals::{interrupted, killed};
 use crate::{FuseFilesystem, errno};
 
@@ -28,8 +31,6 @@ pub(super) struct WriteRequest {
     kill_privileges: bool,
     /// The write bypassed the kernel's page cache.
     is_direct: bool,
-    /// The kernel's pages from `offset` on must be invalidated before the reply.
-    invalidates_pages: bool,
     /// The data must be committed before the reply.
     is_synchronous: bool,
     /// The calling thread.
@@ -37,6 +38,20 @@ pub(super) struct WriteRequest {
     /// Signals of a caller that is not visible from here.
     interrupt: Option<InterruptWatch>,
     recipient: ErrorRecipient,
+}
+
+/// Data that the kernel writes back from a mapping. It drops them if the request fails, and no program gets that error.
+pub(super) struct MappedWrite {
+    fs: Arc<Fs>,
+    ino: InodeId,
+    _unsaved: Recorded,
+}
+
+pub(super) fn refuse_write(mapped: Option<MappedWrite>, error: Errno, reply: ReplyWrite) {
+    if let Some(MappedWrite { fs, ino, .. }) = &mapped {
+        fs.losses().note(*ino, error);
+    }
+    reply.error(errno(error));
 }
 
 /// One end of a copy between files.
@@ -66,8 +81,6 @@ impl FuseFilesystem {
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let other = self.fs.table().stands_for(file.ino).and_then(|ino| self.fs.table().file(ino));
         let is_direct = OpenHandle::is_direct(fh) && !mapped;
-        // A reader may have fetched a page again since the kernel dropped those that this write covers.
-        let invalidates_pages = is_direct && file.kernel_view.is_being_read();
         Ok(WriteRequest {
             fs: self.fs.clone(),
             file,
@@ -75,7 +88,6 @@ impl FuseFilesystem {
             append,
             kill_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
             is_direct,
-            invalidates_pages,
             // The kernel sends no FSYNC for writes that bypass its page cache.
             is_synchronous: (self.is_synchronous || flags.0 & libc::O_DSYNC != 0) && !mapped || other.is_some(),
             other,
@@ -85,27 +97,45 @@ impl FuseFilesystem {
         })
     }
 
-    pub(super) fn write_and_reply(&self, writing: WriteRequest, data: &[u8], reply: ReplyWrite) {
-        let outdated = writing.invalidates_pages.then(|| self.pages.clone());
+    pub(super) fn mapped_write(&self, ino: INodeNo, write_flags: WriteFlags) -> Option<MappedWrite> {
+        let ino = InodeId(ino.0);
+        write_flags.contains(WriteFlags::FUSE_WRITE_CACHE).then(|| MappedWrite {
+            fs: self.fs.clone(),
+            ino,
+            _unsaved: self.fs.handover().record(Record::Unsaved(ino)),
+        })
+    }
+
+    pub(super) fn write_and_reply(
+        &self,
+        writing: WriteRequest,
+        mapped: Option<MappedWrite>,
+        data: &[u8],
+        reply: ReplyWrite,
+    ) {
         // Requests are never longer than their buffer.
         let count = data.len() as u32;
         let written = match writing.take_now(data) {
-            Ok(WriteOutcome::Done) if !writing.is_synchronous && outdated.is_none() => return reply.written(count),
             Ok(written) => written,
-            Err(error) => return reply.error(errno(error)),
+            Err(error) => return refuse_write(mapped, error, reply),
         };
+        let is_done = written == WriteOutcome::Done && !writing.is_synchronous;
+        let outdated = if is_done { writing.outdated_pages(&self.pages, count) } else { None };
+        if is_done && outdated.is_none() {
+            return reply.written(count);
+        }
         let data = if matches!(written, WriteOutcome::FlushFirst) { data.to_vec() } else { Vec::new() };
-        let (ino, offset) = (writing.file.ino, writing.offset);
+        let pages = self.pages.clone();
         let work = async move {
             let written = writing.finish(written, data).await;
-            if let Some(pages) = outdated {
-                pages.forget_from(ino, offset).await;
+            if let Some(outdated) = outdated.or_else(|| writing.outdated_pages(&pages, count)) {
+                outdated.invalidate().await;
             }
             written
         };
         self.answer(work, move |written| match written {
             Ok(()) => reply.written(count),
-            Err(error) => reply.error(errno(error)),
+            Err(error) => refuse_write(mapped, error, reply),
         });
     }
 
@@ -152,6 +182,17 @@ impl WriteRequest {
         written
     }
 
+    /// The pages that must be invalidated before the reply. Call it once the data are buffered: until then a reader may
+    /// fetch the old ones again.
+    fn outdated_pages(&self, pages: &Arc<Pages>, count: u32) -> Option<Outdated> {
+        let (view, end) = (&self.file.kernel_view, self.offset.saturating_add(count.into()));
+        if !self.is_direct {
+            view.note_cached_write(self.offset..end);
+            return None;
+        }
+        (view.announce(end) != Padding::Absent || view.is_being_read()).then(|| pages.outdated(&self.file, self.offset))
+    }
+
     /// Called after the data are buffered: attributes from before the write must differ from those after it.
     fn note_direct(&self) {
         if self.is_direct {
@@ -174,7 +215,7 @@ impl WriteRequest {
     }
 
     /// Does what [`WriteRequest::take_now`] has left. `bytes`: needed only if nothing was taken yet.
-    pub(super) async fn finish(self, written: WriteOutcome, bytes: Vec<u8>) -> FsResult<()> {
+    pub(super) async fn finish(&self, written: WriteOutcome, bytes: Vec<u8>) -> FsResult<()> {
         let written = match written {
             WriteOutcome::FlushFirst => tokio::select! {
                 biased;
@@ -185,13 +226,17 @@ impl WriteRequest {
             taken => taken,
         };
         self.note_direct();
-        let WriteRequest { fs, file, append, is_synchronous, thread, interrupt, recipient, .. } = self;
-        let rest = tokio::spawn(async move {
-            if written == WriteOutcome::Settle {
-                fs.writes().settle(&file).await;
+        let WriteRequest { append, is_synchronous, thread, ref interrupt, .. } = *self;
+        let (fs, file) = (self.fs.clone(), self.file.clone());
+        let settling =
+            (written == WriteOutcome::Settle).then(|| tokio::spawn(async move { fs.writes().settle(&file).await }));
+        // Not in a task of its own, which would use up the report of a loss after an interrupt.
+        let rest = async {
+            if let Some(settling) = settling {
+                settling.await.map_err(|_| Errno::EIO)?;
             }
-            if is_synchronous { fs.writes().sync_file(&file, recipient).await } else { Ok(()) }
-        });
+            if is_synchronous { self.fs.writes().sync_file(&self.file, self.recipient.clone()).await } else { Ok(()) }
+        };
         // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
         // fatal signal ends a synchronous append.
         let given_up = async {
@@ -205,7 +250,7 @@ impl WriteRequest {
         };
         tokio::select! {
             biased;
-            done = rest => done.unwrap_or(Err(Errno::EIO)),
+            done = rest => done,
             () = given_up => if is_synchronous { Err(Errno::EINTR) } else { Ok(()) },
         }
     }

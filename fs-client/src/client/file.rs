@@ -13,6 +13,7 @@ use super::user::{READ, WRITE};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
+use crate::fs::losses::HANDLE_STEP;
 use crate::fs::{CreateOutcome, Fs, Write};
 
 /// Larger reads and writes are split, so that each piece fits into the client's buffers.
@@ -149,12 +150,12 @@ impl Client {
             fs.check_writable(node)?;
         }
         fs.table().open(node.ino, node.kind, node.home);
-        let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        let handle = fs.next_handle().fetch_add(HANDLE_STEP, Ordering::Relaxed);
         let file = File {
             client: self.clone(),
             file: fs.table().file(node.ino).ok_or(Errno::EBADF)?,
             access,
-            recipient: ErrorRecipient { handle, next: self.next_handle.clone() },
+            recipient: ErrorRecipient { handle, next: fs.next_handle().clone() },
             runtime: Handle::current(),
         };
         let removal = fs.names().removal_of(node.ino);

@@ -12,7 +12,6 @@ mod user;
 mod whole_files;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use metadata::wire::access::Owners;
 use multicast::ids::{GroupId, VectorClock};
@@ -45,7 +44,6 @@ pub struct Client {
     engine: Arc<Engine>,
     user: Arc<User>,
     /// The number of the next [`File`].
-    next_handle: Arc<AtomicU64>,
     follower: Option<Arc<Follower>>,
 }
 
@@ -73,7 +71,7 @@ impl Client {
         if config.is_mirror && config.tenancy.is_none() {
             mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
         }
-        Ok(Client { fs, engine, user: Arc::new(User::ROOT), next_handle: Arc::new(AtomicU64::new(1)), follower: None })
+        Ok(Client { fs, engine, user: Arc::new(User::ROOT), follower: None })
     }
 
     /// The same connection, acting as `user`: calls by path check that user's permissions, and new files are theirs.

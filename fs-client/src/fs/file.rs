@@ -9,11 +9,13 @@ use metadata::wire::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use super::kernel_view::KernelView;
+use super::losses::Losses;
 use super::writes::copies::Unsynced;
 use super::writes::drafts::Draft;
-use super::writes::state::{ReadOverlay, Version, WriteState};
+use super::writes::state::{ReadOverlay, Version, Write, WriteState};
 use super::writes::tails::Tails;
-use crate::handover::{Handover, Record, RecordList};
+use crate::errno::Errno;
+use crate::handover::{Handover, KeptWrites, Record, RecordList};
 
 /// The write state of an [`OpenFile`].
 pub type FileState = WriteState<Arc<Draft>>;
@@ -36,7 +38,8 @@ pub struct OpenFile {
     pub(super) tails: Tails,
     state: Mutex<FileState>,
     /// Locked after `state`.
-    records: Mutex<RecordList>,
+    records: Mutex<(RecordList, KeptWrites)>,
+    losses: Arc<Losses>,
 }
 
 /// The handle to which a flush reports a loss of data.
@@ -57,7 +60,7 @@ impl ErrorRecipient {
 
 impl OpenFile {
     /// A clean file.
-    pub fn new(ino: InodeId, handover: Handover) -> OpenFile {
+    pub fn new(ino: InodeId, handover: Handover, losses: Arc<Losses>) -> OpenFile {
         OpenFile {
             ino,
             work: tokio::sync::Mutex::new(()),
@@ -67,7 +70,8 @@ impl OpenFile {
             unsynced: Mutex::new(Unsynced::new(ino, handover)),
             tails: Tails::default(),
             state: Mutex::default(),
-            records: Mutex::new(RecordList::new(handover)),
+            records: Mutex::new((RecordList::new(handover), KeptWrites::new(ino, handover))),
+            losses,
         }
     }
 
@@ -76,8 +80,11 @@ impl OpenFile {
         let mut state = self.state.lock();
         let before = state.memory_bytes();
         let result = change(&mut state);
-        let loss = state.loss().map(|(errno, reported)| Record::Loss { ino: self.ino, errno: errno.0, reported });
-        self.records.lock().set(loss.into_iter().chain(state.is_unsaved().then_some(Record::Unsaved(self.ino))));
+        if let Some(errno) = state.take_loss() {
+            tracing::error!(ino = %self.ino, %errno, "written data were dropped; check the file");
+            self.losses.note(self.ino, errno);
+        }
+        self.record(&state);
         let now = state.memory_bytes();
         if now > before {
             account.fetch_add(now - before, Ordering::Relaxed);
@@ -85,6 +92,32 @@ impl OpenFile {
             account.fetch_sub(before - now, Ordering::Relaxed);
         }
         result
+    }
+
+    /// Tells a successor what it can repeat, or else that it has lost data.
+    fn record(&self, state: &FileState) {
+        let ((records, kept), counts) = (&mut *self.records.lock(), state.counts());
+        let has_gap = state.is_dirty() && !kept.reaches(counts.accepted);
+        let directory = state.draft().map(|draft| draft.parent().ino);
+        let is_exposed = has_gap || directory.is_some() || (state.is_dirty() && state.held().is_some());
+        records.set(is_exposed.then_some(self.ino).into_iter().chain(directory).map(Record::Unsaved));
+        kept.release(if has_gap { counts.accepted } else { counts.settled });
+    }
+
+    /// Copies the write that `state` has just buffered to where a crash leaves it. Call it inside [`OpenFile::with`].
+    pub(super) fn keep(&self, state: &FileState, write: Write<'_>, bytes_max: usize) {
+        let counts = state.counts();
+        self.records.lock().1.keep(write, counts.accepted, counts.settled, bytes_max);
+    }
+
+    /// The last handle is being closed, so what is not committed by now is lost.
+    pub(super) fn give_up(&self) {
+        let state = self.state.lock();
+        if state.has_unreported_data() {
+            self.losses.note(self.ino, Errno::EIO);
+        } else if state.is_dirty() {
+            self.losses.note_heard(self.ino);
+        }
     }
 
     /// True if there are uncommitted data, or an update is in doubt.
@@ -114,7 +147,7 @@ impl OpenFile {
 
     /// True if fsync or close may have something to commit, to wait for or to report.
     pub fn needs_flush(&self) -> bool {
-        self.state.lock().needs_flush() || self.unsynced.lock().is_any()
+        self.is_unsaved() || self.losses.has(self.ino) || self.unsynced.lock().is_any()
     }
 
     /// The uncommitted data for a read of `from..to`.

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A file counts as being read for this long after a read.
@@ -30,6 +31,30 @@ pub struct KernelView {
     since: Instant,
     /// When something was read last, in milliseconds from `since`; zero: never.
     read_ms: AtomicU64,
+    ends: Mutex<Ends>,
+}
+
+/// The kernel pads the page that a short read ends in with zeros. They become content if it learns a greater size.
+#[derive(Debug, Default)]
+struct Ends {
+    /// The lowest offset at which a page may have such zeros.
+    padded: Option<u64>,
+    /// The same for each invalidation that is under way.
+    dropping: Vec<u64>,
+    /// The greatest size that was announced.
+    highest: u64,
+    announcements: u64,
+}
+
+/// Whether the kernel has padding below a size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Padding {
+    /// It has none, and gets none: it may learn the size.
+    Absent,
+    /// The page is being invalidated.
+    Dropping,
+    /// The page must be invalidated.
+    Cached,
 }
 
 impl Default for KernelView {
@@ -45,7 +70,14 @@ impl Default for KernelView {
             stored: Notify::new(),
             since: Instant::now(),
             read_ms: AtomicU64::new(0),
+            ends: Mutex::default(),
         }
+    }
+}
+
+impl Ends {
+    fn pad(&mut self, end: u64) {
+        self.padded = Some(self.padded.map_or(end, |known| known.min(end)));
     }
 }
 
@@ -96,6 +128,60 @@ impl KernelView {
         self.has_pages.swap(false, Ordering::AcqRel)
     }
 
+    /// Call it before the kernel may learn a size, once reads return that much.
+    pub fn announce(&self, size: u64) -> Padding {
+        let mut ends = self.ends.lock();
+        (ends.highest, ends.announcements) = (ends.highest.max(size), ends.announcements + 1);
+        if ends.padded.is_some_and(|end| end < size) {
+            Padding::Cached
+        } else if ends.dropping.iter().any(|end| *end < size) {
+            Padding::Dropping
+        } else {
+            Padding::Absent
+        }
+    }
+
+    /// For [`KernelView::admit_short_read`]. Take it before the data are fetched.
+    pub fn announcements(&self) -> u64 {
+        self.ends.lock().announcements
+    }
+
+    /// Records the padding of a read that ends with the file. False if a greater size may have been announced since the
+    /// read began: it must then go on.
+    pub fn admit_short_read(&self, end: u64, announcements: u64) -> bool {
+        let mut ends = self.ends.lock();
+        let is_admitted = end >= ends.highest || ends.announcements == announcements;
+        if is_admitted {
+            ends.pad(end);
+        }
+        is_admitted
+    }
+
+    /// Records that the kernel may have padding at this offset, or after it.
+    pub fn note_padding(&self, end: u64) {
+        self.ends.lock().pad(end);
+    }
+
+    /// Records a write through the kernel's pages, which replaces their padding.
+    pub fn note_cached_write(&self, written: std::ops::Range<u64>) {
+        let mut ends = self.ends.lock();
+        ends.padded = ends.padded.map(|end| if written.contains(&end) { written.end } else { end });
+    }
+
+    /// The caller must invalidate the pages from the returned offset on, and then call [`KernelView::end_drop`].
+    pub fn begin_drop(&self) -> Option<u64> {
+        let mut ends = self.ends.lock();
+        ends.padded.take().inspect(|end| ends.dropping.push(*end))
+    }
+
+    /// See [`KernelView::begin_drop`].
+    pub fn end_drop(&self, end: u64) {
+        let dropping = &mut self.ends.lock().dropping;
+        if let Some(at) = dropping.iter().position(|known| *known == end) {
+            dropping.swap_remove(at);
+        }
+    }
+
     /// Records the size that was sent to the kernel.
     pub fn note_size(&self, size: u64) {
         self.size.store(size, Ordering::Release);
@@ -125,7 +211,8 @@ impl KernelView {
         self.is_behind.load(Ordering::Acquire) && !self.may_be_mapped()
     }
 
-    fn may_be_mapped(&self) -> bool {
+    /// True while the file is open for reading and writing.
+    pub fn may_be_mapped(&self) -> bool {
         self.mappers.load(Ordering::SeqCst) > 0
     }
 
@@ -175,6 +262,22 @@ impl KernelView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_size_is_free_to_announce_while_the_kernel_has_or_may_get_padding_below_it() {
+        let view = KernelView::default();
+        assert!(view.admit_short_read(10, view.announcements()));
+        assert_eq!([10, 11].map(|size| view.announce(size)), [Padding::Absent, Padding::Cached]);
+        let slow_read = view.announcements();
+        assert_eq!((view.begin_drop(), view.announce(20)), (Some(10), Padding::Dropping));
+        view.end_drop(10);
+        assert!(!view.admit_short_read(11, slow_read) && view.announce(20) == Padding::Absent);
+        assert!(view.admit_short_read(20, slow_read));
+        view.note_cached_write(20..30);
+        assert_eq!([30, 31].map(|size| view.announce(size)), [Padding::Absent, Padding::Cached]);
+        assert!(view.admit_short_read(5, view.announcements()), "the file was truncated");
+        assert_eq!(view.begin_drop(), Some(5));
+    }
 
     #[test]
     fn growth_is_told_once_to_who_reads_and_not_lost_on_who_reads_later() {

@@ -4,6 +4,7 @@
 //! the others only through their methods. They share the volume, the blobs and the table of inodes.
 
 pub mod file;
+pub mod losses;
 pub mod table;
 
 mod attrs;
@@ -20,6 +21,7 @@ mod top;
 mod writes;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -49,6 +51,7 @@ use names::facts::Facts;
 pub use attrs::Attrs;
 pub use attrs::usage::Usage;
 pub use client_core::compaction::{Scope, is_due};
+pub use kernel_view::Padding;
 pub use locks::{LockRequest, Locks};
 pub use metadata::wire::publish::PageRequest;
 pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
@@ -161,6 +164,16 @@ impl Fs {
     /// The inodes that are known or open.
     pub fn table(&self) -> &Table {
         &self.table
+    }
+
+    /// The written data that are lost.
+    pub fn losses(&self) -> &losses::Losses {
+        &self.table.losses
+    }
+
+    /// The number of the next handle. Each takes [`losses::HANDLE_STEP`] numbers.
+    pub fn next_handle(&self) -> &Arc<AtomicU64> {
+        &self.table.losses.next_handle
     }
 
     /// The metadata cache, whose invalidations a mount passes on to the kernel.

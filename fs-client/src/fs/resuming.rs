@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use metadata::wire::types::{InodeId, NodeRef};
 
-use super::Fs;
+use super::{Fs, Write};
 use crate::errno::Errno;
 use crate::handover::{Handover, Record};
+
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Fs {
     /// The state that a mount passes from one process to the next.
@@ -15,15 +18,14 @@ impl Fs {
         self.table.handover
     }
 
-    /// Opens what the previous process had open, with its locks and unreported errors.
+    /// Opens what the previous process had open, with its locks, its kept writes and its losses.
     pub(super) fn reopen_inherited(self: &Arc<Self>) {
-        let (mut handles, mut writers) = (BTreeSet::new(), BTreeMap::<InodeId, usize>::new());
+        let mut handles = BTreeSet::new();
         for record in self.handover().inherited() {
-            if let Record::Handle { number, ino, may_write, .. } = record {
+            if let Record::Handle { number, ino, .. } = record {
                 let NodeRef { kind, home, .. } = self.node(ino);
                 self.table.open(ino, kind, home);
                 handles.insert(number);
-                *writers.entry(ino).or_default() += usize::from(may_write);
             }
         }
         for record in self.handover().inherited() {
@@ -32,11 +34,6 @@ impl Fs {
                     if self.table.is_open(ino) && self.table.stands_for(ino).is_none() =>
                 {
                     self.table.stand_for(ino, self.node(other));
-                }
-                Record::Loss { ino, errno, reported } if writers.get(&ino).is_some_and(|open| *open > reported) => {
-                    if let Some(file) = self.table.file(ino) {
-                        self.writes().with_state(&file, |state| state.note_loss(Errno(errno)));
-                    }
                 }
                 Record::Unsynced(ino) => _ = self.table.file(ino).inspect(|file| file.unsynced.lock().inherit()),
                 Record::Lock { ino, owner, handle } => {
@@ -50,5 +47,73 @@ impl Fs {
                 _ => {}
             }
         }
+        self.resume_writes();
+    }
+
+    /// Buffers the kept writes again, and notes the loss of all others.
+    fn resume_writes(self: &Arc<Self>) {
+        let (mut lost, mut journaled, mut kept) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+        for record in self.handover().inherited() {
+            match record {
+                Record::Unsaved(ino) => _ = lost.insert(ino, Errno::EIO),
+                // Format 2 does not say who has heard of these, nor by which call.
+                Record::Loss { ino, errno, .. } => _ = lost.insert(ino, Errno(errno)),
+                Record::Handle { ino, is_broken: true, .. } if !self.losses().has(ino) => {
+                    lost.insert(ino, Errno::EIO);
+                }
+                Record::JournaledInode(ino) => _ = journaled.insert(ino),
+                Record::Kept { ino, number, .. } => kept.entry(ino).or_default().push((number, record)),
+                _ => {}
+            }
+        }
+        for (ino, mut pieces) in kept {
+            pieces.sort_by_key(|(number, _)| *number);
+            // Writes that follow lost ones would leave a gap.
+            if lost.contains_key(&ino) || journaled.contains(&ino) || !self.write_again(ino, &pieces) {
+                lost.insert(ino, Errno::EIO);
+            }
+        }
+        for (ino, errno) in lost {
+            for ino in std::iter::once(ino).chain(self.table.stands_for(ino)) {
+                self.losses().note(ino, errno);
+                if !self.table.is_open(ino) {
+                    self.losses().note_closed(ino, false);
+                }
+            }
+        }
+    }
+
+    /// False if a piece cannot be read.
+    fn write_again(self: &Arc<Self>, ino: InodeId, pieces: &[(u64, Record)]) -> bool {
+        // The file's last handle may be gone, as after munmap(2).
+        let NodeRef { kind, home, .. } = self.node(ino);
+        self.table.open(ino, kind, home);
+        let Some(file) = self.table.file(ino) else { return false };
+        let is_whole = pieces.iter().all(|(_, piece)| {
+            let Record::Kept { offset, block, len, kill_privileges, .. } = *piece else { return false };
+            let Some(bytes) = self.handover().inherited_block(block, len) else { return false };
+            let write = Write { offset, bytes: &bytes, append: false, kill_privileges };
+            self.writes().with_state(&file, |state| {
+                let is_taken = state.try_write(write, Instant::now());
+                if is_taken {
+                    file.keep(state, write, self.limits.dirty_bytes_max);
+                }
+                is_taken
+            })
+        });
+        let fs = self.clone();
+        tokio::spawn(async move {
+            // Until then, a successor would issue the ids of this flush's blobs again.
+            let work = file.work.lock().await;
+            while fs.handover().is_taking_over() {
+                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+            }
+            drop(work);
+            if let Err(error) = fs.writes().write_back(&file).await {
+                let _ = fs.writes().await_room(&file, error).await;
+            }
+            fs.close_handle(ino);
+        });
+        is_whole
     }
 }

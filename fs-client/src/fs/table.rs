@@ -14,6 +14,7 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
 use super::file::OpenFile;
+use super::losses::Losses;
 use crate::handover::{Handover, Record, Recorded, SLOT_BYTES};
 
 const SHARDS: usize = 32;
@@ -101,6 +102,7 @@ pub struct Table {
     open_others: Mutex<BTreeSet<InodeId>>,
     top: OnceLock<InodeId>,
     pub(super) handover: Handover,
+    pub(super) losses: Arc<Losses>,
 }
 
 /// The work that remains after the last close.
@@ -122,6 +124,7 @@ impl Default for Table {
             growth: OnceLock::new(),
             top: OnceLock::new(),
             handover: Handover::default(),
+            losses: Arc::new(Losses::restore(Handover::default())),
         }
     }
 }
@@ -129,7 +132,7 @@ impl Default for Table {
 impl Table {
     /// The inodes that the mount's previous process knew. None is open yet.
     pub(super) fn restore(handover: Handover) -> Table {
-        let table = Table { handover, ..Table::default() };
+        let table = Table { handover, losses: Arc::new(Losses::restore(handover)), ..Table::default() };
         for record in handover.inherited() {
             match record {
                 Record::Top(ino) => table.note_top(ino),
@@ -388,7 +391,7 @@ impl Table {
             self.record(ino, entry);
         }
         if kind == FileKind::File && !files.contains_key(&ino.0) {
-            let file = Arc::new(OpenFile::new(ino, self.handover));
+            let file = Arc::new(OpenFile::new(ino, self.handover, self.losses.clone()));
             file.kernel_view.note_size(entry.size);
             files.insert(ino.0, file.clone());
             self.open_keys.lock().insert(key_inode(ino), file);
@@ -428,9 +431,12 @@ impl Table {
         let orphan_of = std::mem::take(&mut entry.orphan).then_some(entry.home);
         let stood_for = entry.stands_for.take();
         if let Some(file) = files.remove(&ino.0) {
+            // Under the lock, so that the next opener finds either the data or their loss.
+            file.give_up();
             self.open_keys.lock().remove(&key_inode(ino));
             entry.pages_of = entry.pages_of.filter(|_| !file.kernel_view.is_written());
         }
+        self.losses.note_closed(ino, orphan_of.is_some());
         if entry.is_unused() {
             entries.remove(&ino.0);
         } else if orphan_of.is_some() || stood_for.is_some() {

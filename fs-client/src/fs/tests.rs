@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use metadata::wire::op::{NewNode, RenameMode, SetAttr};
@@ -938,7 +938,7 @@ fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
 }
 
 #[test]
-fn each_handle_is_told_once_that_data_were_lost() {
+fn close_reports_lost_data_until_the_fsync_of_its_handle_has() {
     run(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
@@ -950,12 +950,15 @@ fn each_handle_is_told_once_that_data_were_lost() {
         assert!(file.is_dirty(), "nobody knows yet");
         fs.writes().flush_in_background(&file).await;
         assert!(!file.is_dirty() && file.needs_flush());
-        let next = Arc::new(AtomicU64::new(4));
-        let close = async |handle| fs.writes().flush_for(&file, ErrorRecipient { handle, next: next.clone() }).await;
-        assert_eq!(close(2).await, Err(Errno::EIO));
-        assert_eq!(close(2).await, Ok(()));
-        assert_eq!(close(1).await, Err(Errno::EIO), "that somebody else knows is no help");
-        assert_eq!(close(4).await, Ok(()), "it was opened later");
+        let of = |handle| ErrorRecipient { handle, next: fs.next_handle().clone() };
+        let open = || fs.next_handle().fetch_add(super::losses::HANDLE_STEP, Ordering::Relaxed);
+        let close = async |handle| fs.writes().flush_for(&file, of(handle)).await;
+        let sync = async |handle| fs.writes().sync_file(&file, of(handle)).await;
+        assert_eq!([close(2).await, close(2).await, sync(2).await], [Err(Errno::EIO); 3]);
+        assert_eq!([sync(2).await, close(2).await], [Ok(()); 2]);
+        assert_eq!([close(1).await, sync(1).await], [Err(Errno::EIO); 2], "that somebody else knows is no help");
+        let later = open();
+        assert_eq!([close(later).await, sync(later).await], [Ok(()); 2]);
     });
 }
 

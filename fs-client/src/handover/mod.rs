@@ -1,18 +1,21 @@
 //! The state with which another process continues a mount, after an upgrade or a crash.
 //!
 //! Each part of the client keeps its [`Record`]s up to date in shared memory, and starts from its predecessor's. The
-//! successor continues the same session, so the groups keep its locks and its removed files. File contents are not
-//! recorded: an upgrade commits them first, and after a crash their loss is reported.
+//! successor continues the same session, so the groups keep its locks and its removed files. An upgrade commits the
+//! buffered data first. After a crash the successor repeats those that are kept, and reports the loss of the others.
 
+mod kept;
 mod record;
 mod slots;
 
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::{fmt, io};
 
 use parking_lot::Mutex;
 
+pub(crate) use kept::KeptWrites;
 pub use record::{FORMAT, Record, Series};
 pub use slots::SLOT_BYTES;
 use slots::Slots;
@@ -29,6 +32,8 @@ pub struct Handover(Option<&'static Shared>);
 
 struct Shared {
     slots: Slots,
+    blocks: kept::Blocks,
+    predecessor: Mutex<Option<File>>,
     generation: u64,
     session: u64,
     inherited: Mutex<Arc<[Record]>>,
@@ -46,12 +51,15 @@ impl Handover {
         if generation >= GENERATIONS_MAX {
             return Err(io::Error::other("the mount's process was restarted too often"));
         }
-        let read = |memory: OwnedFd| slots::read(&memory.into(), |bytes| postcard::from_bytes(bytes).ok());
-        let (inherited, inherited_request) = predecessor.map(read).transpose()?.unwrap_or_default();
+        let predecessor = predecessor.map(File::from);
+        let read = |memory: &File| slots::read(memory, |bytes| postcard::from_bytes(bytes).ok());
+        let (inherited, inherited_request) = predecessor.as_ref().map(read).transpose()?.unwrap_or_default();
         let session =
             inherited.iter().find_map(|record| if let Record::Session(id) = record { Some(*id) } else { None });
         let (slots, session) = (Slots::create(RECORDS_MAX)?, session.unwrap_or_else(rand::random));
-        let shared = Shared { slots, generation, session, inherited: Mutex::new(inherited.into()), inherited_request };
+        let (blocks, predecessor, inherited) =
+            (Default::default(), Mutex::new(predecessor), Mutex::new(inherited.into()));
+        let shared = Shared { slots, blocks, predecessor, generation, session, inherited, inherited_request };
         let handover = Handover(Some(Box::leak(Box::new(shared))));
         handover.record_permanently(Record::Session(session));
         handover.note_request(inherited_request);
@@ -60,7 +68,7 @@ impl Handover {
 
     /// The memory for a successor. `None` if it lacks records.
     pub fn descriptor(self) -> Option<BorrowedFd<'static>> {
-        self.0.filter(|shared| !shared.slots.has_overflowed()).map(|shared| shared.slots.descriptor())
+        self.0.filter(|shared| !shared.slots.has_overflowed()).map(|shared| shared.slots.file().as_fd())
     }
 
     pub fn is_enabled(self) -> bool {
@@ -92,9 +100,21 @@ impl Handover {
         (0..all.len()).map(move |at| all[at])
     }
 
+    /// The bytes of an inherited [`Record::Kept`].
+    pub(crate) fn inherited_block(self, block: u32, len: u16) -> Option<Vec<u8>> {
+        kept::read_block(self.0?.predecessor.lock().as_ref()?, block, len).ok()
+    }
+
+    /// True until [`Handover::discard_inherited`]: a successor would still start from the predecessor's records.
+    pub(crate) fn is_taking_over(self) -> bool {
+        self.0.is_some_and(|shared| !shared.inherited.lock().is_empty())
+    }
+
+    /// Call it once a successor would get this process's records.
     pub fn discard_inherited(self) {
         if let Some(shared) = self.0 {
             *shared.inherited.lock() = Arc::default();
+            *shared.predecessor.lock() = None;
         }
     }
 

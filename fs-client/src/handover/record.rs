@@ -7,7 +7,7 @@ use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 /// One fact. Add variants only at the end, and change none.
 ///
@@ -45,9 +45,9 @@ pub enum Record {
     Handle { number: u64, ino: InodeId, may_write: bool, is_broken: bool },
     /// An owner may hold locks, and has last asked through this handle.
     Lock { ino: InodeId, owner: u64, handle: u64 },
-    /// An open file has data that exist only in the process.
+    /// An open file has data that exist only in the process, or a directory has such a file's name.
     Unsaved(InodeId),
-    /// A flush has dropped data of an open file, and so many handles have been told.
+    /// A flush has dropped data of an open file, and so many handles have been told. Only in format 2 and below.
     Loss { ino: InodeId, errno: i32, reported: usize },
     /// A journal has a change of this inode that is not committed.
     JournaledInode(InodeId),
@@ -63,6 +63,16 @@ pub enum Record {
     Mirror,
     /// An open file has updates that the regions it waits for may lack.
     Unsynced(InodeId),
+    /// A file has lost data; see [`crate::fs::losses`].
+    Lost { ino: InodeId, errno: i32, opened_below: u64, exempt_from: Option<u64>, is_heard: bool, is_named: bool },
+    /// This handle's `fsync` has reported that.
+    Told { ino: InodeId, handle: u64 },
+    /// An `fsync` has no reply yet.
+    Syncing(InodeId),
+    /// A block of the memory has a piece of a buffered write. Later writes to a file have greater numbers.
+    Kept { ino: InodeId, number: u64, offset: u64, block: u32, len: u16, kill_privileges: bool },
+    /// The cluster to which all these numbers belong: its fingerprint, and the number of its restore if that is known.
+    Cluster { fingerprint: [u8; 32], restored: Option<u64> },
 }
 
 /// Numbers that a mount must never issue twice.

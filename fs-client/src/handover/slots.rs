@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -45,8 +45,8 @@ impl Slots {
         Ok(Slots { file, slots, free: Mutex::default() })
     }
 
-    pub fn descriptor(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+    pub fn file(&self) -> &File {
+        &self.file
     }
 
     /// Stores what `encode` writes. If that fails or no slot is free, [`read`] refuses the memory from then on.

@@ -89,12 +89,18 @@ impl Journaling {
         journaling
     }
 
-    /// Returns when the accepted changes of an inode, or of all, are committed. Fails once after any was lost.
-    pub async fn sync(&self, ino: Option<InodeId>) -> Result<()> {
+    /// Returns when the accepted changes of an inode, or of all, are committed. Fails once after any was lost;
+    /// `pass_on` gets the inode before its loss is forgotten here.
+    pub async fn sync(&self, ino: Option<InodeId>, pass_on: impl Fn(InodeId) + Sync) -> Result<()> {
         let position = self.journals.lock().position();
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
+        let take_loss = |journals: &mut Journals| {
+            let is_lost = journals.take_loss(ino);
+            ino.filter(|_| is_lost).into_iter().for_each(&pass_on);
+            is_lost
+        };
         let is_lost =
-            self.until_committed(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
+            self.until_committed(group, |journals| journals.commit(position, ino).then(|| take_loss(journals)));
         if is_lost.await? {
             self.at_risk.refresh(&self.journals.lock());
             return Err(Errno::EIO.into());

@@ -190,9 +190,13 @@ impl<'a> Attrs<'a> {
                         }
                     }
                 }
+                let empties = set.size == Some(0);
                 let op = FsOp::SetAttr { node, set };
                 match self.fs.update(op, &mut facts).await? {
                     Some(Done::Node { attr, .. }) => {
+                        if empties {
+                            self.fs.losses().note_emptied(node.ino);
+                        }
                         self.fs.table.file(node.ino).inspect(|file| file.unsynced.lock().note_change(&attr));
                         return Ok(*attr);
                     }

@@ -276,6 +276,9 @@ impl<'a> Names<'a> {
                 // Two names of one inode both stay, but the two were seen at different times: the namespace decides.
                 _ => {}
             }
+            if target.is_some() {
+                self.fs.losses().check_whole(source.ino)?;
+            }
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());
             let removal = replaced.map(|target| self.begin_removal(target.ino));

@@ -65,9 +65,8 @@ impl Names<'_> {
 
     /// Flushes a nameless file before link(2), so that it appears with all its data.
     pub async fn complete_nameless(self, ino: InodeId) -> FsResult<()> {
-        match self.fs.table.file(ino).filter(|file| file.is_dirty() && self.fs.table.is_orphan(ino)) {
-            Some(file) => self.fs.writes().write_back(&file).await,
-            None => Ok(()),
-        }
+        let Some(file) = self.fs.table.file(ino).filter(|_| self.fs.table.is_orphan(ino)) else { return Ok(()) };
+        self.fs.writes().write_back(&file).await?;
+        self.fs.losses().check_whole(ino)
     }
 }

@@ -55,6 +55,10 @@ impl Writes<'_> {
             if too_long || no_room || no_bucket || !state.try_write(write, Instant::now()) {
                 return Ok(WriteOutcome::FlushFirst);
             }
+            // Programs that read what they have written open their files for both.
+            if file.kernel_view.may_be_mapped() {
+                file.keep(state, write, self.fs.limits.dirty_bytes_max);
+            }
             self.fs.traffic.note_written(write.bytes.len());
             let has_full_blob = state.buffered_writes().is_some_and(WriteBuffer::has_full);
             Ok(if has_full_blob || self.is_batch_full(state) { WriteOutcome::Settle } else { WriteOutcome::Done })

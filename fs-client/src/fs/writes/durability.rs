@@ -29,8 +29,14 @@ impl<'a> Writes<'a> {
             while let Some(flushed) = flushing.join_next().await {
                 result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
             }
-            result.and(self.sync_journals(None).await)
+            result = result.and(self.sync_journals(None).await);
+            self.fs.losses().name_unnoticed().first().map_or(result, |(_, errno)| Err(*errno))
         })
+    }
+
+    /// Fails once after any file has lost data, as syncfs(2) does. A failed `close` is no excuse: shells ignore it.
+    pub fn report_losses(self) -> FsResult<()> {
+        if self.fs.losses().name_all().is_empty() { Ok(()) } else { Err(Errno::EIO) }
     }
 
     /// As [`Writes::flush_all`], within the configured time.
@@ -48,7 +54,10 @@ impl<'a> Writes<'a> {
 
     /// False if fsync(2) of a directory has nothing to commit or to report.
     pub fn needs_dir_sync(self, dir: InodeId) -> bool {
-        self.state.journaling.is_some() || self.has_drafts() || self.may_wait_for_copies(dir) != Some(false)
+        self.state.journaling.is_some()
+            || self.has_drafts()
+            || self.fs.losses().has(dir)
+            || self.may_wait_for_copies(dir) != Some(false)
     }
 
     /// Commits a file's data and attributes. In a journal that includes its name and all earlier changes in its group.
@@ -56,18 +65,15 @@ impl<'a> Writes<'a> {
         file.tails.is_synced.store(true, Ordering::Relaxed);
         let flushed = self.write_back_for(file, known_asker()).await;
         let committed = self.sync_journals(Some(file.ino)).await;
-        if committed == Err(Errno::EIO) {
-            // The journal reports a loss once, but every open handle must hear of it.
-            self.with_state(file, |state| state.note_loss(Errno::EIO));
-        }
-        self.report_loss(file, &recipient).and(flushed).and(committed)?;
+        self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(flushed).and(committed)?;
         let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
         if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) }
     }
 
     /// Commits the changes of a directory's names and attributes.
     pub async fn sync_dir(self, dir: InodeId) -> FsResult<()> {
-        self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await)?;
+        let committed = self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await);
+        self.fs.losses().report_once(dir).and(committed)?;
         if self.may_wait_for_copies(dir) == Some(false) {
             Ok(())
         } else {
@@ -78,7 +84,8 @@ impl<'a> Writes<'a> {
     /// See [`crate::session::journaling::Journaling::sync`].
     pub(super) async fn sync_journals(self, ino: Option<InodeId>) -> FsResult<()> {
         let Some(journaling) = &self.state.journaling else { return Ok(()) };
-        journaling.sync(ino).await.map_err(|error| log_errno(&error))
+        // The journal reports a loss once, but every open handle must hear of it.
+        journaling.sync(ino, |lost| self.fs.losses().note_journaled(lost)).await.map_err(|error| log_errno(&error))
     }
 }
 

@@ -2,7 +2,7 @@
 //! the transitions of [`super::state`].
 //!
 //! A transient failure (no quorum, no bucket) keeps the data: the caller gets the error, and the next flush tries
-//! again. A refusal (no space, file too big, file gone) drops the data: fsync or close reports that once.
+//! again. A refusal (no space, file too big, file gone) drops the data: [`crate::fs::losses`] reports that.
 //!
 //! An update without an answer is *in doubt*: it may have executed, or may yet. The next flush sends it again under the
 //! same id, before anything else of the file, and it executes once. So appends are not doubled, and writes are not
@@ -59,16 +59,19 @@ impl<'a> Writes<'a> {
     /// file's only user; others use [`Writes::flush_for`] or [`Writes::write_back`].
     pub async fn flush(self, file: &Arc<OpenFile>) -> FsResult<()> {
         let flushed = self.write_back(file).await;
-        self.with_state(file, FileState::take_loss).map_or(flushed, Err)
+        self.reported(file, self.fs.losses().report_once(file.ino)).and(flushed)
     }
 
-    /// As [`Writes::flush`], for fsync or close of one of several handles: a loss is reported once to each.
+    /// As [`Writes::flush`], for close(2) of one of several handles. A loss stays owed to its `fsync`.
     pub async fn flush_for(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back_for(file, known_asker()).await;
-        if flushed.is_err() && recipient.handle != ErrorRecipient::mount().handle {
-            self.with_state(file, FileState::note_failed_close);
+        if recipient.handle != ErrorRecipient::mount().handle {
+            if flushed.is_err() {
+                self.with_state(file, FileState::note_failed_close);
+            }
+            self.reported(file, self.fs.losses().check_close(file.ino, recipient.handle))?;
         }
-        self.report_loss(file, &recipient).and(flushed)?;
+        flushed?;
         // With a journal, `close` promises nothing.
         let waits = self.state.journaling.is_none() && file.unsynced.lock().is_any();
         if waits { self.sync_copies(file).await } else { Ok(()) }
@@ -86,11 +89,9 @@ impl<'a> Writes<'a> {
         flushed
     }
 
-    /// Fails if the handle has yet to hear of a loss of data.
-    pub(super) fn report_loss(self, file: &OpenFile, recipient: &ErrorRecipient) -> FsResult<()> {
-        let lost =
-            self.with_state(file, |state| state.report_loss(recipient.handle, recipient.next.load(Ordering::Relaxed)));
-        lost.map_or(Ok(()), Err)
+    /// Passes on the report of a loss, after which the file takes writes again.
+    pub(super) fn reported(self, file: &OpenFile, report: FsResult<()>) -> FsResult<()> {
+        report.inspect_err(|_| self.with_state(file, FileState::note_report))
     }
 
     /// Commits the data written so far. A loss of data stays recorded, for fsync or close to report.

@@ -42,8 +42,11 @@ pub struct WriteState<D> {
     uploads: Uploads,
     /// A close(2) has failed since the latest write, so the writer knows that the data are not saved.
     has_close_failed: bool,
-    /// The latest loss of data.
-    loss: Option<DataLoss>,
+    /// A flush has dropped data, and [`WriteState::take_loss`] has not passed that on yet.
+    loss: Option<Errno>,
+    /// A full quota has dropped data, and no fsync or close has said so yet.
+    is_over_quota: bool,
+    counts: WriteCounts,
     /// An unprivileged writer wrote some of the buffered data: their flush must clear the set-id bits.
     kill_privileges: bool,
     /// Changes of attributes that are committed together with the data; see `held_attrs.rs`.
@@ -103,13 +106,15 @@ enum Inode<D> {
     Refused(Errno),
 }
 
-/// A flush has dropped data. As fsync(2) specifies, each handle that was open then gets the error once.
-#[derive(Debug)]
-struct DataLoss {
-    errno: Errno,
-    reported_to: Vec<u64>,
-    /// Handles from this number on were opened after the first report, and do not get the error.
-    first_exempt: u64,
+/// Numbers of writes, counted from the file's opening.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteCounts {
+    /// All that were buffered.
+    pub accepted: u64,
+    /// So many of the first are committed or dropped. Some later ones may be, too.
+    pub settled: u64,
+    /// Those before the latest flush.
+    flushed: u64,
 }
 
 /// Changes whenever data may move between the write state and the metadata: a flush begins, sends or finishes.
@@ -174,6 +179,8 @@ impl<D> Default for WriteState<D> {
             uploads: Uploads::default(),
             has_close_failed: false,
             loss: None,
+            is_over_quota: false,
+            counts: WriteCounts::default(),
             kill_privileges: false,
             held: None,
             waiting_since: None,
@@ -188,6 +195,7 @@ impl<D> WriteState<D> {
     /// Buffers a write. Returns false and changes nothing if the file is closed, or must be flushed first.
     #[must_use]
     pub fn try_write(&mut self, write: Write<'_>, now: Instant) -> bool {
+        self.counts = self.counts();
         let is_accepted = match &mut self.phase {
             Phase::CreateInDoubt { .. } if write.append => false,
             Phase::Buffering(buffer) | Phase::CreateInDoubt { buffer, .. } => buffer.try_write(write),
@@ -195,6 +203,7 @@ impl<D> WriteState<D> {
             Phase::Closing { .. } | Phase::Closed => false,
         };
         if is_accepted {
+            self.counts.accepted += 1;
             self.kill_privileges |= write.kill_privileges;
             self.has_close_failed = false;
             if let Some(held) = &mut self.held {
@@ -226,6 +235,7 @@ impl<D> WriteState<D> {
         debug_assert!(self.in_doubt().is_none(), "an update in doubt is resolved before the next flush");
         self.version.0 += 1;
         self.waiting_since = None;
+        self.counts.flushed = self.counts.accepted;
         let kill_privileges = mem::take(&mut self.kill_privileges);
         if self.buffered_appends().is_empty() && self.buffered_writes().is_none_or(WriteBuffer::is_empty) {
             return None;
@@ -277,6 +287,9 @@ impl<D> WriteState<D> {
     #[must_use]
     pub fn finish_flush(&mut self, delivery: Delivery, result: Result<(), Failure>, now: Instant) -> Vec<BlobId> {
         self.version.0 += 1;
+        if self.is_flushing() && matches!(result, Ok(()) | Err(Failure::Dropped(_))) {
+            self.counts.settled = self.counts.flushed;
+        }
         let Some(data) = self.take_data() else { return self.take_unused_blobs() };
         if matches!(result, Err(Failure::Retry(_) | Failure::InDoubt(..))) {
             self.waiting_since.get_or_insert(now);
@@ -350,34 +363,22 @@ impl<D> WriteState<D> {
 
     /// Data that were acknowledged to writers are lost.
     pub fn note_loss(&mut self, errno: Errno) {
-        self.loss = Some(DataLoss { errno, reported_to: Vec::new(), first_exempt: u64::MAX });
+        (self.loss, self.is_over_quota) = (Some(errno), errno == Errno::EDQUOT);
     }
 
-    /// Returns the error of a data loss if it is still owed to `handle`. `next_handle` is the next one to be opened.
-    pub fn report_loss(&mut self, handle: u64, next_handle: u64) -> Option<Errno> {
-        let loss = self.loss.as_mut()?;
-        if handle >= loss.first_exempt || loss.reported_to.contains(&handle) {
-            return None;
-        }
-        // Set only now: handles that were opened while the flush ran may have lost data, too.
-        loss.first_exempt = loss.first_exempt.min(next_handle);
-        loss.reported_to.push(handle);
-        Some(loss.errno)
+    /// The error of the latest loss, once. [`crate::fs::losses`] decides who hears of it.
+    pub fn take_loss(&mut self) -> Option<Errno> {
+        self.loss.take()
+    }
+
+    /// An fsync or close has reported the latest loss.
+    pub fn note_report(&mut self) {
+        self.is_over_quota = false;
     }
 
     /// True if a full quota has dropped data, and no fsync or close has said so yet.
     pub fn is_over_quota(&self) -> bool {
-        self.loss.as_ref().is_some_and(|loss| loss.errno == Errno::EDQUOT && loss.reported_to.is_empty())
-    }
-
-    /// Returns the error of a data loss and clears it for all handles.
-    pub fn take_loss(&mut self) -> Option<Errno> {
-        self.loss.take().map(|loss| loss.errno)
-    }
-
-    /// The latest loss, and the number of handles that have heard of it. Handle 0 is the mount itself.
-    pub fn loss(&self) -> Option<(Errno, usize)> {
-        self.loss.as_ref().map(|loss| (loss.errno, loss.reported_to.iter().filter(|handle| **handle != 0).count()))
+        self.is_over_quota
     }
 
     /// A write has bypassed the page cache. Kernels before Linux 6.6 then keep a page that ends at the old end of the
@@ -445,9 +446,9 @@ impl<D> WriteState<D> {
         self.is_dirty() || self.draft().is_some()
     }
 
-    /// True if fsync or close may have something to commit or to report.
-    pub fn needs_flush(&self) -> bool {
-        self.is_unsaved() || self.loss.is_some()
+    /// How many writes there were, and how many of them are no longer held here.
+    pub fn counts(&self) -> WriteCounts {
+        if self.is_dirty() { self.counts } else { WriteCounts { settled: self.counts.accepted, ..self.counts } }
     }
 
     /// True once the last handle is closed.

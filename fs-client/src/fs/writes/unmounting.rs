@@ -4,7 +4,6 @@
 //! committed before it is answered, and a mount that is idle enough to be unmounted has nothing left to lose.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::wire::types::InodeId;
@@ -13,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::Writes;
 use crate::errno::Errno;
 use crate::error::Error;
-use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{FsResult, log_errno};
 
 /// For so long after a commit for an unmount, no change is answered early.
@@ -87,27 +85,26 @@ impl Writes<'_> {
         journaling.commit().await.map_err(|error| log_errno(&error))
     }
 
-    /// Returns the open files.
-    async fn commit_files(self) -> FsResult<Vec<Arc<OpenFile>>> {
+    async fn commit_files(self) -> FsResult<()> {
         let (files, mut flushing) = (self.fs.table.files(), tokio::task::JoinSet::new());
         for file in files.iter().filter(|file| file.is_unsaved()) {
             let (fs, file) = (self.fs.clone(), file.clone());
             // Data that a failure has dropped are recorded as lost.
             flushing.spawn(async move { fs.writes().write_back(&file).await.err().filter(|_| file.is_unsaved()) });
         }
-        flushing.join_all().await.into_iter().flatten().next().map_or(Ok(files), Err)
+        flushing.join_all().await.into_iter().flatten().next().map_or(Ok(()), Err)
     }
 
     /// Returns the inodes with unreported losses once nothing is left to commit.
     async fn commit_all(self) -> FsResult<BTreeSet<InodeId>> {
-        let files = self.commit_files().await?;
+        self.commit_files().await?;
         let mut lost = BTreeSet::new();
         if let Some(journaling) = &self.state.journaling {
-            let mut synced = journaling.sync(None).await;
+            let mut synced = journaling.sync(None, drop).await;
             while matches!(synced, Err(Error::Timeout { .. })) {
                 // Otherwise the request's deadline has passed for good, and this loop would spin.
                 crate::waiting::note_progress();
-                synced = journaling.sync(None).await;
+                synced = journaling.sync(None, drop).await;
             }
             match synced {
                 Ok(()) => {}
@@ -115,8 +112,7 @@ impl Writes<'_> {
                 Err(error) => return Err(log_errno(&error)),
             }
         }
-        let mount = ErrorRecipient::mount();
-        lost.extend(files.iter().filter(|file| self.report_loss(file, &mount).is_err()).map(|file| file.ino));
+        lost.extend(self.fs.losses().name_unnoticed().into_iter().map(|(ino, _)| ino));
         Ok(lost)
     }
 

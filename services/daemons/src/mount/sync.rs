@@ -46,6 +46,13 @@ fn ask(path: &Path, attribute: &str, silent: &str) -> Result<Vec<u8>> {
             let problem = format!("the token is from another cluster than the mount of {shown}: check the path");
             Err(Failure::new(ErrorKind::InvalidInput, problem))
         }
+        Err(Errno::IO) => {
+            let problem = format!(
+                "the mount of {shown} has lost changes, or cannot store them (Input/output error): its log names the \
+                 inodes; check those files, and repeat the work that wrote them"
+            );
+            Err(Failure::new(ErrorKind::Other, problem))
+        }
         Err(Errno::TIMEDOUT | Errno::HOSTUNREACH) => Err(Failure::new(ErrorKind::Unavailable, silent)),
         Err(error) => Err(anyhow::Error::from(error).context(format!("sync {shown}")).into()),
     }

@@ -154,8 +154,8 @@ fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
         fs.names().remove(ROOT, &"kept".into(), false).await.unwrap();
         pair.lose_journal().await;
 
-        let next = Arc::new(std::sync::atomic::AtomicU64::new(3));
-        for (handle, told) in [(1, Err(Errno::EIO)), (2, Err(Errno::EIO)), (1, Ok(())), (3, Ok(()))] {
+        let (next, later) = (fs.next_handle(), fs.next_handle().load(Ordering::Relaxed));
+        for (handle, told) in [(1, Err(Errno::EIO)), (2, Err(Errno::EIO)), (1, Ok(())), (later, Ok(()))] {
             assert_eq!(fs.writes().sync_file(&file, ErrorRecipient { handle, next: next.clone() }).await, told);
         }
         assert_eq!(fs.writes().sync_dir(ROOT.ino).await, Err(Errno::EIO));

@@ -167,13 +167,21 @@ fn unanswered_create_makes_an_empty_file_dirty() {
 }
 
 #[test]
-fn loss_is_reported_once_to_each_handle_that_was_open() {
+fn loss_is_passed_on_once() {
     let (mut state, delivery) = flushing(false);
     assert_eq!(send(&mut state, delivery, Err(Failure::Dropped(Errno::ENOSPC))), [BLOB]);
-    assert!(!state.is_dirty() && state.needs_flush());
-    let reports = [(1, 3), (1, 3), (3, 4), (2, 4)].map(|(handle, next)| state.report_loss(handle, next));
-    assert_eq!(reports, [Some(Errno::ENOSPC), None, None, Some(Errno::ENOSPC)]);
-    assert!(state.take_loss().is_some() && !state.needs_flush());
+    assert!(!state.is_dirty());
+    assert_eq!([state.take_loss(), state.take_loss()], [Some(Errno::ENOSPC), None]);
+}
+
+#[test]
+fn writes_are_settled_by_the_flush_that_has_taken_them() {
+    for (result, settled) in [(Ok(()), 1), (Err(Failure::Dropped(Errno::EIO)), 1), (retry(), 0), (no_answer(), 0)] {
+        let (mut state, delivery) = flushing(false);
+        assert!(write(&mut state, 2, b"NEW"));
+        finish(&mut state, Delivery { sent: 1, ..delivery }, result);
+        assert_eq!((state.counts().accepted, state.counts().settled), (2, settled));
+    }
 }
 
 #[test]
@@ -183,7 +191,7 @@ fn flush_that_outlives_the_last_handle_gives_up_its_blobs_only_if_it_is_rejected
         assert!(write(&mut state, 3, b"new") && state.close().is_empty() && !write(&mut state, 0, b"w"));
         assert_eq!(content(&state), "old");
         assert_eq!(send(&mut state, delivery, result), unused);
-        assert!(state.is_closed() && !state.needs_flush());
+        assert!(state.is_closed() && !state.is_unsaved());
     }
 }
 
