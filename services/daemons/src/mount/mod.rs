@@ -72,6 +72,13 @@ pub struct Plan {
     pub part: Part,
 }
 
+impl Plan {
+    /// Identifies the cluster. A restore changes it; replacing the authority does not.
+    fn fingerprint(&self) -> Result<net::Fingerprint> {
+        Ok(self.cluster.identity(self.client_options.role, &self.client_options.identity)?.fingerprint())
+    }
+}
+
 /// What a mount must know about its region before it starts.
 pub struct Location {
     /// A description of the cluster that contains the region.
@@ -113,6 +120,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     let is_successor = worker.handover.is_successor();
     plan.client_options.handover = worker.handover;
     plan.client_options.is_mirror = worker.is_mirror(plan.client_options.is_mirror);
+    worker.bind_to_cluster(plan.fingerprint()?, plan.cluster.volume.restored)?;
     if !is_successor {
         fs_fuse::check_mountpoint(&plan.point)?;
     }

@@ -5,16 +5,21 @@ use std::time::Duration;
 use anyhow::Context;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
+use fs_client::ClockToken;
 use fs_client::handover::FORMAT;
 use fs_fuse::mounts::{self, MountEntry};
-use fs_fuse::{Control, ProcessReport};
+use fs_fuse::{CLOCK_ATTRIBUTE, Control, ProcessReport};
 use rustix::io::Errno;
 
 use super::Plan;
 
 /// Longer than a keeper tries to start a worker, and then the previous one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) const OTHER_CLUSTER: &str = "the mount began with another cluster than its configuration now names, as after a \
+    restore, and its open files would be other files there: unmount it and mount it again";
 
 /// One entry for each mount that this user has made.
 pub fn own_mounts() -> Result<Vec<MountEntry>> {
@@ -26,6 +31,11 @@ pub fn own_mounts() -> Result<Vec<MountEntry>> {
         }
     }
     Ok(found)
+}
+
+/// The process that serves a mount, if it says so soon.
+pub fn process(entry: &MountEntry) -> Option<ProcessReport> {
+    serde_json::from_slice(&entry.ask(Control::Process, REPORT_TIMEOUT).ok()?).ok()
 }
 
 /// Returns the mount's new process.
@@ -67,5 +77,10 @@ pub fn check(plan: &Plan, format: u32) -> Result {
     if format > FORMAT {
         return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
     }
-    plan.cluster.identity(plan.client_options.role, &plan.client_options.identity).map(drop)
+    // The running worker is asked, because the records of format 2 do not name their cluster.
+    let attribute = format!("{CLOCK_ATTRIBUTE}.{}", ClockToken::of_cluster(plan.fingerprint()?));
+    match rustix::fs::getxattr(&plan.point, attribute, &mut [0_u8; 0][..]) {
+        Err(Errno::INVAL) => Err(Failure::new(ErrorKind::Conflict, OTHER_CLUSTER)),
+        _ => Ok(()),
+    }
 }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use cluster::error::Result;
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::handover::{FORMAT, Handover, Record};
 use fs_fuse::{Inherited, Mount, Paused};
+use net::Fingerprint;
 use parking_lot::Mutex;
 use rustix::net::RecvFlags;
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
 
 use super::channel::{Channel, LOG, Message, NEXT_PROGRAM, PROGRAM, Start};
 use super::keeper::KEEPER_VARIABLE;
@@ -78,6 +79,22 @@ impl Worker {
             self.handover.record_permanently(Record::Mirror);
         }
         is_mirror
+    }
+
+    /// Ends a mount that began with another cluster, whose inode numbers would name other files here. Call this once.
+    pub(super) fn bind_to_cluster(&self, Fingerprint(now): Fingerprint, mut restore: Option<u64>) -> Result {
+        for record in self.handover.inherited() {
+            let Record::Cluster { fingerprint, restored } = record else { continue };
+            // Only the topology and the operator's file are sure to have the number.
+            if fingerprint != now || restored.zip(restore).is_some_and(|(then, now)| then != now) {
+                // Otherwise the keeper would try further workers for a minute, while programs wait.
+                let _ = getppid().map(|keeper| kill_process(keeper, Signal::TERM));
+                return Err(Failure::new(ErrorKind::Conflict, super::reload::OTHER_CLUSTER));
+            }
+            restore = restore.or(restored);
+        }
+        self.handover.record_permanently(Record::Cluster { fingerprint: now, restored: restore });
+        Ok(())
     }
 
     /// A descriptor that an earlier worker has stored.
