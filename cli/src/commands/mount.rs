@@ -1,17 +1,19 @@
 //! `globalfs mount` and `mount.globalfs`.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, FromArgMatches};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use daemons::mount::{self, Location, Part, Plan, Worker, background, host, keeper, reload};
 use daemons::program;
 use fs_client::connect::ClientOptions;
 use fs_client::handover::Handover;
+use fs_fuse::mounts::MountEntry;
 use fs_fuse::{MountOptions, mounts};
 
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings, Snapshots};
@@ -118,6 +120,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     }
     if all_options(args, OptionList::default())?.remount {
         let entry = mounts::ours_at(&args.mountpoint)?;
+        warn_of_fixed_options(&entry, args.settings.as_options().chain(args.options.iter().cloned()));
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
     if args.is_service() {
@@ -137,6 +140,35 @@ fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
         list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     Ok(list)
+}
+
+/// The options with which a running mount was started, from its worker's arguments.
+fn running_options(entry: &MountEntry) -> Option<OptionList> {
+    let line = std::fs::read(format!("/proc/{}/cmdline", reload::process(entry)?.pid)).ok()?;
+    let arguments = line.strip_suffix(&[0])?.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
+    let mount = MountArgs::augment_args(clap::Command::new("mount"));
+    let program = Globals::augment_args(clap::Command::new("globalfs")).subcommand(mount);
+    let args = MountArgs::from_arg_matches(program.try_get_matches_from(arguments).ok()?.subcommand()?.1).ok()?;
+    all_options(&args, OptionList::default()).ok()
+}
+
+/// Warns if a remount asks for a change that it cannot make. mount(8) passes on all options from fstab, changed or not.
+fn warn_of_fixed_options(entry: &MountEntry, options: impl Iterator<Item = String>) {
+    let fixed =
+        |list: &OptionList| (Settings { region: None, ..list.settings.clone() }, list.sync, list.dirsync, list.only_me);
+    let running = running_options(entry).unwrap_or_default();
+    let mut wanted = running.clone();
+    for list in options {
+        // The remount itself refuses what is invalid.
+        let _ = wanted.add(&list, true);
+    }
+    if fixed(&wanted) != fixed(&running) {
+        tell!(
+            "globalfs: a remount changes only ro, nodev, nosuid, noexec and nosymfollow; to change other options of {}, \
+             unmount it and mount it again",
+            entry.point.display()
+        );
+    }
 }
 
 fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
@@ -353,7 +385,9 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     }
     if list.remount {
         // mount(8) has merged the present flags into the options.
-        return remount::run(&mounts::ours_at(&call.dir)?, &list);
+        let entry = mounts::ours_at(&call.dir)?;
+        warn_of_fixed_options(&entry, call.options.iter().cloned());
+        return remount::run(&entry, &list);
     }
     let globals = Globals { config: Some(config), no_color: true, log_format: LogFormat::Text };
     let known = call.options.iter().map(|options| only_known(options)).collect();

@@ -238,6 +238,16 @@ pub struct SettingArgs {
     pub verbatim: Vec<OsString>,
 }
 
+impl SettingArgs {
+    /// The given settings as they are spelled after `-o`.
+    pub fn as_options(&self) -> impl Iterator<Item = String> {
+        self.verbatim.iter().filter_map(|option| {
+            let (name, value) = option.to_str()?.strip_prefix("--")?.split_once('=')?;
+            Some(format!("{}={value}", name.replace('-', "_")))
+        })
+    }
+}
+
 impl Args for SettingArgs {
     fn augment_args(command: Command) -> Command {
         Settings::augment_args(command)

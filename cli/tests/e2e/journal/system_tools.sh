@@ -40,7 +40,10 @@ exec 3>>"$point/us/remounted/1"
 fails 32 'open for writing' mount -o remount,ro "$point"
 fails 32 'in use' umount "$point"
 exec 3>&-
-mount -o remount,ro "$point"
+# As from fstab, the options come again.
+told=$(mount -o remount,ro,durability=fsync "$point" 2>&1)
+[ -z "$told" ]
+fails 0 'other options' mount -o remount,ro,durability=call "$point"
 are_committed remounted
 fails 1 Read-only touch "$point/us/refused"
 mount -o remount,rw "$point"
