@@ -140,6 +140,11 @@ setup_full_tier() {
   export GLOBALFS_TEST_FULL=1
   packages dpkg-dev mmdebstrap
   command -v chromium >/dev/null || packages chromium
+  if [ ! -d /usr/lib/postgresql ]; then
+    # Without this setting the package would start a server.
+    as_root install -D -m 644 /dev/stdin /etc/postgresql-common/createcluster.d/globalfs.conf <<<'create_main_cluster = false'
+    packages postgresql
+  fi
   export GLOBALFS_CSI_SANITY=$tools/csi-sanity-$csi_sanity_version/csi-sanity
   if [ ! -x "$GLOBALFS_CSI_SANITY" ]; then
     say "installing csi-sanity $csi_sanity_version (once)"
