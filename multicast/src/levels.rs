@@ -73,5 +73,5 @@ pub const ACCESS_LEVEL: Level = Level(5);
 
 // Level 6, not released yet.
 
-/// History stamps extended attributes, and counts past references to blobs apart from live ones.
+/// History drops the rows that no snapshot shows, and counts past references to blobs apart from live ones.
 pub const PAST_REFERENCES_LEVEL: Level = Level(6);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use multicast::ids::{GroupId, SessionId};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
@@ -10,6 +11,7 @@ use crate::error::Error;
 use crate::rows::compaction::Candidate;
 use crate::rows::copies::BlobCopies;
 use crate::rows::history::past::Version;
+use crate::rows::history::references::{self, Census};
 use crate::rows::store::{Row, Store, stored_digest};
 use crate::rows::{
     self, BlobRow, Counters, DeferredDelete, Departing, JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, history,
@@ -39,6 +41,9 @@ struct GroupRows {
     recorder: Recorder,
     /// The number of past rows, their bytes, and those of their extents in blobs.
     past: (u64, u64, u64),
+    census: Option<Census>,
+    /// A hash of its blob for each counted past reference, less the same for the counts. This needs no table of blobs.
+    past_balance: u64,
     accounts: BTreeMap<Label, Account>,
 }
 
@@ -62,7 +67,9 @@ pub(super) fn check(
 ) -> Result<(), Error> {
     let mut tally = Tally::default();
     let digest_stored = stored_digest(store)?;
-    let (mut common, mut sums) = (GroupRows::default(), Sums::default());
+    // If the row is unreadable, the scan says so.
+    let census = references::census(store).unwrap_or_default();
+    let (mut common, mut sums) = (GroupRows { census, ..GroupRows::default() }, Sums::default());
     for kind in (1..keys::FOREIGN_KIND_MIN).filter(|kind| !window::OF_INODES.contains(kind)) {
         let mut cursor = Cursor::new(store, kind, rows_at_once);
         loop {
@@ -138,6 +145,9 @@ pub(super) fn check(
     if common.past != (rows, row_bytes, content_bytes) {
         let recorded = (rows, row_bytes, content_bytes);
         see(wrong(format!("the totals of history are {recorded:?}, but the past rows give {:?}", common.past)))?;
+    }
+    if common.past_balance != 0 {
+        see(wrong("the counts of past references to blobs do not match the past rows".to_owned()))?;
     }
     let count = deferred + common.closing.len() as u64;
     if common.unfinished != count {
@@ -260,12 +270,20 @@ impl GroupRows {
             keys::TOUCHES => drop(history::index::decode_touches(key, value)?),
             keys::SNAPSHOT => drop(rows::decode::<Snapshot>(key, value)?),
             keys::CALENDAR => drop(rows::decode::<history::Beat>(key, value)?),
+            _ if key == keys::census() => drop(rows::decode::<Census>(key, value)?),
+            keys::PAST_REFERENCES => {
+                let counted = xxh3_64(key).wrapping_mul(rows::decode(key, value)?);
+                self.past_balance = self.past_balance.wrapping_sub(counted);
+            }
             keys::PAST => {
                 let version = Version::decode(key, value)?;
                 self.past.0 += 1;
                 self.past.1 += (key.len() + value.len()) as u64;
                 if let Some((range, len)) = version.blob()? {
                     self.past.2 += len;
+                    if self.census.as_ref().is_some_and(|census| census.counts(key)) {
+                        self.past_balance = self.past_balance.wrapping_add(xxh3_64(&keys::past_references(range.blob)));
+                    }
                     return Ok(Some(ScanFact::Reference { ino: version.ino(), blob: range.blob, len: range.blob_len }));
                 }
             }

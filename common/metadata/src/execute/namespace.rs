@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 use crate::execute::command_state::{CommandState, Undo};
 use crate::execute::verdict::{self, EarlyExit, OpResult};
+use crate::rows::history::references::{self, Census};
 use crate::rows::history::{self, index, past};
 use crate::rows::store::{Store, StoreMut};
 use crate::rows::{self, Correction, Counters, Volume, copies, holders, keys, volume};
@@ -129,7 +130,8 @@ impl<'s> Namespace<'s> {
     /// Does the work of a beat at the current moment.
     pub fn beat_at(&mut self, now: TimeNs) {
         self.now = now;
-        let done = self.beat_catalog().and_then(|()| self.begin_pass_if_due()).and_then(|()| self.beat_index());
+        let begun = self.beat_catalog().and_then(|()| self.begin_census_if_due());
+        let done = begun.and_then(|()| self.begin_pass_if_due()).and_then(|()| self.beat_index());
         self.record_failure(done);
     }
 
@@ -260,7 +262,7 @@ impl<'s> Namespace<'s> {
 
     fn tick_beside(&mut self, locked: LockedKeys<'_>) {
         let drained = self.drain(locked).and_then(|()| self.scan_for_copies()).and_then(|()| self.prune());
-        let indexed = drained.and_then(|()| self.step_index());
+        let indexed = drained.and_then(|()| self.step_index()).and_then(|()| self.step_census());
         self.record_failure(indexed);
     }
 
@@ -547,7 +549,9 @@ pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Re
     let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
     let recorder = history::recorder(store)?.unwrap_or_default();
     let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
-    Ok(is_scanning || recorder.position.is_some() || is_indexing || crate::execute::ops::can_drain(store, is_locked)?)
+    let is_counting = references::census(store)?.is_some_and(|census| census != Census::Done);
+    let is_passing = is_scanning || recorder.position.is_some() || is_indexing || is_counting;
+    Ok(is_passing || crate::execute::ops::can_drain(store, is_locked)?)
 }
 
 impl Namespace<'_> {

@@ -7,7 +7,7 @@ use crate::read::answer::EXTENTS_MAX;
 use crate::rows::compaction::{Candidate, is_busy, regions};
 use crate::rows::pieces::{Piece, pieces_from};
 use crate::rows::store::Store;
-use crate::rows::{self, BlobRow, keys};
+use crate::rows::{self, history, keys};
 use crate::wire::compaction::{Layout, StoredPiece};
 use crate::wire::values::{InodeRow, Source};
 
@@ -22,7 +22,7 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
         if let Source::Blob(range) = &source {
             references = match known.get(&range.blob) {
                 Some(references) => *references,
-                None => rows::read(store, &keys::blob(range.blob))?.map_or(0, |row: BlobRow| row.references),
+                None => history::references::live(store, range.blob)?,
             };
             known.insert(range.blob, references);
         }

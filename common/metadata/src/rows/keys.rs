@@ -55,6 +55,8 @@
 //! | 32 | name | ino, the complement of the entry's stamp, directory, cookie | |
 //! | 33 | touches | moment, log index | [`Touched`](crate::wire::history::Touched) items, one after the other |
 //! | 34 | access | | [`Access`](crate::wire::access::Access); in the global group only |
+//! | 35 | census | | how far past references are counted |
+//! | 36 | past references | origin, writer, sequence | the number of the blob's references that are past rows; absent if zero |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -113,6 +115,7 @@ pub(crate) const ACCOUNT: u8 = 0x2d;
 pub(crate) const LEDGER: u8 = 0x2e;
 pub(crate) const NAME: u8 = 0x32;
 pub(crate) const TOUCHES: u8 = 0x33;
+pub(crate) const PAST_REFERENCES: u8 = 0x36;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -199,6 +202,10 @@ pub(crate) fn blob(blob: BlobId) -> Vec<u8> {
 
 pub(crate) fn copies(blob: BlobId) -> Vec<u8> {
     of_blob(COPIES, blob)
+}
+
+pub(crate) fn past_references(blob: BlobId) -> Vec<u8> {
+    of_blob(PAST_REFERENCES, blob)
 }
 
 /// The blob in the key of its row or of its copies.
@@ -298,6 +305,10 @@ pub(crate) fn backup() -> Vec<u8> {
 
 pub(crate) fn access() -> Vec<u8> {
     vec![0x34]
+}
+
+pub(crate) fn census() -> Vec<u8> {
+    vec![0x35]
 }
 
 pub(crate) fn index() -> Vec<u8> {

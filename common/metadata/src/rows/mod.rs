@@ -78,7 +78,7 @@ pub struct LockRow {
 /// A blob's reference count in this group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRow {
-    /// The number of extents that reference the blob.
+    /// The number of extents that reference the blob, past ones included.
     pub references: u64,
     /// References have moved in from or out to another group, so other groups may reference the blob too.
     pub beyond: bool,

@@ -108,6 +108,6 @@ pub struct StoredPiece {
     pub len: u64,
     /// Where the bytes are.
     pub source: Source,
-    /// The pieces of all of the group's files that refer to the same blob; zero without a blob.
+    /// The pieces of all of the group's files that refer to the same blob, without past ones; zero without a blob.
     pub references: u64,
 }

@@ -34,8 +34,12 @@ impl Retention {
 
     /// True if a moment from `since` up to, but not including, `until` is kept.
     pub(crate) fn keeps_any(&self, since: Moment, until: Moment) -> bool {
-        let first = self.snapshots.get(self.snapshots.partition_point(|moment| *moment < since));
-        self.is_on && (until.previous() > self.horizon || first.is_some_and(|moment| *moment < until))
+        self.is_on && (until.previous() > self.horizon || self.first_snapshot(since).is_some_and(|first| first < until))
+    }
+
+    /// The moment of the first snapshot that is not before `since`.
+    pub(crate) fn first_snapshot(&self, since: Moment) -> Option<Moment> {
+        self.snapshots.get(self.snapshots.partition_point(|moment| *moment < since)).copied()
     }
 }
 

@@ -6,13 +6,16 @@ use metadata::check::MemHeap;
 use metadata::check::reconcile::reconcile;
 use metadata::execute::restore;
 use metadata::rows::backup::Target;
+use metadata::rows::history::AsOf;
+use metadata::rows::store::{Store, StoreMut};
 use metadata::wire::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot, Touched};
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::wire::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
-use multicast::{Contributions, Moment, Time};
+use multicast::levels::HISTORY_LEVEL;
+use multicast::{Contributions, Level, Moment, Time};
 use proptest::prelude::*;
 
 use crate::support::driver::{Dice, KINDS, Plan, Planner, SESSIONS, SHARE, agree};
@@ -22,11 +25,11 @@ use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, create_op, name};
 const S: SessionId = SessionId(SESSIONS[0]);
 const SECOND: i64 = 1_000_000_000;
 
-fn change(cluster: &mut Cluster, change: CatalogChange) -> Outcome {
+pub fn change(cluster: &mut Cluster, change: CatalogChange) -> Outcome {
     cluster.submit(S, &FsOp::Catalog(change))
 }
 
-fn status(cluster: &Cluster, group: GroupId) -> HistoryStatus {
+pub fn status(cluster: &Cluster, group: GroupId) -> HistoryStatus {
     let Ok(ReadAnswer::History(status)) = cluster.read(group, &ReadOp::History) else { panic!() };
     *status
 }
@@ -44,7 +47,7 @@ fn distribute(cluster: &mut Cluster) {
 }
 
 /// A beat in all groups, so many seconds after the last one.
-fn beat_after(cluster: &mut Cluster, seconds: i64) {
+pub fn beat_after(cluster: &mut Cluster, seconds: i64) {
     cluster.now = (cluster.now / SECOND + seconds) * SECOND;
     cluster.moment = Moment::of_second(Time(cluster.now as u64)).max(cluster.moment.next());
     let now = TimeNs(cluster.now);
@@ -53,7 +56,7 @@ fn beat_after(cluster: &mut Cluster, seconds: i64) {
     }
 }
 
-fn prune(cluster: &mut Cluster) {
+pub fn prune(cluster: &mut Cluster) {
     distribute(cluster);
     beat_after(cluster, 1);
     for group in cluster.groups() {
@@ -70,14 +73,14 @@ fn with_history(groups: u16, window_s: u32) -> Cluster {
     cluster
 }
 
-fn switch_on(cluster: &mut Cluster, seconds: u32) {
+pub fn switch_on(cluster: &mut Cluster, seconds: u32) {
     change(cluster, CatalogChange::SetWindow { seconds }).unwrap();
     distribute(cluster);
     change(cluster, CatalogChange::Complete).unwrap();
     beat_after(cluster, 1);
 }
 
-fn snapshot(cluster: &mut Cluster, name: &str, lifetime_s: Option<u32>) -> Outcome {
+pub fn snapshot(cluster: &mut Cluster, name: &str, lifetime_s: Option<u32>) -> Outcome {
     let moment = cluster.moment;
     cluster.moment = moment.next();
     change(cluster, CatalogChange::Snapshot { name: name.into(), moment, time: None, lifetime_s })
@@ -121,6 +124,56 @@ fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
     }
     restored.moment = target.founding_moment();
     restored
+}
+
+/// Once the window has passed, each past row is what some snapshot reads for its key. Contents and xattrs also need an
+/// inode with a name.
+fn check_past_rows_are_seen(cluster: &Cluster) {
+    const NEED_A_NAME: [u8; 2] = [0x07, 0x09];
+    const PAST: u8 = 0x2c;
+    for (&group, store) in &cluster.stores {
+        let snapshots = status(cluster, group).retention.snapshots;
+        let all = store.scan(&[PAST], &[], usize::MAX).unwrap();
+        for (at, (past, _)) in all.iter().enumerate() {
+            let (versions, until) = past.split_last_chunk::<8>().unwrap();
+            let (head, rest) = versions[1..versions.len() - 2].split_at(9);
+            let unescaped = (0..rest.len()).filter(|&at| at == 0 || rest[at - 1] != 0).map(|at| rest[at]);
+            let key: Vec<u8> = head.iter().copied().chain(unescaped).collect();
+            let ended = all[..at].last().and_then(|(earlier, _)| earlier.strip_prefix(versions)).unwrap_or(&[0; 8]);
+            let mut without = store.clone();
+            without.delete(past).unwrap();
+            let is_seen = |&moment: &Moment| {
+                let reads = |store| AsOf::new(store, moment).get(&key).unwrap().is_some();
+                let ino = InodeId(u64::from_be_bytes(head[1..].try_into().unwrap()));
+                let attr = cluster.read(group, &ReadOp::GetAttr { ino }.at(moment));
+                (ended..&until[..]).contains(&&moment.0.to_be_bytes()[..])
+                    && (reads(store) || reads(&without))
+                    && (!NEED_A_NAME.contains(&key[0]) || matches!(attr, Ok(ReadAnswer::Attr(attr)) if attr.nlink > 0))
+            };
+            assert!(snapshots.iter().any(is_seen), "no snapshot of {group} sees {past:02x?}");
+        }
+    }
+}
+
+/// The kept moments answer as their states did. Outside the window that leaves out the inodes that had lost their last
+/// name, to which no path leads.
+fn check_moments(cluster: &Cluster, states: &BTreeMap<Moment, Cluster>, nodes: &[NodeRef]) {
+    let retention = status(cluster, GroupId::GLOBAL).retention;
+    for (&moment, state) in states {
+        if !retention.keeps(moment) {
+            let gone = cluster.read(GroupId(1), &ReadOp::GetAttr { ino: ROOT.ino }.at(moment));
+            assert_eq!(gone, Err(OpError::Errno(Errno::OutOfRange)));
+            continue;
+        }
+        let is_orphan = |node: &NodeRef| {
+            let read = |group| state.read(group, &ReadOp::GetAttr { ino: node.ino });
+            state.groups().into_iter().any(|group| matches!(read(group), Ok(ReadAnswer::Attr(attr)) if attr.nlink == 0))
+        };
+        let nodes = Vec::from_iter(nodes.iter().copied().filter(|node| moment > retention.horizon || !is_orphan(node)));
+        for (then, now) in answers(state, &nodes, None).iter().zip(answers(cluster, &nodes, Some(moment))) {
+            assert_eq!(then, &now, "at {moment}");
+        }
+    }
 }
 
 fn dice() -> impl Strategy<Value = (Dice, u8)> {
@@ -182,6 +235,7 @@ proptest! {
         steps in prop::collection::vec(dice(), 60..240),
         window_s in 0..8_u32,
         step_rows in prop::sample::select(vec![3, 2048]),
+        upgrade_at in prop::sample::select(vec![0, 50, 120, usize::MAX]),
     ) {
         let (mut cluster, mut model, mut planner) = (Cluster::new(3), Model::new(INLINE_BYTES_MAX as usize), Planner::new(3));
         cluster.step_rows = step_rows;
@@ -191,6 +245,7 @@ proptest! {
         }
         let mut states = BTreeMap::new();
         for (number, (dice, event)) in steps.into_iter().enumerate() {
+            cluster.level = if number < upgrade_at { HISTORY_LEVEL } else { Level::NEWEST };
             // Blobs that only history refers to can be shared, which the model does not know.
             if let Some(Plan { session, op, effect }) = planner.plan(&model, dice).filter(|_| dice.0 % KINDS != SHARE) {
                 if matches!(op, FsOp::Rename { .. } | FsOp::MoveInode { .. }) {
@@ -219,16 +274,7 @@ proptest! {
         cluster.check();
         let nodes: Vec<NodeRef> = planner.refs.values().copied().collect();
         let retention = status(&cluster, GroupId::GLOBAL).retention;
-        for (&moment, state) in &states {
-            if retention.keeps(moment) {
-                for (then, now) in answers(state, &nodes, None).iter().zip(answers(&cluster, &nodes, Some(moment))) {
-                    prop_assert_eq!(then, &now, "at {}", moment);
-                }
-            } else {
-                let gone = cluster.read(GroupId(1), &ReadOp::GetAttr { ino: ROOT.ino }.at(moment));
-                prop_assert_eq!(gone, Err(OpError::Errno(Errno::OutOfRange)));
-            }
-        }
+        check_moments(&cluster, &states, &nodes);
         // This runs without ticks, so deletes and moves of any stage are among the states.
         for (&moment, state) in states.iter().filter(|(moment, _)| **moment > retention.horizon).step_by(3) {
             let mut restored = restore(&cluster, moment);
@@ -257,6 +303,12 @@ proptest! {
             prop_assert_eq!(answers(&drained, &named, None), answers(&restored, &named, None), "restored {}", moment);
             prop_assert_eq!(answers(state, &nodes, None), answers(&restored, &nodes, Some(moment)));
         }
+        cluster.level = Level::NEWEST;
+        (0..window_s + 10).for_each(|_| prune(&mut cluster));
+        distribute(&mut cluster);
+        cluster.check();
+        check_moments(&cluster, &states, &nodes);
+        check_past_rows_are_seen(&cluster);
         for Snapshot { name, .. } in snapshots(&cluster) {
             change(&mut cluster, CatalogChange::DropSnapshot { name }).unwrap();
         }
@@ -268,6 +320,7 @@ proptest! {
         for store in cluster.stores.values() {
             prop_assert!(!metadata::rows::history::needs_beats(store).unwrap());
             prop_assert!(store.rows().all(|(key, _)| !(0x31..=0x33).contains(&key[0])), "the index is left");
+            prop_assert!(store.rows().all(|(key, _)| key[0] != 0x36), "counts of past references are left");
         }
     }
 }

@@ -10,6 +10,7 @@ mod holders;
 mod journal;
 mod model;
 mod publish;
+mod room;
 mod store;
 mod subvolumes;
 mod support;

@@ -46,6 +46,14 @@ impl Namespace<'_> {
         self.put_candidate(row.attr.ino, before, (row.extents > 0).then_some(candidate))
     }
 
+    /// Has a compactor look at a file whose blobs have unused bytes.
+    pub(super) fn note_waste(&mut self, ino: InodeId, bytes: u64) -> Result<(), Error> {
+        let before = self.candidate(ino)?;
+        let mut candidate = before.unwrap_or(Candidate { since: self.now, changed: self.now, ..Candidate::default() });
+        candidate.wear.wasted_bytes = candidate.wear.wasted_bytes.saturating_add(bytes);
+        self.put_candidate(ino, before, Some(candidate))
+    }
+
     /// A file has moved here. Its old group's hints have not.
     pub(super) fn note_arrived_pieces(&mut self, row: &InodeRow, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
         let inline_rows = extents.iter().filter(|(_, extent)| matches!(extent.source, Source::Inline(_))).count();

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
 use crate::rows::copies::{self, BlobCopies, RegionCopy};
+use crate::rows::history::references;
 use crate::rows::keys::{self, Slot};
 use crate::rows::pieces::pieces_from;
 use crate::rows::{self, BlobRow};
@@ -27,7 +28,7 @@ const WRITER_FIRST_MS: u64 = 5000;
 const PAUSE_FIRST_MS: u64 = 5000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
 /// An extent costs about this many rows when the policy has changed.
-const ROWS_PER_EXTENT: usize = 8;
+pub(super) const ROWS_PER_EXTENT: usize = 8;
 /// The queues in the order in which a claim takes from them, each up to this part of the claim.
 const SHARES: [(Queue, u64); 6] =
     [(Queue::Claimed, 1), (Queue::Failed, 4), (Queue::Old, 4), (Queue::New, 1), (Queue::Old, 1), (Queue::Failed, 1)];
@@ -92,12 +93,22 @@ impl Namespace<'_> {
         }
         for (blob, count) in counts {
             // Otherwise another file's policy may have pinned them.
-            if self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references == count) {
+            if references::live(self.store, blob.id)? == count {
                 self.pin(blob.id, |_| false)?;
             }
             self.want_copies(blob, policy, Reference::Scanned)?;
         }
         Ok(Done::Staged { upto: page.last().map_or(from, |piece| piece.end), end: page.len() < step })
+    }
+
+    /// Gives up the pinned copies of a blob that the only file which uses it does not ask for.
+    pub(super) fn unpin_unwanted(&mut self, blob: StoredBlob, file: &Attr) -> Result<(), Error> {
+        let own = self.inode_policy(file)?;
+        if self.copies_of(blob.id)?.regions.iter().all(|copy| !copy.is_pinned || own.regions.contains(&copy.region)) {
+            return Ok(());
+        }
+        self.pin(blob.id, |_| false)?;
+        self.want_copies(blob, &own, Reference::Scanned)
     }
 
     /// An inode's own policy.

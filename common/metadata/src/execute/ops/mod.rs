@@ -6,6 +6,7 @@ mod batch;
 mod birth;
 mod bundle;
 mod catalog;
+mod census;
 mod collect;
 mod compaction;
 mod content;

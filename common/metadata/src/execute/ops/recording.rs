@@ -1,12 +1,13 @@
 //! Saves the rows that updates replace, and drops them when no moment needs them; see [`crate::rows::history`].
 
 use multicast::Moment;
+use multicast::levels::PAST_REFERENCES_LEVEL;
 
 use super::copies::Reference;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::history::past::{self, Version};
-use crate::rows::history::{self, PastRow};
+use crate::rows::history::{self, PastRow, visibility};
 use crate::rows::{self, copies, keys};
 use crate::wire::copies::InodePolicy;
 use crate::wire::history::{Recorder, Retention};
@@ -45,7 +46,7 @@ impl Namespace<'_> {
         let mut recorder = self.recorder()?;
         if let Some((range, len)) = version.blob()? {
             // Before the file's reference goes: at zero the blob's copies would be forgotten.
-            self.add_references(range.blob, 1, false)?;
+            self.add_past_reference(&key, range.blob, 1)?;
             recorder.content_bytes = recorder.content_bytes.saturating_add(len);
             // The extent may be escaping both the scan of live extents and that of past ones.
             if copies::policy(self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
@@ -106,6 +107,9 @@ impl Namespace<'_> {
         let mut recorder = self.recorder()?;
         if retention.is_on && recorder.since.is_none() {
             self.begin_index(self.moment)?;
+            if recorder.rows == 0 {
+                self.skip_census()?;
+            }
         }
         recorder.since = retention.is_on.then(|| recorder.since.unwrap_or(self.moment));
         let is_dropped = |moment: &Moment| retention.snapshots.binary_search(moment).is_err();
@@ -145,14 +149,26 @@ impl Namespace<'_> {
         let Some(from) = recorder.position.take() else { return Ok(()) };
         let retention = history::retention(self.store)?;
         let page = self.store.scan(&[keys::PAST], &from, self.step_rows)?;
+        let is_exact = self.level >= PAST_REFERENCES_LEVEL;
         let mut previous: Option<Version> = None;
         for (key, value) in &page {
             let version = Version::decode(key, value)?;
             // An xattr has no stamp, but was not valid before its previous version ended.
-            let ended = previous.filter(|previous| previous.key == version.key).map(|previous| previous.until);
-            if !retention.keeps_any(version.row.since.max(ended.unwrap_or_default()), version.until) {
+            let ended = previous.as_ref().filter(|previous| previous.key == version.key).map(|previous| previous.until);
+            let earliest = version.row.since.max(ended.unwrap_or_default());
+            if !retention.keeps_any(earliest, version.until)
+                || (is_exact && !visibility::is_seen(self.store, &retention, &version, earliest)?)
+            {
                 self.drop_version(&version, key, value, &mut recorder)?;
                 self.unindex(&version)?;
+                if is_exact && version.key[0] == keys::XATTR {
+                    if !retention.snapshots.is_empty() {
+                        // An earlier version may have stayed only to hide this one.
+                        recorder.note_due(retention.horizon);
+                    }
+                    // The next version takes over the moments of this one.
+                    continue;
+                }
             } else {
                 if version.until.previous() > retention.horizon {
                     recorder.note_due(version.until.previous());
@@ -183,7 +199,7 @@ impl Namespace<'_> {
         recorder.row_bytes = recorder.row_bytes.saturating_sub((key.len() + value.len()) as u64);
         if let Some((range, len)) = version.blob()? {
             recorder.content_bytes = recorder.content_bytes.saturating_sub(len);
-            self.add_references(range.blob, -1, false)?;
+            self.add_past_reference(key, range.blob, -1)?;
         }
         Ok(())
     }
@@ -201,7 +217,7 @@ impl Namespace<'_> {
 }
 
 impl Recorder {
-    fn note_due(&mut self, moment: Moment) {
+    pub(super) fn note_due(&mut self, moment: Moment) {
         self.due = Some(self.due.map_or(moment, |due| due.min(moment)));
     }
 

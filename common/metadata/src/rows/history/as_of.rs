@@ -34,10 +34,7 @@ impl Store for AsOf<'_> {
         if live.is_some() && key[0] != crate::rows::keys::XATTR {
             return Ok(live);
         }
-        match self.store.scan(&past::versions(key), &past::key(key, self.moment.next()), 1)?.pop() {
-            Some((past, value)) => Ok(Version::decode(&past, &value)?.value_at(self.moment)),
-            None => Ok(live),
-        }
+        Ok(past::first_after(self.store, key, self.moment)?.map_or(live, |version| version.value_at(self.moment)))
     }
 
     /// `prefix` must have at least the byte of the kind.

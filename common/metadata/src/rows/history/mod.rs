@@ -2,7 +2,7 @@
 //!
 //! With history on, a group stamps the rows of inodes with the moment of their writing, and saves each row that it
 //! replaces as a *past row*. [`AsOf`] reads the state of a moment from both. A past extent counts as a reference to its
-//! blob.
+//! blob, which keeps the blob, but not as a use of it by another file.
 //!
 //! The global group has the [`Catalog`] with the snapshots, and decides on the [`Retention`]. The other groups get
 //! copies of that, and drop no past row that their copy needs. A group that is cut off therefore keeps everything.
@@ -10,6 +10,8 @@
 mod as_of;
 pub mod index;
 pub(crate) mod past;
+pub(crate) mod references;
+pub(crate) mod visibility;
 
 use bytes::Bytes;
 use multicast::{Moment, Time};

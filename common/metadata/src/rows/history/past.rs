@@ -7,6 +7,7 @@ use multicast::Moment;
 
 use super::PastRow;
 use crate::error::Error;
+use crate::rows::store::Store;
 use crate::rows::{self, keys};
 use crate::wire::types::{BlobRange, InodeId};
 use crate::wire::values::{ExtentRow, Source};
@@ -54,6 +55,12 @@ pub(crate) fn key(key: &[u8], until: Moment) -> Vec<u8> {
     let mut past = versions(key);
     past.extend(until.0.to_be_bytes());
     past
+}
+
+/// The first version of a key that was replaced after a moment.
+pub(crate) fn first_after(store: &dyn Store, of: &[u8], moment: Moment) -> Result<Option<Version>, Error> {
+    let found = store.scan(&versions(of), &key(of, moment.next()), 1)?.pop();
+    found.map(|(past, value)| Version::decode(&past, &value)).transpose()
 }
 
 /// A past row, decoded.

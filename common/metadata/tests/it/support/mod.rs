@@ -18,9 +18,9 @@ use metadata::wire::outcome::{Done, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::{Changes, MemStore, Namespace, Overlay};
-use multicast::Moment;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
+use multicast::{Level, Moment};
 
 pub const INLINE_BYTES_MAX: u32 = 64;
 pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
@@ -34,6 +34,7 @@ pub struct Cluster {
     pub moment: Moment,
     /// How much one entry does beyond what it says.
     pub step_rows: usize,
+    pub level: Level,
     sequence: u64,
     transfer: u64,
 }
@@ -46,6 +47,7 @@ impl Cluster {
             now: 1000,
             moment: Moment::ZERO,
             step_rows: STEP_ROWS_MAX,
+            level: Level::NEWEST,
             sequence: 0,
             transfer: 0,
         };
@@ -74,6 +76,7 @@ impl Cluster {
         let mut overlay = Overlay::new(store).unwrap();
         let mut namespace = Namespace::open(group, &mut overlay).unwrap();
         namespace.set_step_rows(self.step_rows);
+        namespace.set_level(self.level);
         namespace.set_moment(self.moment);
         let result = run(&mut namespace);
         namespace.decide_without_holdings();
