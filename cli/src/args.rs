@@ -1,5 +1,6 @@
 //! The options that every command has.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -52,4 +53,9 @@ pub fn parse_owner(text: &str) -> Result<(u32, u32), &'static str> {
     text.split_once(':')
         .and_then(|(uid, gid)| uid.parse().ok().zip(gid.parse().ok()))
         .ok_or("write two numbers, such as 1000:1000")
+}
+
+/// Parses one item of a list, which may have blanks around its commas.
+pub fn list_item(text: &str) -> Result<String, Infallible> {
+    Ok(text.trim().into())
 }

@@ -152,6 +152,7 @@ enum KeyAction {
 }
 
 fn bucket_name(text: &str) -> std::result::Result<String, &'static str> {
+    let text = text.trim();
     gateway::is_bucket_name(text)
         .then(|| text.into())
         .ok_or("a bucket's name has 3 to 63 lower-case letters, digits, dots or hyphens")

@@ -8,6 +8,7 @@ use cluster::config::template;
 use cluster::error::Result;
 use serde_json::json;
 
+use crate::args::list_item;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -28,7 +29,7 @@ pub struct InitArgs {
     #[arg(long, default_value = "globalfs")]
     name: String,
     /// Names of the regions, in their order
-    #[arg(long, value_delimiter = ',', default_value = "us,eu,ap", value_name = "NAMES")]
+    #[arg(long, value_delimiter = ',', value_parser = list_item, default_value = "us,eu,ap", value_name = "NAMES")]
     regions: Vec<String>,
     /// Nodes in each region
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::mount_options::{Durability, OptionList};
 use super::service::{self, Parent};
+use crate::args::list_item;
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
 use crate::find;
@@ -42,7 +43,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "DIR", env = "GLOBALFS_MOUNT", hide_env_values = true)]
     mount: Option<PathBuf>,
     /// Names of the regions, in their order [default for a new cluster: us,eu,ap]
-    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    #[arg(long, value_delimiter = ',', value_parser = list_item, value_name = "NAMES")]
     regions: Option<Vec<String>>,
     /// Nodes in each region [default for a new cluster: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]

@@ -12,6 +12,7 @@ use cluster::text::plain;
 use fs_client::Client;
 use serde_json::json;
 
+use crate::args::list_item;
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::on_terminal;
@@ -23,13 +24,13 @@ pub struct SetArgs {
     /// A directory or file: a path in a mount, or with --config a path in the volume
     pub path: PathBuf,
     /// The regions; they replace those named before
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', conflicts_with_all = ["add", "remove"])]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = list_item, conflicts_with_all = ["add", "remove"])]
     regions: Vec<String>,
     /// Add these regions, and keep the others
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = list_item)]
     add: Vec<String>,
     /// Drop these regions, and keep the others
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = list_item)]
     remove: Vec<String>,
     /// `close` and `fsync` wait until this many of these regions, other than the writer's, have the file
     #[arg(long, value_name = "K", default_value_t = 0, conflicts_with_all = ["none", "add", "remove"])]

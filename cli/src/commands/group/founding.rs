@@ -9,6 +9,7 @@ use fs_client::connect::ClientOptions;
 use serde_json::json;
 
 use super::{ChangeOptions, conclude};
+use crate::args::list_item;
 use crate::exit::Exit;
 use crate::output::say;
 
@@ -17,7 +18,7 @@ pub struct CreateArgs {
     /// Name of the new group
     group: String,
     /// The voters, the preferred primary first; use 1, 3 or 5
-    #[arg(long, value_name = "NODES", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = list_item, required = true)]
     on: Vec<String>,
     #[command(flatten)]
     pub options: ChangeOptions,

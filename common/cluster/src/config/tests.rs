@@ -174,7 +174,7 @@ fn unknown_region_or_group_is_refused() {
 #[test]
 fn bad_values_are_refused() {
     assert!(complaint("\"30s\"", "30").contains("\"30\" has no unit"));
-    assert!(complaint("\"30s\"", "\"30 seconds\"").contains("is not a time such as 30s"));
+    assert!(complaint("\"30s\"", "\"30 moments\"").contains("is not a time such as 30s"));
     assert!(complaint("\"4KiB\"", "\"4096\"").contains("\"4096\" has no unit"));
     assert!(complaint("\"4KiB\"", "\"4GiB\"").contains("is not between 0B and 64KiB"));
     assert!(complaint("127.0.0.1:4401", "127.0.0.1").contains("is not an address"));
