@@ -15,6 +15,9 @@ const ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const HEADER_BYTES: usize = MAGIC.len() + ID_BYTES + SALT_BYTES;
 const KEY_BYTES: usize = 32;
+/// The first line of a new key file.
+const PREAMBLE: &str = "# GlobalFS master keys. The backup and encrypted files cannot be read without them. Keep a copy \
+                        away from the nodes and buckets, and never remove a line.";
 
 /// Names a master key without revealing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,19 +45,26 @@ impl Keyring {
     /// The text of a key file with one new key.
     #[must_use]
     pub fn generate() -> String {
-        format!(
-            "# GlobalFS master keys. The backup and encrypted files cannot be read without them. Keep a copy away from \
-             the nodes and buckets, and never remove a line.\n1 {}\n",
-            hex(&rand::random::<[u8; KEY_BYTES]>())
-        )
+        format!("{PREAMBLE}\n1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()))
     }
 
-    /// Reads a key file. The error never repeats its text.
+    /// Reads a key file, also one whose lines a password field has joined. The error never repeats its text.
     pub fn parse(text: &str) -> Result<Keyring, String> {
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
         let mut keys = Vec::new();
-        for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
-            keys.push(key_of(line).ok_or_else(|| format!("line {number} is not a number and 64 hexadecimal digits"))?);
+        for (line, number) in lines {
+            // Any other comment stays one, even if it has a key: that key may have been switched off.
+            let joined = line.strip_prefix(PREAMBLE).filter(|rest| has_part_of_key(rest));
+            let mut rest = joined.unwrap_or(line).trim_start();
+            while !rest.is_empty() && !rest.starts_with('#') {
+                let problem = || format!("line {number} is not a number and 64 hexadecimal digits");
+                let (key, after) = first_key(rest).ok_or_else(problem)?;
+                keys.push(key);
+                rest = after.trim_start();
+            }
+            if !rest.is_empty() && rest != line && has_part_of_key(rest) {
+                return Err(format!("line {number} has a key behind a `#`: give each key a line of its own"));
+            }
         }
         keys.sort_unstable();
         if keys.is_empty() { Err("it has no key".into()) } else { Ok(Keyring { keys }) }
@@ -128,11 +138,17 @@ fn id_of(key: &[u8; KEY_BYTES]) -> KeyId {
     KeyId(u64::from_be_bytes(std::array::from_fn(|at| tag.as_ref()[at])))
 }
 
-fn key_of(line: &str) -> Option<(u32, [u8; KEY_BYTES])> {
-    let (number, digits) = line.split_once(char::is_whitespace)?;
-    let digits = Some(digits.trim()).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+fn has_part_of_key(text: &str) -> bool {
+    text.split(|char: char| !char.is_ascii_hexdigit()).any(|digits| digits.len() >= KEY_BYTES)
+}
+
+/// The numbered key with which a text begins, and the rest of the text.
+fn first_key(text: &str) -> Option<((u32, [u8; KEY_BYTES]), &str)> {
+    let (number, rest) = text.split_once(char::is_whitespace)?;
+    let (digits, rest) = rest.trim_start().split_at_checked(2 * KEY_BYTES)?;
+    let digits = Some(digits).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
     let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
-    Some((number.parse().ok()?, bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?))
+    Some(((number.parse().ok()?, bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?), rest))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -170,6 +186,27 @@ mod tests {
             let mut altered = object.clone();
             altered[at] ^= 1;
             assert!(keys.open("a", &altered).is_err() && keys.open("a", &object[..at]).is_err(), "{at}");
+        }
+    }
+
+    #[test]
+    fn key_file_survives_a_password_field_and_no_key_is_overlooked() {
+        let first = Keyring::generate();
+        let second = Keyring::parse(&first).unwrap().generate_next();
+        let whole = first.clone() + &second;
+        let both = Keyring::parse(&whole).unwrap();
+        for text in [
+            whole.replace('\n', ""),
+            whole.replace('\n', " "),
+            format!("{}\n{second}", first.replace('\n', "")),
+            whole.replace('\n', " # since 2027\n"),
+        ] {
+            assert_eq!(Keyring::parse(&text), Ok(both.clone()), "{text}");
+        }
+        assert_eq!(Keyring::parse(&format!("{first}# {second}")), Keyring::parse(&first));
+        let (line, key) = (whole.replace('\n', ""), second.trim());
+        for text in [&line[..line.len() - 1], &format!("{line}0"), &format!("{key} # and {key}")] {
+            assert!(Keyring::parse(text).is_err(), "{text}");
         }
     }
 

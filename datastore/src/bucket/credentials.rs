@@ -29,7 +29,29 @@ pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
     if metadata.len() > CREDENTIALS_LEN_MAX {
         return Err(cannot(&"the file exceeds the size limit"));
     }
-    std::fs::read_to_string(file).map_err(|error| cannot(&error))
+    let text = std::fs::read_to_string(file).map_err(|error| cannot(&error))?;
+    Ok(text.trim_start_matches('\u{feff}').into())
+}
+
+/// The name in a line such as `[default] # ours`.
+fn section_of(line: &str) -> Option<&str> {
+    let (name, after) = line.strip_prefix('[')?.rsplit_once(']')?;
+    (after.is_empty() || after.trim_start().starts_with(['#', ';'])).then_some(name)
+}
+
+/// A value without its quotes and a comment behind it. A secret may have any character, so outside quotes only a mark
+/// between blanks ends it.
+fn value_of<'t>(key: &str, text: &'t str) -> &'t str {
+    let (text, is_secret) = (text.trim(), !key.ends_with("_id"));
+    let is_comment = |at: &usize| {
+        let (before, after) = (&text[..*at], &text[at + 1..]);
+        match text.starts_with('"') {
+            true => before.trim_end().len() > 1 && before.trim_end().ends_with('"') && !text.ends_with('"'),
+            false => before.ends_with(char::is_whitespace) && (!is_secret || after.starts_with(char::is_whitespace)),
+        }
+    };
+    let end = text.match_indices(['#', ';']).map(|(at, _)| at).find(is_comment);
+    text[..end.unwrap_or(text.len())].trim_end().trim_matches('"')
 }
 
 impl<'a> Pairs<'a> {
@@ -46,7 +68,7 @@ impl<'a> Pairs<'a> {
             if line.is_empty() || line.starts_with(['#', ';']) {
                 continue;
             }
-            if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            if let Some(name) = section_of(line) {
                 // The AWS config file names its sections `[profile NAME]`.
                 section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
                 found |= section == wanted;
@@ -58,7 +80,8 @@ impl<'a> Pairs<'a> {
                 return Err(invalid(shown, reason));
             };
             if section == wanted {
-                pairs.push(Pair { key: key.trim().to_lowercase(), value: value.trim().trim_matches('"').to_owned() });
+                let key = key.trim().to_lowercase();
+                pairs.push(Pair { value: value_of(&key, value).to_owned(), key });
             }
         }
         if found {
@@ -85,5 +108,31 @@ impl<'a> Pairs<'a> {
 
     pub(crate) fn into_pairs(self) -> Vec<Pair> {
         self.pairs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn byte_order_mark_and_comments_are_no_part_of_a_value() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let values = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            let pairs = Pairs::read("bucket", file.path(), &BucketConfig::new("s3://bucket")).unwrap().into_pairs();
+            Vec::from_iter(pairs.into_iter().map(|Pair { key, value }| format!("{key}={value}")))
+        };
+        for text in [
+            "\u{feff}key_id = a\r\nsecret = b\r\n",
+            "\u{feff}[default] # ours\nkey_id = a #ours\nsecret = b\t; since May\n",
+            "key_id = \"a\" # ours\nsecret = \"b\"#ours",
+        ] {
+            assert_eq!(values(text), ["key_id=a", "secret=b"], "{text}");
+        }
+        for secret in ["a#b;c", "#a", "our #1 secret", "a #", "\"a # b\""] {
+            assert_eq!(values(&format!("secret = {secret}")), [format!("secret={}", secret.trim_matches('"'))]);
+        }
     }
 }
