@@ -1,14 +1,14 @@
 //! `globalfs snapshot`.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use admin::history::changes;
 use admin::history::snapshots::{self, Listed, Plan, ScheduleChange};
 use clap::{Args, Subcommand};
 use cluster::error::Result;
 use cluster::units::TimeSpan;
-use fs_client::bookmark::parse_time;
+use fs_client::bookmark::{format_time, parse_time};
 use metadata::wire::history::Bookmark;
 use serde_json::json;
 
@@ -49,10 +49,10 @@ The first snapshot switches history on. Exit code 9 if the name is taken.")]
         path: PathBuf,
         /// The snapshot's name
         name: String,
-        /// Keep the state of this time in the history window, instead of the present
+        /// Keep the state of this time or age in the history window, instead of the present
         #[arg(long, value_name = "TIME", value_parser = parse_time)]
         at: Option<u32>,
-        /// Delete the snapshot after this time
+        /// Delete the snapshot after this time, such as 12h, 2w or 6mo
         #[arg(long, value_name = "TIME")]
         expires: Option<TimeSpan>,
     },
@@ -96,7 +96,8 @@ The schedule is the whole volume's, whichever path is given. On a terminal the c
     Schedule {
         /// A path in a mount, or with --config a path in the volume
         path: PathBuf,
-        /// How many hourly, daily and weekly snapshots to keep; a period that is not named stays, and 0 ends it
+        /// How many hourly, daily and weekly snapshots to keep; a period that is not named stays, and 0 ends it. monthly=N
+        /// keeps the weekly ones of N months
         #[arg(long, value_name = "PERIOD=N,...", value_parser = snapshots::parse_schedule)]
         keep: Option<ScheduleChange>,
         /// Take no more snapshots
@@ -136,7 +137,11 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                 for group in &silent {
                     tell!("globalfs: group {group} did not answer, so its part of the snapshot follows its own clock");
                 }
-                (json!({ "schema": 1, "name": name, "unreachable_groups": silent }), format!("took snapshot {name}\n"))
+                let seconds = expires.map(|span| span.0.as_secs());
+                (
+                    json!({ "schema": 1, "name": name, "unreachable_groups": silent, "expires_in_seconds": seconds }),
+                    format!("took snapshot {name}\n{}", expires.map(describe_expiry).unwrap_or_default()),
+                )
             }
             Action::List { .. } => {
                 let all = snapshots::list(client).await?;
@@ -169,7 +174,14 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
 }
 
 fn parse_state(text: &str) -> std::result::Result<Bookmark, String> {
-    text.strip_prefix('@').map_or(Ok(Bookmark::Snapshot(text.into())), |time| parse_time(time).map(Bookmark::Second))
+    if text.starts_with('@') { parse_time(text).map(Bookmark::Second) } else { Ok(Bookmark::Snapshot(text.into())) }
+}
+
+/// With the date, so that whoever has meant months by `6m` notices.
+fn describe_expiry(lifetime: TimeSpan) -> String {
+    let end = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(lifetime.0);
+    let end = format_time(end.as_nanos().try_into().unwrap_or(i64::MAX));
+    format!("it expires in {lifetime}, at about {end}\n")
 }
 
 fn table(all: &[Listed]) -> String {

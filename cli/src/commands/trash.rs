@@ -6,9 +6,8 @@ use admin::history::changes::{self, Trashed};
 use clap::{Args, Subcommand};
 use cluster::error::Result;
 use cluster::text::escaped;
-use cluster::units::TimeSpan;
 use fs_client::FileKind;
-use fs_client::bookmark::format_time;
+use fs_client::bookmark::{format_time, parse_time};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
@@ -17,7 +16,7 @@ use super::subvolume::run_as_anybody_at;
 use super::watch::type_name;
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::Table;
+use crate::output::{Table, tell};
 use crate::progress::on_terminal;
 
 /// Command-line arguments.
@@ -42,9 +41,9 @@ enum Action {
     List {
         /// A path in a mount, or with --config a path in the volume; it need not exist any more
         path: PathBuf,
-        /// Only the last part of the window
-        #[arg(long, value_name = "TIME")]
-        since: Option<TimeSpan>,
+        /// Only the part of the window since this time or age
+        #[arg(long, value_name = "TIME", value_parser = parse_time)]
+        since: Option<u32>,
     },
 }
 
@@ -52,9 +51,14 @@ enum Action {
 pub fn run(globals: &Globals, args: &TrashArgs) -> Result<Exit> {
     let Action::List { path, since } = &args.action;
     run_as_anybody_at(globals, &args.common, path, async |client, cluster, path| {
-        let since = since.map(|since| since.0);
-        let all = changes::trash(client, cluster, path, since, &on_terminal(!args.common.json)).await?;
-        Ok((json!({ "trash": all.iter().map(as_json).collect::<Vec<_>>() }), table(&all)))
+        let (all, silent) = changes::trash(client, cluster, path, *since, &on_terminal(!args.common.json)).await?;
+        for group in &silent {
+            tell!(
+                "globalfs: group {group} did not answer: what was removed there is not listed, and what was moved there may be"
+            );
+        }
+        let text = if all.is_empty() && !silent.is_empty() { "no removal is known\n".into() } else { table(&all) };
+        Ok((json!({ "trash": all.iter().map(as_json).collect::<Vec<_>>(), "unreachable_groups": silent }), text))
     })
 }
 

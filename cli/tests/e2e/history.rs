@@ -66,7 +66,8 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     assert!(!exists(&app.join(".snapshots")), "history is off");
     cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
     fs::write(app.join("src/main"), "two").unwrap();
-    cluster.globalfs_ok(&["snapshot", "create", "/", "v2", "--expires", "1h"]);
+    let said = cluster.globalfs_ok(&["snapshot", "create", "/", "v2", "--expires", "1h30m"]);
+    assert!(said.contains("expires in 1.5h, at about 2"), "{said}");
     catch_up(&cluster, &app);
     assert_eq!(names(&app.join(".snapshots")), ["v1", "v2"]);
     assert!(!names(&app).contains(&".snapshots".into()));
@@ -105,6 +106,7 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
         (&["snapshot", "create", "/", "v3", "--at", "2100-01-01T00:00:00Z"], 2, "in the future"),
         (&["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00Z"], 2, "before the window"),
         (&["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00"], 2, "with a zone"),
+        (&["snapshot", "create", "/", "v3", "--expires", "0"], 2, "expire at once"),
         (&["snapshot", "delete", "/", "v3"], 2, "no snapshot"),
         (&["history", "off", "/"], 9, "snapshot delete"),
     ] {
@@ -350,4 +352,24 @@ fn new_group_keeps_history_and_cannot_be_deleted_with_it() {
         message.contains("history").then_some(())
     });
     assert_eq!(text(&cluster.path("us", ".snapshots/v1/dir/file")), "kept");
+}
+
+#[test]
+fn trash_lists_what_is_known_while_a_region_is_down() {
+    let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu", "ap"]));
+    cluster.globalfs_ok(&["history", "on", "/"]);
+    let files = ["eu/near", "ap/far"].map(|path| cluster.path("eu", path));
+    files.iter().for_each(|file| fs::write(file, "x").unwrap());
+    let time = next_second();
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
+    let listed = |since: &str| {
+        let found = json(&cluster, &["trash", "list", "/", "--since", since]);
+        let mut paths = Vec::from_iter(found["trash"].as_array().unwrap().iter().map(|one| one["path"].to_string()));
+        paths.sort();
+        format!("{} {}", paths.join(" "), found["unreachable_groups"])
+    };
+    assert_eq!(listed(&time.replace('Z', " UTC")), r#""/ap/far" "/eu/near" []"#);
+    assert_eq!(listed("2100-01-01T00:00Z"), " []");
+    cluster.kill(&cluster.process(&Part::Node("ap-1".into())));
+    assert_eq!(listed("1h"), r#""/eu/near" ["ap"]"#);
 }

@@ -145,15 +145,16 @@ impl Client {
         self.compare(&names_of(path.as_bytes())?, from, to, progress).await
     }
 
-    /// As [`Client::changes`], for all removals at or below a path.
+    /// As [`Client::changes`], for all removals at or below a path that are known `without` some groups.
     #[doc(hidden)]
     pub async fn removals(
         &self,
         path: &str,
         (from, to): (Moment, Moment),
+        without: &[GroupId],
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Removal>> {
-        let (source, path) = (Reader { client: self, progress }, names_of(path.as_bytes())?);
+        let (source, path) = (Reader { client: self, without, progress }, names_of(path.as_bytes())?);
         once_indexed(|| changes::removals(&source, &path, from, to)).await
     }
 
@@ -164,7 +165,7 @@ impl Client {
         to: Moment,
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Change>> {
-        let source = Reader { client: self, progress };
+        let source = Reader { client: self, without: &[], progress };
         once_indexed(|| changes::between(&source, path, from, to)).await
     }
 
@@ -204,6 +205,8 @@ where
 
 struct Reader<'a> {
     client: &'a Client,
+    /// Groups that are treated as if they had no inodes.
+    without: &'a [GroupId],
     progress: &'a (dyn Fn() + Sync),
 }
 
@@ -215,9 +218,15 @@ impl Source<Error> for Reader<'_> {
 
     fn groups(&self) -> BoxFuture<'_, Result<Vec<GroupId>>> {
         Box::pin(async {
-            let Some(row) = self.client.topology(0).await? else { return Ok(self.client.engine.groups()) };
-            let groups = (0..).zip(Topology::parse(&row).map_err(Error::Config)?.groups);
-            Ok(groups.filter(|(_, group)| !group.removed).map(|(id, _)| GroupId(id)).collect())
+            let mut all = match self.client.topology(0).await? {
+                Some(row) => {
+                    let groups = (0..).zip(Topology::parse(&row).map_err(Error::Config)?.groups);
+                    groups.filter(|(_, group)| !group.removed).map(|(id, _)| GroupId(id)).collect()
+                }
+                None => self.client.engine.groups(),
+            };
+            all.retain(|group| !self.without.contains(group));
+            Ok(all)
         })
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::time::{Duration, SystemTime};
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -83,26 +82,32 @@ pub struct Trashed {
     pub bytes: u64,
 }
 
-/// What was removed or replaced at or below a path, in the window or its last part. The newest come first.
+/// What was removed or replaced at or below a path, in the window or since a Unix second. The newest come first. Also
+/// returns the groups that did not answer, and whose removals are therefore missing.
 pub async fn trash(
     client: &Client,
     cluster: &Cluster,
     path: &str,
-    since: Option<Duration>,
+    since: Option<u32>,
     progress: &Progress,
-) -> Result<Vec<Trashed>> {
+) -> Result<(Vec<Trashed>, Vec<String>)> {
     if !of_group(client, GroupId::GLOBAL).await?.catalog.is_complete {
         let problem = "there is no trash, because history is off: `globalfs history on` keeps later removals";
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let first = since.map_or(0, |since| now.saturating_sub(since).as_secs() as u32);
-    let wanted = resolve(client, Bookmark::Second(first)).await?.unwrap_or_default();
-    let (to, counter) = (snapshots::present(client, cluster, progress).await?.0, progress.count("reads"));
+    let wanted = match resolve(client, Bookmark::Second(since.unwrap_or(0))).await? {
+        // That second has not come.
+        Err(OpError::Errno(outcome::Errno::OutOfRange)) => Moment::MAX,
+        found => found.unwrap_or_default(),
+    };
+    let ((to, mut silent), counter) = (snapshots::present(client, cluster, progress).await?, progress.count("reads"));
+    // No path is known without the global group, so the reads wait for that.
+    silent.retain(|name| *name != cluster.group_name(GroupId::GLOBAL));
+    let without = Vec::from_iter(cluster.groups.iter().filter(|one| silent.contains(&one.name)).map(|one| one.id));
     for margin in MARGINS_SECONDS {
         let horizon = of_group(client, GroupId::GLOBAL).await?.retention.horizon;
         let from = horizon.next().after_seconds(margin).max(wanted).min(to);
-        let removals = match client.removals(path, (from, to), &|| counter.advance(1)).await {
+        let removals = match client.removals(path, (from, to), &without, &|| counter.advance(1)).await {
             Err(Error::Posix(Errno::ESTALE)) => continue,
             found => found.map_err(|error| path_failure(path, error))?,
         };
@@ -114,7 +119,7 @@ pub async fn trash(
             };
             timed.push((second, removal));
         }
-        return Ok(fold(timed));
+        return Ok((fold(timed), silent));
     }
     Err(Failure::new(ErrorKind::TimedOut, "the window slides faster than its trash can be read: shorten --since"))
 }

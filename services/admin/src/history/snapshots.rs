@@ -20,6 +20,9 @@ use serde::Serialize;
 
 use super::{briefly, change, ensure_on, of_group, refused, send};
 
+/// Most months of a schedule. Their weeks are within the limit of a period.
+const MONTHS_MAX: u16 = 216;
+
 /// The snapshot to take.
 pub struct Plan<'a> {
     /// Its name.
@@ -50,6 +53,10 @@ pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progres
         let problem = format!(
             "{name:?} cannot name a snapshot: use letters, digits and -_.:+, begin with a letter or digit, and stay within {SNAPSHOT_NAME_BYTES_MAX} bytes"
         );
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    if plan.lifetime.is_some_and(|lifetime| lifetime.as_secs() == 0) {
+        let problem = "that snapshot would expire at once: give at least 1s, or leave out --expires to keep it";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let (moment, mut silent) = match plan.at {
@@ -98,16 +105,26 @@ pub(super) async fn present(client: &Client, cluster: &Cluster, progress: &Progr
 }
 
 pub(super) async fn resolve(client: &Client, second: u32) -> Result<Moment> {
+    resolve_unless_older(client, second).await?.ok_or_else(|| {
+        let time = format_time(i64::from(second) * 1_000_000_000);
+        let problem =
+            format!("{time} is before the window: `globalfs history status` shows the oldest time that is kept");
+        Failure::new(ErrorKind::InvalidInput, problem)
+    })
+}
+
+/// The moment of a Unix second; `None` if that is before the window.
+pub(super) async fn resolve_unless_older(client: &Client, second: u32) -> Result<Option<Moment>> {
     let is_on = of_group(client, GroupId::GLOBAL).await?.catalog.is_complete;
     let time = format_time(i64::from(second) * 1_000_000_000);
     let problem = match client.query(GroupId::GLOBAL, ReadOp::Resolve(Bookmark::Second(second))).await {
-        Ok(Ok(ReadAnswer::Moment(moment))) => return Ok(moment),
+        Ok(Ok(ReadAnswer::Moment(moment))) => return Ok(Some(moment)),
         Err(error) => return Err(client_failure(error)),
         Ok(_) if !is_on => {
             format!("{time} is not kept, because history is off: `globalfs history on` keeps later times")
         }
         Ok(Err(OpError::Errno(Errno::OutOfRange))) => format!("{time} is in the future: check the time and its zone"),
-        Ok(_) => format!("{time} is before the window: `globalfs history status` shows the oldest time that is kept"),
+        Ok(_) => return Ok(None),
     };
     Err(Failure::new(ErrorKind::InvalidInput, problem))
 }
@@ -142,18 +159,25 @@ pub(super) fn missing(name: &str) -> Failure {
 /// New counts for some periods of the schedule, in the order of [`Period::ALL`].
 pub type ScheduleChange = [Option<u16>; Period::ALL.len()];
 
-/// Reads a schedule such as `hourly=24,daily=30`.
+/// Reads a schedule such as `hourly=24,daily=30`. Months are kept as the weeks that cover them.
 pub fn parse_schedule(text: &str) -> std::result::Result<ScheduleChange, String> {
-    let mut schedule = ScheduleChange::default();
-    for part in text.split(',') {
+    let (mut schedule, mut weeks) = (ScheduleChange::default(), None);
+    for part in text.to_lowercase().split(',') {
+        if let Some(("monthly", count)) = part.split_once('=').map(|(name, count)| (name.trim(), count.trim())) {
+            let months = count.parse::<u16>().ok().filter(|months| *months <= MONTHS_MAX);
+            let months = months.ok_or_else(|| format!("{part:?} is not monthly=N with N up to {MONTHS_MAX}"))?;
+            weeks = Some((months * 53).div_ceil(12)).filter(|weeks| *weeks > 0);
+            continue;
+        }
         let parse = |(name, count): (&str, &str)| {
             let period = Period::ALL.into_iter().find(|period| period.name() == name.trim())?;
             Some((period, count.trim().parse().ok().filter(|count| *count <= 1000)?))
         };
-        let problem = || format!("{part:?} is not hourly=N, daily=N or weekly=N with N up to 1000");
+        let problem = || format!("{part:?} is not hourly=N, daily=N, weekly=N or monthly=N with N up to 1000");
         let (period, count) = part.split_once('=').and_then(parse).ok_or_else(problem)?;
         schedule[period as usize] = Some(count);
     }
+    schedule[Period::Weekly as usize] = weeks.max(schedule[Period::Weekly as usize]);
     Ok(schedule)
 }
 
@@ -183,4 +207,19 @@ pub async fn schedule(client: &Client, cluster: &Cluster, named: ScheduleChange,
     progress.confirm(losses).await?;
     ensure_on(client, cluster, progress).await?;
     change(client, CatalogChange::SetSchedule(new)).await?.map_err(refused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn months_of_a_schedule_are_the_weeks_that_cover_them() {
+        assert_eq!(parse_schedule("Hourly=24, daily = 30, monthly=12"), Ok([24, 30, 53].map(Some)));
+        assert_eq!(
+            ["monthly=1,weekly=8", "weekly=2,monthly=1"].map(parse_schedule),
+            [8, 5].map(|weeks| Ok([None, None, Some(weeks)]))
+        );
+        assert!(["monthly=217", "monthly", "yearly=1"].iter().all(|text| parse_schedule(text).is_err()));
+    }
 }
