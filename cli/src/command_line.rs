@@ -102,6 +102,8 @@ pub enum Command {
     Warmup(commands::warmup::WarmupArgs),
     /// Rewrite files that are fragmented or waste space in the buckets
     Compact(commands::compact::CompactArgs),
+    /// Erase what was deleted, such as a secret, from the nodes' files and the buckets' blobs
+    Purge(commands::purge::PurgeArgs),
     /// Show, add or remove regions; create mirrors; fail over from a lost region
     Region(commands::region::RegionArgs),
     /// Create or delete replica groups, show or change their members
@@ -185,6 +187,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Copy(args) => commands::copy::run(globals, args),
         Command::Warmup(args) => commands::warmup::run(&args),
         Command::Compact(args) => commands::compact::run(globals, &args),
+        Command::Purge(args) => commands::purge::run(globals, &args),
         Command::Region(args) => commands::region::run(globals, &args),
         Command::Group(args) => commands::group::run(globals, &args),
         Command::Upgrade(args) => commands::upgrade::run(globals, &args),

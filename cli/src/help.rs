@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Start", &["up", "init", "mount", "umount", "status"]),
     ("Files", &["copy", "clone", "watch", "sync", "clock", "warmup", "compact"]),
-    ("Undo and backup", &["history", "snapshot", "trash", "restore", "backup"]),
+    ("Undo and backup", &["history", "snapshot", "trash", "restore", "backup", "purge"]),
     ("Placement and space", &["place", "data", "explain", "subvolume", "quota"]),
     ("Access", &["gateway", "csi", "tenant", "join", "identity", "key"]),
     ("Cluster", &["node", "group", "region", "cache", "replicate", "upgrade", "reload"]),

@@ -30,6 +30,7 @@ pub mod node;
 pub mod node_admin;
 pub mod place;
 pub mod profile;
+pub mod purge;
 pub mod quota;
 pub mod region;
 pub mod reload;

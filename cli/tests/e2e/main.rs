@@ -29,6 +29,7 @@ mod orphans;
 mod peers;
 mod posix;
 mod postgres;
+mod purge;
 mod real_input;
 mod released;
 mod restart;

@@ -3,6 +3,7 @@
 pub(crate) mod dialing;
 mod housekeeping;
 mod led;
+mod purge;
 mod report;
 mod stop_signal;
 
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use metadata::wire::operate::Refusal;
 use metadata::wire::types::InodeId;
 use multicast::Membership;
-use multicast::ids::{GroupId, Incarnation};
+use multicast::ids::{GroupId, Incarnation, LogIndex};
 use net::{Endpoint, Identity};
 use parking_lot::{Mutex, RwLock};
 use replica::Leases;
@@ -113,6 +114,8 @@ pub(crate) struct NodeContext {
     swept: Mutex<Vec<SweptBucket>>,
     compactor: Mutex<CompactorStatus>,
     backup: Mutex<BackupStatus>,
+    /// The request of the last finished purge. Locked during one.
+    purged: Mutex<Vec<(GroupId, LogIndex)>>,
     pub mirrors: Arc<Mirrors>,
     pub access: Arc<AccessControl>,
     pub audit: Arc<Audit>,
@@ -187,6 +190,7 @@ impl Node {
             listen: endpoint.local_addr(),
             stop_signal,
             collector: Mutex::default(),
+            purged: Mutex::default(),
             bucket: Mutex::default(),
             scrubs: Mutex::default(),
             swept: Mutex::default(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use metadata::read::leftovers::leftovers;
 use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::Level;
@@ -76,25 +77,38 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             | Operation::Skip { .. }
             | Operation::Force { .. }
             | Operation::Rebuild { .. }
+            | Operation::Leftovers { .. }
             | Operation::RaiseLevel { .. },
             None,
         ) => ticket.reply(Reply::UnknownGroup { group }),
-        (operation @ (Operation::Host { .. } | Operation::Unhost { .. }), _) => {
-            let Some(permit) = shared.clients.report() else {
-                return refuse(ticket, Refusal::Failed("the node is busy".into()));
-            };
-            let shared = shared.clone();
-            // Both operations block on the disk.
-            tokio::task::spawn_blocking(move || {
-                let done = match operation {
-                    Operation::Unhost { members, .. } => shared.unhost(group, members).map(|()| Operated::Unhosted),
-                    _ => shared.host(group).map(Operated::Hosted),
-                };
-                ticket.reply(Reply::Operated(done.unwrap_or_else(Operated::Refused)));
-                drop(permit);
-            });
+        (Operation::Leftovers { from, .. }, Some(replica)) => on_disk(shared, ticket, move |_| {
+            let found = replica.view.with_state(|store| leftovers(store, from)).filter(|_| !replica.view.is_closed());
+            found.map(|found| Operated::Leftovers(Box::new(found))).ok_or(Refusal::Quarantined)
+        }),
+        (Operation::Host { .. }, _) => on_disk(shared, ticket, move |shared| shared.host(group).map(Operated::Hosted)),
+        (Operation::Unhost { members, .. }, _) => {
+            on_disk(shared, ticket, move |shared| shared.unhost(group, members).map(|()| Operated::Unhosted));
+        }
+        (Operation::Purge { through }, _) => {
+            on_disk(shared, ticket, |shared| shared.purge(through).map(|()| Operated::Purged).map_err(Refusal::Failed));
         }
     }
+}
+
+/// Answers a request that blocks on the disk.
+fn on_disk(
+    shared: &Arc<NodeContext>,
+    ticket: Ticket,
+    work: impl FnOnce(&Arc<NodeContext>) -> Result<Operated, Refusal> + Send + 'static,
+) {
+    let Some(permit) = shared.clients.report() else {
+        return ticket.reply(Reply::Operated(Operated::Refused(Refusal::Failed("the node is busy".into()))));
+    };
+    let shared = shared.clone();
+    tokio::task::spawn_blocking(move || {
+        ticket.reply(Reply::Operated(work(&shared).unwrap_or_else(Operated::Refused)));
+        drop(permit);
+    });
 }
 
 /// The reason why the group cannot be raised to `level`, if any: a member that does not support it could not read the

@@ -8,7 +8,7 @@ mod copy;
 mod family;
 mod pending;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -20,9 +20,9 @@ use parking_lot::{Mutex, RwLock};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use rocksdb::{
-    BoundColumnFamily, Cache as BlockCache, ColumnFamilyDescriptor, DBWithThreadMode, Direction, FlushOptions,
-    IteratorMode, MultiThreaded, Options, ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteBufferManager,
-    WriteOptions,
+    BottommostLevelCompaction, BoundColumnFamily, Cache as BlockCache, ColumnFamilyDescriptor, CompactOptions,
+    DBWithThreadMode, Direction, FlushOptions, IteratorMode, MultiThreaded, Options, ReadOptions,
+    SnapshotWithThreadMode, WriteBatch, WriteBufferManager, WriteOptions,
 };
 
 pub use copy::{CopiedRows, StagedState};
@@ -198,6 +198,11 @@ impl StateDb {
             disk_bytes: live.unwrap_or_default(),
             is_stalled: self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten() == Some(1),
         }
+    }
+
+    /// True if any group has a [`ReadView`] open.
+    pub fn has_read_views(&self) -> bool {
+        self.db.property_int_value("rocksdb.num-snapshots").ok().flatten() != Some(0)
     }
 
     /// Cancels flushes and compactions, so that the process can exit at once.
@@ -408,6 +413,21 @@ impl GroupState {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db.flush_cf_opt(&self.family()?, &options).map_err(failed)
+    }
+
+    /// Writes all rows into new files, without those that are deleted or replaced. Returns the old files: RocksDB does
+    /// not say whether it has succeeded, and removes them once nothing reads them.
+    pub fn rewrite(&self) -> Result<Vec<PathBuf>> {
+        self.write_pending()?;
+        self.flush_now()?;
+        let name = self.family.read().clone();
+        let files = self.db.live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
+        let old = files.map(|file| self.db.path().join(file.name.trim_start_matches('/'))).collect();
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(&self.family()?, None::<&[u8]>, None::<&[u8]>, &options);
+        Ok(old)
     }
 
     /// Returns `result`, recording any corruption so that the replica's thread sees it and stops the node.

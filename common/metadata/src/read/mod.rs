@@ -2,4 +2,5 @@
 
 pub mod answer;
 mod layout;
+pub mod leftovers;
 pub mod viewer;

@@ -4,6 +4,8 @@ use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
 use serde::{Deserialize, Serialize};
 
+use crate::wire::types::{BlobId, InodeId};
+
 /// The name in the certificate of those who may operate a cluster.
 pub const OPERATOR: &str = "admin";
 
@@ -101,10 +103,43 @@ pub enum Operation {
         /// The entry.
         index: LogIndex,
     },
+    /// Asks what the node's replica has not deleted yet. Requires dialect 6, as does the next.
+    Leftovers {
+        /// The group.
+        group: GroupId,
+        /// The first page is the default.
+        from: GarbagePosition,
+    },
+    /// The node rewrites its log and its states, so that its files have nothing that these entries have deleted. That
+    /// may take longer than a client waits: a repetition is refused until the work is done, and then succeeds.
+    Purge {
+        /// For each group, a committed entry.
+        through: Vec<(GroupId, LogIndex)>,
+    },
+}
+
+/// A place in a group's two lists of garbage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GarbagePosition {
+    /// It is in the second list: that of blobs which other groups may use.
+    pub is_doubtful: bool,
+    /// The number of the blob before it.
+    pub after: u64,
+}
+
+/// What is removed in a group, and not deleted yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftovers {
+    /// Removed and truncated inodes that still have their old rows; only on the first page.
+    pub inodes: Vec<InodeId>,
+    /// Blobs that nothing in the group refers to.
+    pub blobs: Vec<BlobId>,
+    /// Where the next page begins.
+    pub next: Option<GarbagePosition>,
 }
 
 impl Operation {
-    /// The group that it is about.
+    /// The group that it is about; the global one if it is about the whole node.
     #[must_use]
     pub fn group(&self) -> GroupId {
         match *self {
@@ -114,7 +149,9 @@ impl Operation {
             | Operation::Force { group, .. }
             | Operation::Rebuild { group, .. }
             | Operation::Skip { group, .. }
+            | Operation::Leftovers { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
+            Operation::Purge { .. } => GroupId::GLOBAL,
         }
     }
 }
@@ -135,6 +172,10 @@ pub enum Operated {
     Rebuilding,
     /// The replica campaigns in order to skip the entry. It may fail to win.
     Skipping,
+    /// To [`Operation::Leftovers`].
+    Leftovers(Box<Leftovers>),
+    /// The node's files are rewritten.
+    Purged,
 }
 
 /// Why nothing was done.

@@ -26,7 +26,9 @@ use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseReque
 use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
-use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
+use metadata::wire::operate::{
+    Directory, GarbagePosition, GroupMembers, Leftovers, NodeAddress, Operated, Operation, Refusal,
+};
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::protocol::{Event, Executed, Position, Reply, Request, ToClient, ToNode};
 use metadata::wire::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, SortedEntry};
@@ -637,6 +639,16 @@ fn access_formats() -> Vec<Bytes> {
     all
 }
 
+fn purge_formats() -> Vec<Bytes> {
+    let (group, from) = (GroupId(1), GarbagePosition { is_doubtful: true, after: 300 });
+    let found = Leftovers { inodes: vec![InodeId(9)], blobs: vec![source().blob], next: Some(from) };
+    let requests = [Operation::Leftovers { group, from }, Operation::Purge { through: vec![(group, LogIndex(300))] }]
+        .map(|operation| encode_to_node(&ToNode { request: 1, body: Request::Operate(operation) }));
+    let replies = [Operated::Leftovers(Box::new(found)), Operated::Purged]
+        .map(|done| encode_to_client(&ToClient::Reply { request: 1, body: Reply::Operated(done) }));
+    [requests, replies].concat()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -740,6 +752,9 @@ fn golden() -> String {
     );
     for bytes in access_formats() {
         writeln!(text, "access {}", hex(&bytes)).unwrap();
+    }
+    for bytes in purge_formats() {
+        writeln!(text, "purge {}", hex(&bytes)).unwrap();
     }
     text
 }

@@ -10,7 +10,7 @@ mod writer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use multicast::ids::{Ballot, GroupId, LogIndex};
@@ -80,6 +80,8 @@ struct Queue {
     state: Mutex<QueueState>,
     work: Condvar,
     space: Condvar,
+    /// The log's thread is to renew the log before it acknowledges another batch.
+    wants_renewal: AtomicBool,
 }
 
 #[derive(Default)]
@@ -169,8 +171,20 @@ impl Wal {
         if self.state(group) == LogState::default() {
             return true;
         }
+        self.submit_and_wait(vec![WalRecord::End { group }])
+    }
+
+    /// Replaces all segments, so that no file has an entry that is trimmed by now. False if too many entries are still
+    /// needed, or if the log has failed or is stopping.
+    pub fn renew(&self) -> bool {
+        let newest = self.tables.lock().segments.keys().next_back().copied();
+        self.queue.wants_renewal.store(true, Ordering::SeqCst);
+        self.submit_and_wait(Vec::new()) && self.tables.lock().segments.keys().next().copied() > newest
+    }
+
+    fn submit_and_wait(&self, records: Vec<WalRecord>) -> bool {
         let (done, is_done) = std::sync::mpsc::channel();
-        self.submit(vec![WalRecord::End { group }], Box::new(move || _ = done.send(())));
+        self.submit(records, Box::new(move || _ = done.send(())));
         is_done.recv().is_ok()
     }
 
@@ -302,6 +316,9 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
             writer.mark()?;
         }
         writer.write(&records)?;
+        if queue.wants_renewal.swap(false, Ordering::SeqCst) {
+            writer.renew()?;
+        }
         for done in done {
             done();
         }

@@ -128,7 +128,7 @@ fn work(disk: &SimDisk, models: Models, steps: usize, random: &mut Random) -> Ve
     let tables = Arc::new(Mutex::new(tables));
     let mut writer = Writer::new(Arc::new(disk.clone()), config(segment_bytes), tables, tail).unwrap();
     let mut history = vec![(disk.op_count(), models)];
-    for _ in 0..steps {
+    for step in 0..steps {
         let (_, mut models) = history.last().unwrap().clone();
         let mut records = Vec::new();
         for _ in 0..=random.next(2) {
@@ -139,6 +139,9 @@ fn work(disk: &SimDisk, models: Models, steps: usize, random: &mut Random) -> Ve
         history.push((disk.op_count(), models.clone()));
         // Changes nothing that anyone can see, whenever the crash comes.
         writer.move_quiet_entries().unwrap();
+        if step % 16 == 7 {
+            writer.renew().unwrap();
+        }
         history.push((disk.op_count(), models));
         writer.remove_unneeded().unwrap();
         if random.next(3) == 0 {

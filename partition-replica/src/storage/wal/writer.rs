@@ -302,22 +302,42 @@ impl Writer {
     /// Rewrites the few entries of idle groups at the log's end, in one batch, since they would retain all later
     /// segments. This is cheap, as it recurs only several segments later. An error is fatal, as in [`Writer::write`].
     pub fn move_quiet_entries(&mut self) -> Result<()> {
-        let again = self.quiet_entries()?;
+        self.move_entries(QUIET_SEGMENTS_MIN)
+    }
+
+    /// Begins a segment, and removes the earlier ones as far as their entries are few enough to be rewritten. An error
+    /// is fatal, as in [`Writer::write`].
+    pub fn renew(&mut self) -> Result<()> {
+        let earlier = self.tables.lock().segments.len();
+        self.rotate_segment()?;
+        for _ in 0..earlier {
+            self.move_entries(1)?;
+            if let Err(error) = self.remove_unneeded() {
+                tracing::warn!(%error, "cannot remove an old log segment; the next trim retries");
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rewrites the entries that retain the oldest segment, if at least so many segments follow it.
+    fn move_entries(&mut self, segments_min: u64) -> Result<()> {
+        let again = self.quiet_entries(segments_min)?;
         if again.is_empty() { Ok(()) } else { self.write_batch(&again) }
     }
 
-    fn quiet_entries(&self) -> Result<Vec<WalRecord>> {
+    fn quiet_entries(&self, segments_min: u64) -> Result<Vec<WalRecord>> {
         // Only the writer removes segments, so the entries stay readable after the lock is released.
         let read = |(group, index, found): (GroupId, LogIndex, EntryRef)| {
             Ok(WalRecord::Append { group, index, ballot: found.ballot, bytes: found.read()? })
         };
-        self.find_quiet().into_iter().map(read).collect()
+        self.find_quiet(segments_min).into_iter().map(read).collect()
     }
 
-    fn find_quiet(&self) -> Vec<(GroupId, LogIndex, EntryRef)> {
+    fn find_quiet(&self, segments_min: u64) -> Vec<(GroupId, LogIndex, EntryRef)> {
         let tables = self.tables.lock();
         let Some(&oldest) = tables.segments.keys().next() else { return Vec::new() };
-        if self.current.header.number - oldest < QUIET_SEGMENTS_MIN {
+        if self.current.header.number - oldest < segments_min {
             return Vec::new();
         }
         let keepers = || tables.logs.iter().filter(|(_, log)| log.oldest_segment().map(u64::from) == Some(oldest));

@@ -4,6 +4,7 @@ pub mod changes;
 pub mod clone;
 mod in_place;
 mod past;
+pub mod purge;
 mod replaced;
 pub mod snapshots;
 mod tree_copy;

@@ -1,0 +1,75 @@
+//! Removes deleted rows, and the entries that had written them, from the node's files. Left alone, RocksDB and the log
+//! keep both for as long as there is little else to write.
+
+use std::time::{Duration, Instant};
+
+use multicast::ids::{GroupId, LogIndex};
+
+use super::NodeContext;
+use crate::error::Error;
+use crate::group::mailbox::Input;
+use crate::replicas::ReplicaHandle;
+
+/// How long a purge waits for each of its conditions. The operator's command then asks again.
+const PATIENCE: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(50);
+
+impl NodeContext {
+    /// See [`Operation::Purge`](metadata::wire::operate::Operation::Purge). Blocks while the states are rewritten. The
+    /// error is for the operator.
+    pub(crate) fn purge(&self, through: Vec<(GroupId, LogIndex)>) -> Result<(), String> {
+        let mut purged = self.purged.try_lock().ok_or("it is rewriting its files")?;
+        if *purged == through {
+            return Ok(());
+        }
+        let hosted = through.iter().filter_map(|&(group, index)| Some((self.replicas.get(group)?, index)));
+        let hosted: Vec<_> = hosted.collect();
+        // The log comes first: it is quick, and a repetition then does not rewrite the states twice.
+        for (replica, index) in &hosted {
+            self.trim_below(replica, *index)?;
+        }
+        if !self.wal.renew() {
+            return Err("its log has too many new entries to be rewritten".into());
+        }
+        // An older read view would make RocksDB keep what it shows. Later ones show nothing that is deleted.
+        self.await_that(|| !self.state.has_read_views(), "a backup, check or state transfer is reading its states")?;
+        for (replica, _) in &hosted {
+            let old = replica.state.rewrite().map_err(|error| error.to_string())?;
+            let problem = format!("old files of group {} are left: check the free space of its disk", replica.id);
+            self.await_that(|| old.iter().all(|file| !file.exists()), &problem)?;
+        }
+        tracing::info!("an operator has purged the log and the states");
+        *purged = through;
+        Ok(())
+    }
+
+    fn trim_below(&self, replica: &ReplicaHandle, index: LogIndex) -> Result<(), String> {
+        let group = replica.id;
+        let problem = format!("its replica of group {group} is behind: see `globalfs status`");
+        self.await_that(|| replica.view.header().applied >= index, &problem)?;
+        {
+            // The lock keeps the replica from being removed during the flush.
+            let _hosting = self.hosting.lock();
+            replica.state.flush(replica.view.header().applied).map_err(|error| error.to_string())?;
+        }
+        let is_trimmed = || {
+            // Nothing is kept for the backup, which writes a checkpoint if it misses entries.
+            replica.mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
+            self.wal.state(group).trimmed.0.next() >= index
+        };
+        self.await_that(is_trimmed, &format!("another member of group {group} needs its log: see `globalfs status`"))
+    }
+
+    fn await_that(&self, is_so: impl Fn() -> bool, otherwise: &str) -> Result<(), String> {
+        let until = Instant::now() + PATIENCE;
+        while !is_so() {
+            if Instant::now() >= until {
+                return Err(otherwise.into());
+            }
+            if self.stop_signal.wait(PAUSE) {
+                return Err(Error::Stopping.to_string());
+            }
+        }
+        Ok(())
+    }
+}
