@@ -39,6 +39,8 @@ usage() {
 ./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and run pods on the manifests (the same)
 ./x sim ARGS...      build, then run the simulator with ARGS (options: ./x sim --help)
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
+./x lifetime [MINUTES] [--seed N]
+                     play an operator's years on real processes, up to a restore (options: ./x lifetime --help)
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
@@ -188,6 +190,21 @@ test_clients() {
     PYTHONPATH=$site PATH=$tools/clients/bin:$PATH .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
 }
 
+play_lives() {
+  setup_clients
+  GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} PYTHONPATH=cli/tests \
+    exec .config/own-mounts "$tools/clients/bin/python" -B -m lifetime --logs "$CARGO_TARGET_DIR/lifetime" "$@"
+}
+
+lifetime() {
+  packages fuse3
+  case " $* " in
+    *" -h "* | *" --help "* | *" --plan "*) ;;
+    *) [ -n "${GLOBALFS_BINARY:-}" ] || { setup_build; build_dev; } ;;
+  esac
+  play_lives "$@"
+}
+
 test_package() { # systemd or kubernetes, pytest's arguments
   [ "$(id -u)" -eq 0 ] || { say "./x $1 needs root"; exit 2; }
   local prepared=$tools/prepared go=
@@ -239,7 +256,7 @@ lint_scripts() {
   local shell python sources
   mapfile -t shell < <(scripts sh 'sh|bash')
   mapfile -t python < <(scripts py python3)
-  mapfile -t sources < <(scripts py python3 | grep -vE '(^|/)tests?[/_]')
+  mapfile -t sources < <(scripts py python3 | grep -vE '(^|/)tests?[/_]'; git ls-files 'cli/tests/lifetime/*.py')
   if [ ${#shell[@]} -gt 0 ]; then
     command -v shellcheck >/dev/null || packages shellcheck
     shellcheck "${shell[@]}"
@@ -452,6 +469,7 @@ case $command in
   package) setup_build; packages dpkg-dev; build_release; packaging/debian/build "$release_binary" dist ;;
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
+  lifetime) lifetime "$@" ;;
   conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test) run_tests "$@" ;;
   sim) setup_build; dev build --locked --workspace --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;

@@ -1,0 +1,1 @@
+"""An operator's years on real processes, drawn from a seed. docs/testing.md describes it."""
