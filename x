@@ -353,10 +353,13 @@ test_all() { # ./x's command for the lints, options of nextest
   say "tests that need the machine for themselves"
   part timed-tests "${nextest[@]}" "$alone" || true
   say "all other tests"
-  part clients ./x pytest >/dev/null &
+  {
+    part clients ./x pytest || true
+    part life ./x short-life
+  } >/dev/null &
   part tests "${nextest[@]}" "not ($alone) and not ($computing)" || true
   wait
-  totals alerts examples lints simulations timed-tests clients tests
+  totals alerts examples lints simulations timed-tests clients life tests
 }
 
 is_crate() { cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1 | grep -Fx -- "$1" >/dev/null; }
@@ -476,6 +479,8 @@ case $command in
   # Parts of ./x test.
   lint-quickly) lint_quickly ;;
   pytest) test_clients ;;
+  # Its steps are a clone, new keys, a restart, a crash, a full quota, a rollback and a scrub: see --plan.
+  short-life) play_lives --short --seed 6 ;;
   help | -h | --help) usage ;;
   *) usage >&2; exit 2 ;;
 esac
