@@ -401,9 +401,13 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     for node in ["eu-2", "us-2"] {
         cluster.globalfs_ok(&["group", "add-voter", "eu", node]);
     }
-    let before = ["us", "eu"].map(|group| replica(&cluster, "eu-2", group).unwrap()["incarnation"].clone());
+    cluster.globalfs_ok(&["group", "create", "late", "--on", "us-2"]);
+    cluster.globalfs_ok(&["group", "add-learner", "late", "eu-2"]);
+    let before = ["us", "eu", "late"].map(|group| replica(&cluster, "eu-2", group).unwrap()["incarnation"].clone());
     let second = start_on_new_disk(&cluster, "eu-2");
-    for (group, role, before) in [("us", "learner", &before[0]), ("eu", "voter", &before[1])] {
+    for (group, role, before) in
+        [("us", "learner", &before[0]), ("eu", "voter", &before[1]), ("late", "learner", &before[2])]
+    {
         eventually(Duration::from_secs(60), "the new disk to be what the old one was", || {
             let replica = replica(&cluster, "eu-2", group)?;
             let is_it = |member: &Value| member["incarnation"] == replica["incarnation"] && member["role"] == role;

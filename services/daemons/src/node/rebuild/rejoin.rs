@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
 use cluster::progress::Progress;
 use fs_client::Client;
-use fs_client::connect::{self, ClientOptions};
-use metadata::wire::operate::Directory;
+use fs_client::connect::{self, ClientOptions, topology};
+use metadata::wire::operate::{Directory, Refusal};
 use multicast::Membership;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
@@ -91,6 +92,8 @@ fn newest_members(group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option
 pub struct Rejoin {
     data: PathBuf,
     discovered: mpsc::Receiver<Discovery>,
+    /// A group of which this node is a member, and that it has not learned from the topology yet.
+    unknown: Option<GroupId>,
     has_failed: bool,
 }
 
@@ -119,12 +122,13 @@ impl Rejoin {
             }
         };
         std::thread::Builder::new().name("newcomer".into()).spawn(ask)?;
-        Ok(Rejoin { data: data.into(), discovered, has_failed: false })
+        Ok(Rejoin { data: data.into(), discovered, unknown: None, has_failed: false })
     }
 
     /// Starts and removes replicas according to new answers. Returns true once nothing is left to do.
     pub fn settle(&mut self, name: &str, node: &partition_replica::Node, progress: &Progress) -> Result<bool> {
-        while let Ok(discovered) = self.discovered.try_recv() {
+        while let Some(discovered) = self.next() {
+            let is_member = matches!(discovered, Discovery::Group(_, MemberState::Member));
             let (group, done) = match discovered {
                 Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
                 // Spares a replica that an operator has requested in the meantime.
@@ -133,31 +137,47 @@ impl Rejoin {
                 Discovery::Done if self.has_failed => return Ok(true),
                 Discovery::Done => return folder::finish(&self.data).map(|()| true),
             };
-            if let Err(why) = done {
-                progress.warn(format!("node {name} cannot start or remove its replica of group {group}: {why}"));
-                self.has_failed = true;
+            match done {
+                Ok(()) => {}
+                Err(Refusal::UnknownGroup) if is_member => {
+                    self.unknown = Some(group);
+                    break;
+                }
+                // It cannot have a replica of that.
+                Err(Refusal::UnknownGroup) => {}
+                Err(why) => {
+                    progress.warn(format!("node {name} cannot start or remove its replica of group {group}: {why}"));
+                    self.has_failed = true;
+                }
             }
         }
         Ok(false)
+    }
+
+    fn next(&mut self) -> Option<Discovery> {
+        let again = self.unknown.take().map(|group| Discovery::Group(group, MemberState::Member));
+        again.or_else(|| self.discovered.try_recv().ok())
     }
 }
 
 /// Polls until every group has answered or the receiver is dropped.
 async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::Sender<Discovery>) {
-    let mut left: BTreeSet<GroupId> = cluster.groups.iter().map(|group| group.id).collect();
-    let mut pause = *PAUSES.start();
+    let (mut answered, mut pause) = (BTreeSet::new(), *PAUSES.start());
     loop {
+        // The new disk has no topology, and the file lacks the groups that were created later.
+        let topology = topology::fetch(client).await;
+        let cluster = cluster.clone().with_topology(topology.as_ref().unwrap_or(&Topology::default()));
         // Include this node: once readmitted, it may be the primary whose answer is needed.
         let reports = ask(client, cluster.nodes.iter()).await;
-        let states: Vec<_> =
-            left.iter().filter_map(|&group| Some((group, member_state(me, group, &reports)?))).collect();
-        for (group, state) in states {
-            left.remove(&group);
-            if sender.send(Discovery::Group(group, state)).is_err() {
+        for group in cluster.groups.iter().map(|group| group.id) {
+            if let Some(state) = member_state(me, group, &reports)
+                && answered.insert(group)
+                && sender.send(Discovery::Group(group, state)).is_err()
+            {
                 return;
             }
         }
-        if left.is_empty() {
+        if topology.is_ok() && cluster.groups.iter().all(|group| answered.contains(&group.id)) {
             let _nobody_listens = sender.send(Discovery::Done);
             return;
         }
