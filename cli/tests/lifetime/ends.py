@@ -88,3 +88,4 @@ def delete_everything_and_switch_off(life: Life) -> None:
     life.operator.run("backup off", "--yes")
     life.operator.run("history off", "/")
     await_room(life, PATIENCE)
+    life.operator.run("purge")
