@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::Duration;
 
 use cluster::config::topology::{KnownLog, Lost, Topology};
 use cluster::config::{Cluster, Node, Region};
@@ -21,12 +22,16 @@ use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
 use partition_replica::status::ReplicaRole;
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
 use super::risk::{self, Standing};
 use super::saving::{Changed, SaveDirectory};
 use crate::follow;
 use crate::group::recover::log_end;
 use crate::operator::Operator;
+
+/// An old replica's entries that are not applied after this time never will be.
+const APPLY_TIME: Duration = Duration::from_secs(1);
 
 /// A file or directory with an update that only the old replicas have.
 #[derive(Serialize)]
@@ -79,7 +84,13 @@ pub async fn run(
         .lost
         .as_ref()
         .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
-    let (standings, members) = replicas(operator, region).await?;
+    let (mut standings, mut members) = replicas(operator, region).await?;
+    // An old primary that has not heard of the failover yet still appends entries, and applies them a moment later.
+    let deadline = Instant::now() + APPLY_TIME;
+    while standings.iter().any(|one| unread(one, lost).is_some()) && Instant::now() < deadline {
+        sleep(APPLY_TIME / 10).await;
+        (standings, members) = replicas(operator, region).await?;
+    }
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = plan.save.map(|path| SaveDirectory::open(path, &store, cluster.key_file())).transpose()?;
