@@ -147,6 +147,7 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
         create(&team.join("too-much"), &vec![2; MIB]).and_then(|()| File::open(team.join("too-much"))?.sync_all()),
         Errno::DQUOT,
     );
+    site.ends("sync @/mnt/us", 1, "has lost changes");
 
     // A source that is over the quota.
     site.ok("quota set /us/all/team --bytes 1MiB");
