@@ -116,7 +116,7 @@ def remove_region(life: Life, region: str, seconds: float = PATIENCE) -> None:
     others = life.random.sample(life.cluster.regions(), 2)
     life.operator.run("data set", "/", "--add", ",".join(others), "--remove", region)
     for area in AREAS:
-        life.operator.run("data set", area, "--remove", region)
+        life.operator.run("data set", area, "--add", ",".join(others), "--remove", region)
     life.await_copies()
 
     def is_removed() -> bool:
