@@ -249,11 +249,18 @@ def test_an_unmount_between_two_workers_ends_the_keeper(cluster, path):
         assert cluster.processes[-1].wait(30) == 0
 
 
+def open_file(pid, descriptor):
+    try:
+        return Path(f"/proc/{pid}/fd/{descriptor}").readlink()
+    except FileNotFoundError:
+        return None
+
+
 def test_a_waiter_gets_its_lock_from_the_next_worker(cluster, path):
     with cluster.mounting(f"subdir={path}") as point, cluster.mounted(f"{path}/lock").open("w") as holder:
         fcntl.flock(holder, fcntl.LOCK_EX)
         waiter = subprocess.Popen(["flock", point / "lock", "true"])
-        eventually("the waiter", lambda: Path(f"/proc/{waiter.pid}/fd/3").resolve() == point / "lock")
+        eventually("the waiter", lambda: open_file(waiter.pid, 3) == point / "lock")
         for replace in [reload, crash, reload]:
             replace(point)
         assert waiter.poll() is None
