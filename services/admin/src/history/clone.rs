@@ -1,7 +1,7 @@
 //! Copies a tree from a past state without copying its contents: clones, and the undoing of changes.
 //!
 //! The copy is built in a hidden directory beside its target, the *workshop*, and appears by one rename. Only where
-//! directories of the target [stay](super::replaced) is it built [in place](super::in_place). The workshop's name follows
+//! directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The workshop's name follows
 //! from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two running
 //! commands apart.
 
