@@ -307,6 +307,9 @@ pub struct GroupStatus {
     /// The owner of the last entry's ballot.
     #[serde(default)]
     pub last_ballot_owner: Option<u32>,
+    /// This process has written the last entry as primary, so it knows which entries it has acknowledged.
+    #[serde(default)]
+    pub has_written_last: bool,
     /// The highest index known here to be committed.
     pub committed_index: u64,
     /// The highest index applied here.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use metadata::wire::operate::{Operated, Refusal};
 use metadata::wire::protocol::Reply;
-use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
+use multicast::ids::{Ballot, GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, Event, InstallRefused, Time, Writes};
 use net::Endpoint;
 use parking_lot::Mutex;
@@ -92,6 +92,8 @@ pub struct Driver {
     stop: bool,
     /// The group has not added this replica yet, or has removed it; it serves no reads.
     is_outsider: bool,
+    /// The last ballot in which this process has accepted updates.
+    led: Option<Ballot>,
     /// The version of the applied membership that was last processed.
     members_seen: Option<u64>,
     /// Dropped to signal the end of a hand-over, once this replica hears from another primary.
@@ -117,6 +119,7 @@ impl Driver {
             more: true,
             stop: false,
             is_outsider,
+            led: None,
             members_seen: None,
             leaving: None,
             history,
@@ -462,6 +465,7 @@ impl Driver {
                     router.learn_members(*group, *other, members);
                 }
             }
+            LogEvent::Ordering(Event::BecameReady { ballot }) => self.led = Some(*ballot),
             LogEvent::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
             // A removed replica usually gets no more entries, so its own log does not show the removal.
             LogEvent::Ordering(Event::Expelled { .. }) => {
@@ -566,6 +570,7 @@ impl Driver {
         let mut status = crate::status::of_core(core.ordering(), now);
         let lag_ms = |entries: u64| self.history.lag_ms(now, LogIndex(status.last_index - entries));
         status.lag_ms = status.lag.iter().map(|(&node, &entries)| (node, lag_ms(entries))).collect();
+        status.has_written_last = self.led == Some(core.ordering().status().last_ballot);
         status.silence_ms = now.ms_since(self.heard);
         status.name.clone_from(&self.parts.info.name);
         status.copies = self.parts.copies.copies.status(self.parts.group.0);

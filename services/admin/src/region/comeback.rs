@@ -20,7 +20,7 @@ use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
-use partition_replica::status::ReplicaRole;
+use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -85,7 +85,7 @@ pub async fn run(
         .as_ref()
         .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
     let (mut standings, mut members) = replicas(operator, region).await?;
-    // An old primary that has not heard of the failover yet still appends entries, and applies them a moment later.
+    // An old primary that has just heard of the failover may still be applying what it has committed.
     let deadline = Instant::now() + APPLY_TIME;
     while standings.iter().any(|one| unread(one, lost).is_some()) && Instant::now() < deadline {
         sleep(APPLY_TIME / 10).await;
@@ -173,7 +173,8 @@ fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
 fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<String> {
     let (node, longest) = inside.first()?;
     let applied = inside.iter().map(|(_, replica)| replica.applied_index).max()?;
-    let count = unread_entries(log_end(longest), applied, lost.known_logs.get(&group.name));
+    let end = acknowledged_end(inside.iter().map(|(_, replica)| replica), longest);
+    let count = unread_entries(end, applied, lost.known_logs.get(&group.name));
     (count > 0).then(|| {
         format!(
             "{} has not applied its last {count} entries of group {}: they may have been acknowledged, and their files \
@@ -181,6 +182,17 @@ fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<
             node.name, group.name
         )
     })
+}
+
+/// The end of what the old replicas may have acknowledged. A primary that hears of the failover stops with entries in
+/// flight, which it never commits.
+fn acknowledged_end<'a>(
+    replicas: impl Iterator<Item = &'a GroupStatus>,
+    longest: &GroupStatus,
+) -> (u64, Option<u32>, u64) {
+    let (round, owner, last) = log_end(longest);
+    let mut authors = replicas.filter(|replica| replica.has_written_last && log_end(replica) == (round, owner, last));
+    (round, owner, authors.next().map_or(last, |primary| primary.committed_index))
 }
 
 fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
@@ -323,6 +335,15 @@ async fn rejoin<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entries_in_flight_count_only_if_their_primary_has_restarted() {
+        let follower = GroupStatus { last_ballot_round: 2, last_index: 95, committed_index: 90, ..Default::default() };
+        let primary = GroupStatus { has_written_last: true, committed_index: 93, ..follower.clone() };
+        let earlier = GroupStatus { last_ballot_round: 1, ..primary.clone() };
+        assert_eq!(acknowledged_end([&follower, &primary].into_iter(), &follower).2, 93);
+        assert_eq!(acknowledged_end([&follower, &earlier].into_iter(), &follower).2, 95);
+    }
 
     #[test]
     fn unapplied_entries_count_only_if_the_survivor_lacked_them() {
