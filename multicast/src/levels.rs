@@ -75,3 +75,5 @@ pub const ACCESS_LEVEL: Level = Level(5);
 
 /// History drops the rows that no snapshot shows, and counts past references to blobs apart from live ones.
 pub const PAST_REFERENCES_LEVEL: Level = Level(6);
+/// A forced group skips the inode numbers that its lost entries may have issued.
+pub const LOST_NUMBERS_LEVEL: Level = Level(6);

@@ -95,6 +95,9 @@ pub trait Machine {
 
     /// A [`Record::Beat`](crate::Record::Beat) was applied; `context` has its time and the new moment.
     fn beat(&mut self, _context: &Context) {}
+
+    /// A forced membership was applied. The group may have lost entries whose results others have seen.
+    fn forced(&mut self, _context: &Context) {}
 }
 
 /// Executes nothing and keeps nothing: for measuring and testing the order alone.

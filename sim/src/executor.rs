@@ -180,6 +180,10 @@ impl Machine for Executor<'_, '_> {
         Machine::beat(self.namespace, context);
     }
 
+    fn forced(&mut self, context: &Context) {
+        self.namespace.forced(context);
+    }
+
     fn tick(&mut self, context: &Context) {
         Machine::tick(self.namespace, &self.background(context));
     }

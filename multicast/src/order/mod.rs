@@ -210,6 +210,9 @@ impl OrderState {
                 (Change::Nothing, None)
             }
             Record::Config { membership } => {
+                if membership.times_forced() > self.membership.as_ref().map_or(0, |before| before.times_forced()) {
+                    machine.forced(&self.context(self.clock));
+                }
                 self.membership = Some(Arc::clone(membership));
                 self.dirty.insert(RowKey::Members);
                 (Change::Members(Arc::clone(membership)), None)

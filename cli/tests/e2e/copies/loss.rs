@@ -69,6 +69,10 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     cluster.cut("us", "eu");
     cluster.cut("us", "ap");
     let alone = write(&cluster, "us/alone", BLOB);
+    let lost_folder = cluster.path("us", "us/folder");
+    fs::create_dir(&lost_folder).unwrap();
+    let lost_number = fs::metadata(&lost_folder).unwrap().ino();
+    fs::remove_dir(lost_folder).unwrap();
     fs::write(cluster.path("us", "us/note"), "small").unwrap();
     chown(cluster.path("us", "us/alone"), Some(1234), Some(5678)).unwrap();
     fs::set_permissions(cluster.path("us", "us/alone"), Permissions::from_mode(0o2750)).unwrap();
@@ -86,6 +90,8 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     assert!(risk["complete"] == false && risk["survivors"][0]["later_entries"].as_u64() >= Some(3), "{risk}");
     eventually(PATIENCE, "the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
     assert!(!exists(&cluster.path("eu", "us/alone")));
+    let number = fs::metadata(cluster.path("eu", "us/after")).unwrap().ino();
+    assert!(number > lost_number, "the numbers of lost files are issued again: {number} after {lost_number}");
     fs::write(cluster.path("eu", "us/both"), "newer").unwrap();
 
     cluster.heal();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, LogIndex, SessionId};
-use multicast::levels::{ACCESS_LEVEL, HOLDERS_LEVEL, JOURNAL_LEVEL};
+use multicast::levels::{ACCESS_LEVEL, HOLDERS_LEVEL, JOURNAL_LEVEL, LOST_NUMBERS_LEVEL};
 use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
 use serde::de::DeserializeOwned;
 
@@ -611,6 +611,14 @@ impl Machine for Namespace<'_> {
         let corrected = self.correct_time(context, logged_time(context));
         self.record_failure(corrected);
         self.beat_at(logged_time(context));
+    }
+
+    fn forced(&mut self, context: &Context) {
+        if context.level >= LOST_NUMBERS_LEVEL {
+            self.enter(context);
+            let done = self.skip_lost_numbers();
+            self.record_failure(done);
+        }
     }
 
     fn instruct(&mut self, context: &Context, instruction: &Bytes) {

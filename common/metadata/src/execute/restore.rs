@@ -7,13 +7,9 @@ pub use super::ops::rewind;
 pub(crate) use super::ops::{Entry, Repair};
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
-use crate::rows::Counters;
 use crate::rows::store::{BatchStore, Overlay};
 use crate::wire::copies::StoredBlob;
 use crate::wire::types::TimeNs;
-
-/// More inode numbers than a group issues in weeks at its highest rate.
-const LOST_NUMBERS_MAX: u64 = 1 << 36;
 
 /// Applies the next committed records of a group's log, as a replica does.
 pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
@@ -44,13 +40,9 @@ pub fn request_copies(
     })
 }
 
-/// For a group whose backup ends before the others': their entries may name inodes that it has issued since, and must
-/// never lead to other files.
+/// For a group whose backup ends before the others'.
 pub fn skip_inode_numbers(store: &mut dyn BatchStore, group: GroupId) -> Result<(), Error> {
-    change(store, group, |namespace| {
-        let counters = namespace.counters()?;
-        namespace.put_counters(&Counters { inode_last: counters.inode_last + LOST_NUMBERS_MAX, ..counters })
-    })
+    change(store, group, |namespace| namespace.skip_lost_numbers())
 }
 
 pub(crate) fn change(

@@ -7,9 +7,10 @@ use std::mem;
 
 use multicast::ids::SessionId;
 
+use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
-use crate::rows::{self, NumberBlock, Reserved, keys};
+use crate::rows::{self, Counters, NumberBlock, Reserved, keys};
 use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 use crate::wire::types::InodeId;
@@ -19,8 +20,17 @@ const NUMBERS: u32 = 512;
 /// Most partly used reservations per session. A client requests the next one early, and files may stay open for a while
 /// before they are created.
 const BLOCKS_MAX: usize = 8;
+/// More inode numbers than a group issues in weeks at its highest rate.
+const LOST_NUMBERS_MAX: u64 = 1 << 36;
 
 impl Namespace<'_> {
+    /// For a group that has lost its last entries. Mounts and other groups may know inodes that those have created,
+    /// whose numbers must never lead to other files.
+    pub(crate) fn skip_lost_numbers(&mut self) -> Result<(), Error> {
+        let counters = self.counters()?;
+        self.put_counters(&Counters { inode_last: counters.inode_last + LOST_NUMBERS_MAX, ..counters })
+    }
+
     pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
         // The reservations of an unknown session would never be removed.
         if self.store.get(&keys::session(session))?.is_none() {
