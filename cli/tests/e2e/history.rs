@@ -96,6 +96,10 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     let mounted = cluster.second_mount("ap", &["-o", "snapshot=/@v2"]);
     assert_eq!(text(&mounted.join("eu/app/src/main")), "two");
     refused(fs::write(mounted.join("new"), ""), Errno::ROFS);
+    let back = far.join("eu/app");
+    cluster.globalfs_ok(&["copy", mounted.join("eu/app").to_str().unwrap(), back.to_str().unwrap()]);
+    assert_eq!(text(&back.join("src/main")), "two");
+    fs::remove_dir_all(back).unwrap();
     let hidden = cluster.second_mount("eu", &["-o", "snapshots=off"]);
     assert!(!exists(&hidden.join(".snapshots")));
     cluster.globalfs_ok(&["fsck", "--online"]);

@@ -74,6 +74,9 @@ pub struct ProcessReport {
     pub is_settled: bool,
     /// Why the latest reload has failed.
     pub problem: Option<String>,
+    /// The mount shows a past state.
+    #[serde(default)]
+    pub is_snapshot: bool,
 }
 
 /// Passes [`Control::Reload`] on to the owner of a mount, and its failure back.
@@ -153,6 +156,7 @@ impl FuseFilesystem {
                         generation: fs.handover().generation(),
                         is_settled: outcome.is_some(),
                         problem,
+                        is_snapshot: fs.is_snapshot(),
                     };
                     serde_json::to_vec(&report).map(Bytes::from).map_err(|_| Errno::EIO)
                 }

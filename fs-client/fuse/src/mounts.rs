@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Gid, Uid};
 
-use crate::{Control, unmount};
+use crate::{Control, ProcessReport, unmount};
 
 /// The type that the mount table shows.
 pub const FS_TYPE: &str = "fuse.globalfs";
@@ -70,6 +70,12 @@ impl MountEntry {
         let (sender, answered) = std::sync::mpsc::channel();
         std::thread::Builder::new().spawn(move || sender.send(ask())).map_err(|_| Errno::AGAIN)?;
         answered.recv_timeout(timeout).unwrap_or(Err(Errno::TIMEDOUT))
+    }
+
+    /// True for one of our mounts that has the option `snapshot=`.
+    pub fn is_snapshot(&self) -> bool {
+        let report = || serde_json::from_slice::<ProcessReport>(&self.ask(Control::Process, TOP_TIMEOUT).ok()?).ok();
+        self.fs_type == FS_TYPE && self.is_read_only && report().is_some_and(|report| report.is_snapshot)
     }
 
     /// True if both show the same running file system, as a bind mount and its source do.

@@ -92,6 +92,7 @@ pub struct Fs {
     top_path: OnceLock<String>,
     /// See [`ClientConfig::is_mirror`].
     is_mirror: bool,
+    is_snapshot: bool,
     /// Groups where the session's registration has timed out and continues in the background.
     unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
     names: names::State,
@@ -146,6 +147,7 @@ impl Fs {
             as_user: config.as_user,
             top_path: OnceLock::new(),
             is_mirror: config.is_mirror,
+            is_snapshot: config.root.is_some(),
             unregistered: Arc::default(),
             names,
             attrs: attrs::State::new(config),
@@ -194,6 +196,11 @@ impl Fs {
     /// See [`ClientConfig::is_mirror`].
     pub fn is_mirror(&self) -> bool {
         self.is_mirror
+    }
+
+    /// See [`ClientConfig::root`].
+    pub fn is_snapshot(&self) -> bool {
+        self.is_snapshot
     }
 
     /// True while updates are refused because the client's region is a mirror.

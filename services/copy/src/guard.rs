@@ -86,7 +86,8 @@ fn views(plan: &Plan, end: &Location, table: &[MountEntry]) -> Vec<View> {
     };
     // A mount that cannot tell what it shows is dead, and the copy fails there.
     let view = |way, mount: &MountEntry, path: &Path| {
-        let volume = mount.origin()?.1.canonicalize().ok()?;
+        // No copy changes the past.
+        let volume = mount.origin().filter(|_| !mount.is_snapshot())?.1.canonicalize().ok()?;
         Some(View { way, volume, names: names_of(mounts::volume_path(mount, path).ok()?.as_bytes()) })
     };
     let own = mounts::holding_resolved(&top).ok().flatten().and_then(|mount| view(Vec::new(), &mount, &top));
