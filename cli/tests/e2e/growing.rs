@@ -64,9 +64,18 @@ fn file_grows_while_its_last_page_is_on_the_way() {
 
 #[test]
 fn followers_on_the_writing_mount_and_on_another_get_only_what_was_written() {
+    follow_appends(false);
+}
+
+#[test]
+fn followers_get_only_what_was_written_while_their_mount_has_unflushed_data_of_the_file() {
+    follow_appends(true);
+}
+
+fn follow_appends(overwrites: bool) {
     let cluster = Cluster::up(Options::wan("geo3-fast").regions(&["us", "eu"]));
     let (written, until) = (cluster.path("us", "eu/log"), Instant::now() + Duration::from_secs(pick(3, 40)));
-    create(&written, b"").unwrap();
+    create(&written, &[BYTE]).unwrap();
     cluster.sync("us", "eu");
     let is_over = AtomicBool::new(false);
     scope(|threads| {
@@ -85,7 +94,10 @@ fn followers_on_the_writing_mount_and_on_another_get_only_what_was_written() {
             });
         }
         let (_stop, mut random) = (StopAtEnd(&is_over), Random::new(1));
+        let open = || File::options().read(true).write(true).open(cluster.path("eu", "eu/log")).unwrap();
+        let overwritten = overwrites.then(open);
         while Instant::now() < until {
+            overwritten.iter().for_each(|file| file.write_all_at(&[BYTE], 0).unwrap());
             append(&written, [7, 7, 300, 40_000][random.below(4) as usize]);
         }
     });

@@ -20,6 +20,7 @@ use crate::convert::{file_attr, name as to_name};
 use crate::credentials::may_keep_set_group_id;
 use crate::name_leases::DirectoryRequest;
 use crate::opening::Caller;
+use crate::pages::extending;
 use crate::{CLOCK_ATTRIBUTE, FuseFilesystem, SYNC_ATTRIBUTE, errno};
 
 /// The volume has no capacity of its own, but programs expect one: 1 PiB, 2^32 inodes. Each figure must fit into
@@ -94,7 +95,10 @@ impl FuseFilesystem {
             let node = fs.writes().settled_node(ino).await?;
             let attr = match set == SetAttr::default() {
                 true => fs.attrs().stat(node).await?,
-                false => fs.attrs().set_attr(node, set).await?,
+                false => {
+                    let (file, end) = (fs.table().file(ino), set.size.unwrap_or(0));
+                    extending(file.as_deref(), end, fs.attrs().set_attr(node, set)).await?
+                }
             };
             // During a truncation the kernel writes no page back, so an invalidation could wait for ever.
             if keeps_size {

@@ -17,6 +17,8 @@
 //!
 //! * Each size is first announced to the file's kernel view. A read that is under way then goes on to that size.
 //! * A page that has its padding already is invalidated first, however long that takes.
+//! * The kernel then ignores the reply, so the last byte is stored. If the file may be mapped, nobody learns the size
+//!   before that: a program could otherwise write the byte first.
 //! * Lookups and listings do not wait. They make the kernel ignore their attributes.
 
 use std::collections::BTreeMap;
@@ -25,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fs_client::fs::file::OpenFile;
-use fs_client::fs::{Fs, Padding};
+use fs_client::fs::{Fs, Padding, Raise};
 use fuser::{INodeNo, Notifier};
 use metadata::wire::types::{Attr, FileKind, InodeId};
 use parking_lot::Mutex;
@@ -84,6 +86,30 @@ impl Drop for Outdated {
             self.pages.ended.notify_waiters();
         }
     }
+}
+
+/// Ends a [`Raise`], also after an interrupt.
+struct Raising<'a> {
+    pages: &'a Pages,
+    file: &'a OpenFile,
+    size: u64,
+}
+
+impl Drop for Raising<'_> {
+    fn drop(&mut self) {
+        self.file.kernel_view.end_raise(self.size);
+        self.pages.ended.notify_waiters();
+    }
+}
+
+/// Runs a call of this mount that may extend a file up to `end`.
+pub async fn extending<T>(file: Option<&OpenFile>, end: u64, call: impl Future<Output = T>) -> T {
+    let note = || file.inspect(|file| file.kernel_view.note_reach(end));
+    note();
+    let result = call.await;
+    // A read may have found the file shorter meanwhile.
+    note();
+    result
 }
 
 impl Pages {
@@ -161,9 +187,8 @@ impl Pages {
     fn announce(&self, file: &OpenFile, size: u64) -> Padding {
         match file.kernel_view.announce(size) {
             Padding::Cached if self.pending.lock().contains_key(&file.ino) => Padding::Dropping,
-            // An invalidation makes the kernel ignore the reply, and no store could make up for that. With an old size
-            // a writer would overwrite what others have appended.
-            Padding::Cached if file.kernel_view.may_be_mapped() => Padding::Absent,
+            // This mount has extended the file itself, so the zeros are its content.
+            Padding::Cached if file.kernel_view.may_be_mapped() && !file.kernel_view.is_news(size) => Padding::Absent,
             padding => padding,
         }
     }
@@ -184,18 +209,33 @@ impl Pages {
     /// Returns when a reply may have this size.
     pub async fn prepare_size(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId, size: u64) {
         let Some(file) = fs.table().file(ino) else { return };
-        // After an invalidation the kernel ignores the reply.
-        if self.remove_padding(&file, size).await && !file.kernel_view.may_be_mapped() {
-            let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file, size)).await;
+        if file.kernel_view.may_be_mapped() && self.begin_raise(&file, size).await {
+            let _raising = Raising { pages: self, file: &file, size };
+            self.remove_padding(&file, || file.kernel_view.padding_below(size)).await;
+            let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true)).await;
+        } else if self.remove_padding(&file, || self.announce(&file, size)).await && !file.kernel_view.may_be_mapped() {
+            let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file, size, false)).await;
         }
     }
 
-    /// True if there was any padding below `size`.
-    async fn remove_padding(self: &Arc<Self>, file: &Arc<OpenFile>, size: u64) -> bool {
+    async fn begin_raise(&self, file: &OpenFile, size: u64) -> bool {
+        let mut has_waited = false;
+        loop {
+            let ended = self.ended.notified();
+            match file.kernel_view.begin_raise(size, has_waited) {
+                Raise::Busy => ended.await,
+                raise => return raise == Raise::Begun,
+            }
+            has_waited = true;
+        }
+    }
+
+    /// True if there was any padding.
+    async fn remove_padding(self: &Arc<Self>, file: &Arc<OpenFile>, padding: impl Fn() -> Padding) -> bool {
         let mut was_padded = false;
         loop {
             let ended = self.ended.notified();
-            match self.announce(file, size) {
+            match padding() {
                 Padding::Absent => return was_padded,
                 Padding::Dropping => ended.await,
                 Padding::Cached => self.outdated(file, u64::MAX).invalidate().await,
@@ -205,7 +245,7 @@ impl Pages {
     }
 
     /// Stores a file's last byte. Call [`Pages::remove_padding`] first.
-    async fn extend(self: &Arc<Self>, fs: &Arc<Fs>, file: Arc<OpenFile>, size: u64) {
+    async fn extend(self: &Arc<Self>, fs: &Arc<Fs>, file: Arc<OpenFile>, size: u64, is_raising: bool) {
         let (pages, last) = (self.clone(), size - 1);
         let byte = match fs.reads().read(fs.node(file.ino), last, 1).await {
             Ok(byte) if byte.len() == 1 => byte,
@@ -214,7 +254,7 @@ impl Pages {
         };
         let store = move || {
             let Some(notifier) = pages.notifier.get() else { return };
-            file.kernel_view.store(|| {
+            let write = || {
                 // The rest of that byte's page is not valid.
                 file.kernel_view.note_padding(size);
                 let outdated = pages.outdated(&file, last);
@@ -222,7 +262,12 @@ impl Pages {
                     tracing::debug!(ino = %file.ino, %error, "sending a file's new size to the kernel failed");
                 }
                 outdated.invalidate_now();
-            });
+            };
+            if !is_raising {
+                file.kernel_view.store(write);
+            } else if file.kernel_view.is_news(size) {
+                write();
+            }
         };
         let _ = self.runtime.spawn_blocking(store).await;
     }
@@ -235,8 +280,8 @@ impl Pages {
         }
         let (pages, fs, size) = (self.clone(), fs.clone(), attr.size);
         self.runtime.spawn(async move {
-            pages.remove_padding(&file, size).await;
-            pages.extend(&fs, file, size).await;
+            pages.remove_padding(&file, || pages.announce(&file, size)).await;
+            pages.extend(&fs, file, size, false).await;
         });
     }
 

@@ -13,7 +13,7 @@ use metadata::wire::types::InodeId;
 use crate::answers::reply_empty;
 use crate::interrupts::{InterruptWatch, signalled};
 use crate::opening::{Caller, OpenHandle};
-use crate::pages::{Outdated, Pages};
+use crate::pages::{Outdated, Pages, extending};
 use crate::signals::{interrupted, killed};
 use crate::{FuseFilesystem, errno};
 
@@ -115,6 +115,7 @@ impl FuseFilesystem {
     ) {
         // Requests are never longer than their buffer.
         let count = data.len() as u32;
+        writing.file.kernel_view.note_reach(writing.offset.saturating_add(count.into()));
         let written = match writing.take_now(data) {
             Ok(written) => written,
             Err(error) => return refuse_write(mapped, error, reply),
@@ -145,7 +146,10 @@ impl FuseFilesystem {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        let work = async move { fs.writes().allocate(&file, offset, length, mode, kill).await };
+        let work = async move {
+            let end = if mode & libc::FALLOC_FL_KEEP_SIZE == 0 { offset.saturating_add(length) } else { 0 };
+            extending(Some(&file), end, fs.writes().allocate(&file, offset, length, mode, kill)).await
+        };
         self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
     }
 
@@ -157,7 +161,8 @@ impl FuseFilesystem {
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
             let source = fs.writes().settled_node(InodeId(from.ino.0)).await?;
-            fs.writes().copy_range((source, from.offset), (&target, to.offset), len, kill).await
+            let copying = fs.writes().copy_range((source, from.offset), (&target, to.offset), len, kill);
+            extending(Some(&target), to.offset.saturating_add(len), copying).await
         };
         self.answer_anyway(req, work, move |copied| match copied {
             Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
@@ -190,6 +195,7 @@ impl WriteRequest {
             view.note_cached_write(self.offset..end);
             return None;
         }
+        view.note_reach(end);
         (view.announce(end) != Padding::Absent || view.is_being_read()).then(|| pages.outdated(&self.file, self.offset))
     }
 

@@ -44,6 +44,21 @@ struct Ends {
     /// The greatest size that was announced.
     highest: u64,
     announcements: u64,
+    /// An upper bound of the size that the kernel and programs know. No mapping writes beyond it.
+    known: u64,
+    /// No greater size may be given out; see [`KernelView::begin_raise`].
+    is_raising: bool,
+}
+
+/// What to do before the kernel learns a new size of a file that may be mapped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Raise {
+    /// Nothing.
+    Needless,
+    /// Wait for another raise, and ask again.
+    Busy,
+    /// Remove the padding, store the last byte, and call [`KernelView::end_raise`].
+    Begun,
 }
 
 /// Whether the kernel has padding below a size.
@@ -78,6 +93,27 @@ impl Default for KernelView {
 impl Ends {
     fn pad(&mut self, end: u64) {
         self.padded = Some(self.padded.map_or(end, |known| known.min(end)));
+    }
+
+    fn announce(&mut self, size: u64) -> Padding {
+        (self.highest, self.announcements) = (self.highest.max(size), self.announcements + 1);
+        self.padding_below(size)
+    }
+
+    fn padding_below(&self, size: u64) -> Padding {
+        if self.padded.is_some_and(|end| end < size) {
+            Padding::Cached
+        } else if self.dropping.iter().any(|end| *end < size) {
+            Padding::Dropping
+        } else {
+            Padding::Absent
+        }
+    }
+
+    fn reach(&mut self, size: u64) {
+        if size > self.known {
+            (self.known, self.announcements) = (size, self.announcements + 1);
+        }
     }
 }
 
@@ -131,14 +167,52 @@ impl KernelView {
     /// Call it before the kernel may learn a size, once reads return that much.
     pub fn announce(&self, size: u64) -> Padding {
         let mut ends = self.ends.lock();
-        (ends.highest, ends.announcements) = (ends.highest.max(size), ends.announcements + 1);
-        if ends.padded.is_some_and(|end| end < size) {
-            Padding::Cached
-        } else if ends.dropping.iter().any(|end| *end < size) {
-            Padding::Dropping
-        } else {
-            Padding::Absent
+        let padding = ends.announce(size);
+        if ends.is_raising && size > ends.known {
+            return Padding::Dropping;
         }
+        if padding == Padding::Absent {
+            ends.reach(size);
+        }
+        padding
+    }
+
+    /// As [`KernelView::announce`], for the caller of [`KernelView::begin_raise`].
+    pub fn padding_below(&self, size: u64) -> Padding {
+        self.ends.lock().padding_below(size)
+    }
+
+    /// Records that a call of this mount extends the file up to `end`, if it is shorter.
+    pub fn note_reach(&self, end: u64) {
+        self.ends.lock().reach(end);
+    }
+
+    /// True if neither the kernel nor a program can know this size. No mapping has then written the last byte.
+    pub fn is_news(&self, size: u64) -> bool {
+        size > self.ends.lock().known
+    }
+
+    /// Announces a size, and keeps it from everybody else if there is padding to remove, or if the caller `has_waited`:
+    /// the kernel will ignore its reply.
+    pub fn begin_raise(&self, size: u64, has_waited: bool) -> Raise {
+        let mut ends = self.ends.lock();
+        let is_padded = ends.announce(size) != Padding::Absent;
+        if size > ends.known && ends.is_raising {
+            Raise::Busy
+        } else if size > ends.known && (is_padded || has_waited) {
+            ends.is_raising = true;
+            Raise::Begun
+        } else {
+            ends.reach(size);
+            Raise::Needless
+        }
+    }
+
+    /// See [`Raise::Begun`].
+    pub fn end_raise(&self, size: u64) {
+        let mut ends = self.ends.lock();
+        ends.is_raising = false;
+        ends.reach(size);
     }
 
     /// For [`KernelView::admit_short_read`]. Take it before the data are fetched.
@@ -150,7 +224,12 @@ impl KernelView {
     /// read began: it must then go on.
     pub fn admit_short_read(&self, end: u64, announcements: u64) -> bool {
         let mut ends = self.ends.lock();
-        let is_admitted = end >= ends.highest || ends.announcements == announcements;
+        let is_current = ends.announcements == announcements;
+        let is_admitted = end >= ends.highest || is_current;
+        if is_current {
+            // The file may have been truncated.
+            ends.known = ends.known.min(end);
+        }
         if is_admitted {
             ends.pad(end);
         }
@@ -165,6 +244,7 @@ impl KernelView {
     /// Records a write through the kernel's pages, which replaces their padding.
     pub fn note_cached_write(&self, written: std::ops::Range<u64>) {
         let mut ends = self.ends.lock();
+        ends.reach(written.end);
         ends.padded = ends.padded.map(|end| if written.contains(&end) { written.end } else { end });
     }
 
@@ -261,6 +341,7 @@ impl KernelView {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -277,6 +358,26 @@ mod tests {
         assert_eq!([30, 31].map(|size| view.announce(size)), [Padding::Absent, Padding::Cached]);
         assert!(view.admit_short_read(5, view.announcements()), "the file was truncated");
         assert_eq!(view.begin_drop(), Some(5));
+    }
+
+    #[test]
+    fn only_a_size_that_nobody_knows_is_raised_and_nobody_learns_it_meanwhile() {
+        let view = KernelView::default();
+        view.note_reach(10);
+        assert!(view.admit_short_read(10, view.announcements()));
+        view.note_reach(15);
+        assert_eq!(
+            [15, 20, 30].map(|size| view.begin_raise(size, false)),
+            [Raise::Needless, Raise::Begun, Raise::Busy]
+        );
+        view.end_drop(view.begin_drop().unwrap());
+        assert_eq!((view.padding_below(20), view.announce(20)), (Padding::Absent, Padding::Dropping));
+        assert!(view.is_news(20) && view.announce(15) == Padding::Absent);
+        view.end_raise(20);
+        assert_eq!([20, 30].map(|size| view.begin_raise(size, true)), [Raise::Needless, Raise::Begun]);
+        view.note_cached_write(20..40);
+        assert!(!view.is_news(30), "a mapping may have written that byte by now");
+        assert!(view.admit_short_read(5, view.announcements()) && view.is_news(6), "the file was truncated");
     }
 
     #[test]

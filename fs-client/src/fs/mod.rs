@@ -51,7 +51,7 @@ use names::facts::Facts;
 pub use attrs::Attrs;
 pub use attrs::usage::Usage;
 pub use client_core::compaction::{Scope, is_due};
-pub use kernel_view::Padding;
+pub use kernel_view::{Padding, Raise};
 pub use locks::{LockRequest, Locks};
 pub use metadata::wire::publish::PageRequest;
 pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};

@@ -393,6 +393,7 @@ impl Table {
         if kind == FileKind::File && !files.contains_key(&ino.0) {
             let file = Arc::new(OpenFile::new(ino, self.handover, self.losses.clone()));
             file.kernel_view.note_size(entry.size);
+            file.kernel_view.note_reach(entry.size);
             files.insert(ino.0, file.clone());
             self.open_keys.lock().insert(key_inode(ino), file);
         } else if !files.contains_key(&ino.0) {
