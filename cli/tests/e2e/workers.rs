@@ -117,6 +117,26 @@ fn a_mapping_whose_pages_are_lost_after_it_was_unmapped_fails_the_next_fsync() {
 }
 
 #[test]
+fn an_interrupted_sync_uses_up_no_report() {
+    let cluster = one_region();
+    let (point, node) = (cluster.second_mount("us", &[]), cluster.nodes().into_values().next().unwrap());
+    create(&point.join("us/lost"), b"old").unwrap();
+    let writer = open(&point.join("us/lost"), false);
+    writer.write_all_at(b"new", 0).unwrap();
+    crash(&point);
+    // The new worker must not need the node for anything else.
+    fs::metadata(&point).unwrap();
+    node.signal(Signal::STOP);
+    let mut interrupted = Command::new("timeout");
+    interrupted
+        .args(["1", "python3", "-c", "import os, sys; os.getxattr(sys.argv[1], 'system.globalfs.sync')"])
+        .arg(&point);
+    assert_eq!(run(interrupted, PATIENCE).status.code(), Some(124));
+    node.signal(Signal::CONT);
+    assert_eq!([ask(&point, "sync"), ask(&point, "sync")], [Err(Errno::IO), Ok(Vec::new())]);
+}
+
+#[test]
 fn neither_a_child_nor_a_reload_uses_up_the_error_of_a_full_quota() {
     let cluster = one_region();
     let point = cluster.second_mount("us", &[]);

@@ -107,9 +107,9 @@ impl Journals {
     }
 
     /// Continues the session of a process that has left these losses unreported, and used no id above `last_id`.
-    pub fn resume(&mut self, last_id: u64, inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>) {
+    pub fn resume(&mut self, last_id: u64, inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>, owes_loss: bool) {
         self.last_id = last_id;
-        self.losses = Losses::inherited(inodes, origins);
+        self.losses = Losses::inherited(inodes, origins, owes_loss);
     }
 
     /// An empty journal that ends those of the previous process, whose leases would otherwise have to time out.
@@ -150,6 +150,12 @@ impl Journals {
     #[must_use]
     pub fn lost_inodes(&self) -> BTreeSet<InodeId> {
         self.losses.inodes().clone()
+    }
+
+    /// True if the next commit of the whole mount must fail.
+    #[must_use]
+    pub fn owes_loss(&self) -> bool {
+        self.losses.is_any()
     }
 
     /// Decides on an update.

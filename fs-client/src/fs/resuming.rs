@@ -41,13 +41,26 @@ impl Fs {
                     // The release of a closed handle's locks was under way.
                     if !handles.contains(&handle) {
                         let fs = self.clone();
-                        tokio::spawn(async move { fs.locks().unlock_closed(fs.node(ino), owner, handle).await });
+                        tokio::spawn(async move {
+                            // The next holder must find what was written under the lock.
+                            fs.await_takeover().await;
+                            if let Some(file) = fs.table.file(ino) {
+                                let _noted_as_a_loss = fs.writes().write_back(&file).await;
+                            }
+                            fs.locks().unlock_closed(fs.node(ino), owner, handle).await
+                        });
                     }
                 }
                 _ => {}
             }
         }
         self.resume_writes();
+    }
+
+    async fn await_takeover(&self) {
+        while self.handover().is_taking_over() {
+            tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+        }
     }
 
     /// Buffers the kept writes again, and notes the loss of all others.
@@ -65,6 +78,10 @@ impl Fs {
                 Record::Kept { ino, number, .. } => kept.entry(ino).or_default().push((number, record)),
                 _ => {}
             }
+        }
+        // Their handles are broken, which the next process must not take for a new loss.
+        for &ino in journaled.iter().filter(|ino| self.table.is_open(**ino)) {
+            self.losses().note_journaled(ino);
         }
         for (ino, mut pieces) in kept {
             pieces.sort_by_key(|(number, _)| *number);
@@ -105,9 +122,7 @@ impl Fs {
         tokio::spawn(async move {
             // Until then, a successor would issue the ids of this flush's blobs again.
             let work = file.work.lock().await;
-            while fs.handover().is_taking_over() {
-                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
-            }
+            fs.await_takeover().await;
             drop(work);
             if let Err(error) = fs.writes().write_back(&file).await {
                 let _ = fs.writes().await_room(&file, error).await;

@@ -73,6 +73,8 @@ pub enum Record {
     Kept { ino: InodeId, number: u64, offset: u64, block: u32, len: u16, kill_privileges: bool },
     /// The cluster to which all these numbers belong: its fingerprint, and the number of its restore if that is known.
     Cluster { fingerprint: [u8; 32], restored: Option<u64> },
+    /// Whether a journal has lost changes since the last commit of the whole mount.
+    JournalOwes(bool),
 }
 
 /// Numbers that a mount must never issue twice.

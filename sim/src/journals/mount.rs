@@ -208,7 +208,8 @@ impl World {
         self.checks.crashed(mount, &inodes);
         let own = &mut self.mounts[mount];
         (own.first_id, own.earlier_entries) = (own.first_id + (1 << 32), self.checks.accepted(mount));
-        own.journals.resume(own.first_id, inodes, origins);
+        let owes_loss = !inodes.is_empty();
+        own.journals.resume(own.first_id, inodes, origins, owes_loss);
         own.closing.clear();
         own.threads.iter_mut().for_each(Thread::repeat_call);
         for thread in std::mem::take(&mut own.unanswered).into_values().filter_map(|sent| sent.thread) {

@@ -43,8 +43,8 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub fn inherited(inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>) -> Losses {
-        Losses { is_any: !inodes.is_empty(), inodes, origins, recent: VecDeque::new() }
+    pub fn inherited(inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>, is_any: bool) -> Losses {
+        Losses { is_any, inodes, origins, recent: VecDeque::new() }
     }
 
     pub fn record(
@@ -71,6 +71,10 @@ impl Losses {
 
     pub fn inodes(&self) -> &BTreeSet<InodeId> {
         &self.inodes
+    }
+
+    pub fn is_any(&self) -> bool {
+        self.is_any
     }
 
     pub fn origins(&self) -> &BTreeSet<Origin> {

@@ -245,7 +245,7 @@ impl Names<'_> {
 
     /// Flushes all files, and catches up with everything that any group has acknowledged. Returns the first error.
     pub async fn catch_up(self) -> FsResult<()> {
-        let mut result = self.fs.writes().flush_all().await;
+        let mut result = self.fs.writes().flush_files().await;
         let mut asking = tokio::task::JoinSet::new();
         for group in self.fs.volume.groups() {
             let volume = self.fs.volume.clone();
@@ -259,7 +259,7 @@ impl Names<'_> {
             let asked = asked.map_err(|_| Errno::EIO).and_then(|asked| asked.map_err(|error| log_errno(&error)));
             result = result.and(asked);
         }
-        result
+        self.fs.writes().finish_flush_all(result).await
     }
 
     /// Makes later reads include all that a directory's group has acknowledged, and the group of its new entries.

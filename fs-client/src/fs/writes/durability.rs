@@ -17,21 +17,29 @@ impl<'a> Writes<'a> {
     /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost
     /// data.
     pub fn flush_all(self) -> BoxFuture<'a, FsResult<()>> {
-        Box::pin(async move {
-            let mut result = Ok(());
-            let mut flushing = tokio::task::JoinSet::new();
-            for file in self.fs.table.files() {
-                if file.needs_flush() {
-                    let fs = self.fs.clone();
-                    flushing.spawn(async move { fs.writes().flush_for(&file, ErrorRecipient::mount()).await });
-                }
+        Box::pin(async move { self.finish_flush_all(self.flush_files().await).await })
+    }
+
+    /// The first half of [`Writes::flush_all`]. It uses up no report of a loss, so its caller may be interrupted.
+    pub(in crate::fs) async fn flush_files(self) -> FsResult<()> {
+        let mut result = Ok(());
+        let mut flushing = tokio::task::JoinSet::new();
+        for file in self.fs.table.files() {
+            if file.needs_flush() {
+                let fs = self.fs.clone();
+                flushing.spawn(async move { fs.writes().flush_for(&file, ErrorRecipient::mount()).await });
             }
-            while let Some(flushed) = flushing.join_next().await {
-                result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
-            }
-            result = result.and(self.sync_journals(None).await);
-            self.fs.losses().name_unnoticed().first().map_or(result, |(_, errno)| Err(*errno))
-        })
+        }
+        while let Some(flushed) = flushing.join_next().await {
+            result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
+        }
+        result
+    }
+
+    /// The second half, after which the caller must not wait any more.
+    pub(in crate::fs) async fn finish_flush_all(self, flushed: FsResult<()>) -> FsResult<()> {
+        let result = flushed.and(self.sync_journals(None).await);
+        self.fs.losses().name_unnoticed().first().map_or(result, |(_, errno)| Err(*errno))
     }
 
     /// Fails once after any file has lost data, as syncfs(2) does. A failed `close` is no excuse: shells ignore it.

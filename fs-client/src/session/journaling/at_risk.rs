@@ -16,14 +16,22 @@ pub(super) struct AtRisk(Mutex<RecordList>);
 impl AtRisk {
     pub fn restore(handover: Handover, journals: &mut Journals) -> AtRisk {
         let (mut inodes, mut origins) = (BTreeSet::new(), BTreeSet::new());
+        let mut owes_loss = None;
         for record in handover.inherited() {
             match record {
-                Record::JournaledInode(ino) | Record::LostInode(ino) => _ = inodes.insert(ino),
+                Record::JournaledInode(ino) => {
+                    inodes.insert(ino);
+                    owes_loss = Some(true);
+                }
+                Record::LostInode(ino) => _ = inodes.insert(ino),
+                Record::JournalOwes(owes) => owes_loss = owes_loss.max(Some(owes)),
                 Record::JournaledOrigin(origin) => _ = origins.insert(Origin(origin)),
                 _ => {}
             }
         }
-        journals.resume(handover.first_number(), inodes, origins);
+        // Format 2 does not say.
+        let owes_loss = owes_loss.unwrap_or(!inodes.is_empty());
+        journals.resume(handover.first_number(), inodes, origins, owes_loss);
         let at_risk = AtRisk(Mutex::new(RecordList::new(handover)));
         at_risk.refresh(journals);
         at_risk
@@ -45,8 +53,36 @@ impl AtRisk {
     pub fn refresh(&self, journals: &Journals) {
         let lost = journals.lost_inodes().into_iter().map(Record::LostInode);
         let origins = journals.origins_at_risk().map(|origin| Record::JournaledOrigin(origin.0));
-        self.0
-            .lock()
-            .set(lost.chain(origins).chain(journals.uncommitted_inodes().into_iter().map(Record::JournaledInode)));
+        let uncommitted = journals.uncommitted_inodes().into_iter().map(Record::JournaledInode);
+        self.0.lock().set(lost.chain(origins).chain(uncommitted).chain([Record::JournalOwes(journals.owes_loss())]));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use metadata::wire::types::InodeId;
+    use multicast::ids::SessionId;
+
+    use super::*;
+
+    #[test]
+    fn each_report_of_a_loss_is_made_once_across_reloads() {
+        let ino = Some(InodeId(7));
+        for reports in [[None, ino], [ino, None]] {
+            let mut handover = Handover::create(0, None).unwrap();
+            std::mem::forget(handover.record(Record::JournaledInode(InodeId(7))));
+            for (generation, report) in (1..).zip(reports.repeat(2)) {
+                let memory = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
+                handover = Handover::create(generation, Some(memory)).unwrap();
+                let mut journals = Journals::new(SessionId(1), 0);
+                let at_risk = AtRisk::restore(handover, &mut journals);
+                handover.discard_inherited();
+                assert_eq!(journals.take_loss(report), generation <= 2, "{report:?} in process {generation}");
+                at_risk.refresh(&journals);
+                // As when the process ends.
+                std::mem::forget(at_risk);
+            }
+        }
     }
 }
