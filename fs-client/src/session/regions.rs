@@ -88,7 +88,7 @@ impl Engine {
             let has_replica = self.await_replica(&region, group, clock).await?;
             if has_replica {
                 self.confirmed.note(group, Some(&region), seen);
-            } else if is_home && region != *writer.local {
+            } else if is_home && writer.policy.contains(&region) {
                 let remedy = format!("run `globalfs region follow {region}`");
                 return Err(Error::Config(format!(
                     "a file waits for region {region}, which has no replica of group {group}: {remedy}"
