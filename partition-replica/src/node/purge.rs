@@ -53,9 +53,13 @@ impl NodeContext {
             replica.state.flush(replica.view.header().applied).map_err(|error| error.to_string())?;
         }
         let is_trimmed = || {
-            // Nothing is kept for the backup, which writes a checkpoint if it misses entries.
-            replica.mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
-            self.wal.state(group).trimmed.0.next() >= index
+            let is_trimmed = self.wal.state(group).trimmed.0.next() >= index;
+            if !is_trimmed {
+                // The backup would begin again with a checkpoint if it missed any of the later entries.
+                let backup_entries = replica.view.header().applied.0.saturating_sub(index.0);
+                replica.mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries });
+            }
+            is_trimmed
         };
         self.await_that(is_trimmed, &format!("another member of group {group} needs its log: see `globalfs status`"))
     }

@@ -59,6 +59,7 @@ pub async fn run(operator: &Operator<'_>, before: Option<u32>) -> Result<Report>
         of_group(operator.client, group.id).await?;
         through.push((group.id, LogIndex(operator.primary(group).await?.status.applied_index)));
     }
+    purge.await_backup().await?;
     // One at a time, so that a quorum of each group has its disks to itself.
     for node in &operator.cluster.nodes {
         purge.rewrite_files(node, &through).await?;
@@ -240,6 +241,16 @@ impl Purge<'_> {
             listed.extend(garbage);
         }
         Ok(!listed.is_subset(&in_use))
+    }
+
+    /// The backup must have the entries that the nodes are about to drop.
+    async fn await_backup(&self) -> Result {
+        let (client, mut shown) = (self.operator.client, String::new());
+        let present = client.clock().moment();
+        while maintenance::backup::progress(client).await?.is_some_and(|backup| backup.point < present) {
+            self.wait(&mut shown, "the backup to reach the present".into()).await?;
+        }
+        Ok(())
     }
 
     async fn rewrite_files(&self, node: &Node, through: &[(GroupId, LogIndex)]) -> Result {
