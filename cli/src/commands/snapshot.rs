@@ -97,7 +97,7 @@ The schedule is the whole volume's, whichever path is given. On a terminal the c
         /// A path in a mount, or with --config a path in the volume
         path: PathBuf,
         /// How many hourly, daily and weekly snapshots to keep; a period that is not named stays, and 0 ends it. monthly=N
-        /// keeps the weekly ones of N months
+        /// keeps at least the weekly ones of N months
         #[arg(long, value_name = "PERIOD=N,...", value_parser = snapshots::parse_schedule)]
         keep: Option<ScheduleChange>,
         /// Take no more snapshots
@@ -157,7 +157,7 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                 (json!({ "schema": 1, "name": name }), format!("deleted snapshot {name}\n"))
             }
             Action::Schedule { keep, off, consent, .. } => {
-                if let Some(schedule) = keep.or(off.then_some([Some(0); 3])) {
+                if let Some(schedule) = keep.or(off.then_some(ScheduleChange::OFF)) {
                     snapshots::schedule(client, cluster, schedule, &consent.progress(false)).await?;
                 }
                 let report = admin::history::status(client, cluster).await?;

@@ -156,17 +156,32 @@ pub(super) fn missing(name: &str) -> Failure {
     Failure::new(ErrorKind::InvalidInput, format!("there is no snapshot {name:?}: see `globalfs snapshot list`"))
 }
 
-/// New counts for some periods of the schedule, in the order of [`Period::ALL`].
-pub type ScheduleChange = [Option<u16>; Period::ALL.len()];
+/// A change of the schedule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScheduleChange {
+    /// New counts for some periods, in the order of [`Period::ALL`].
+    named: [Option<u16>; Period::ALL.len()],
+    /// The weeks that cover the months which were named.
+    weeks_min: u16,
+}
+
+impl ScheduleChange {
+    /// Ends all periods.
+    pub const OFF: ScheduleChange = ScheduleChange { named: [Some(0); Period::ALL.len()], weeks_min: 0 };
+
+    fn count(self, period: Period, was: u16) -> u16 {
+        self.named[period as usize].unwrap_or(was).max(if period == Period::Weekly { self.weeks_min } else { 0 })
+    }
+}
 
 /// Reads a schedule such as `hourly=24,daily=30`. Months are kept as the weeks that cover them.
 pub fn parse_schedule(text: &str) -> std::result::Result<ScheduleChange, String> {
-    let (mut schedule, mut weeks) = (ScheduleChange::default(), None);
+    let mut schedule = ScheduleChange::default();
     for part in text.to_lowercase().split(',') {
         if let Some(("monthly", count)) = part.split_once('=').map(|(name, count)| (name.trim(), count.trim())) {
             let months = count.parse::<u16>().ok().filter(|months| *months <= MONTHS_MAX);
             let months = months.ok_or_else(|| format!("{part:?} is not monthly=N with N up to {MONTHS_MAX}"))?;
-            weeks = Some((months * 53).div_ceil(12)).filter(|weeks| *weeks > 0);
+            schedule.weeks_min = (months * 53).div_ceil(12);
             continue;
         }
         let parse = |(name, count): (&str, &str)| {
@@ -175,19 +190,18 @@ pub fn parse_schedule(text: &str) -> std::result::Result<ScheduleChange, String>
         };
         let problem = || format!("{part:?} is not hourly=N, daily=N, weekly=N or monthly=N with N up to 1000");
         let (period, count) = part.split_once('=').and_then(parse).ok_or_else(problem)?;
-        schedule[period as usize] = Some(count);
+        schedule.named[period as usize] = Some(count);
     }
-    schedule[Period::Weekly as usize] = weeks.max(schedule[Period::Weekly as usize]);
     Ok(schedule)
 }
 
 /// Changes the periods that are named. Snapshots of a period that ends stay until they are deleted.
-pub async fn schedule(client: &Client, cluster: &Cluster, named: ScheduleChange, progress: &Progress) -> Result {
+pub async fn schedule(client: &Client, cluster: &Cluster, wanted: ScheduleChange, progress: &Progress) -> Result {
     let old = of_group(client, GroupId::GLOBAL).await?.catalog.schedule;
     let (mut new, mut losses) = (old, Vec::new());
     for period in Period::ALL {
         let (name, was) = (period.name(), old[period as usize]);
-        let count = named[period as usize].unwrap_or(was);
+        let count = wanted.count(period, was);
         new[period as usize] = count;
         let news =
             format!("the schedule of the whole volume {} goes from {was} to {count} {name} snapshots", cluster.name);
@@ -195,7 +209,7 @@ pub async fn schedule(client: &Client, cluster: &Cluster, named: ScheduleChange,
             0 if was > 0 => losses.push(format!("{news}: no more are taken")),
             _ if count < was => losses.push(format!("{news}: the older ones are deleted when the next is taken")),
             _ if count > was => progress.notice(news),
-            1.. if named[period as usize].is_none() => {
+            1.. if wanted.named[period as usize].is_none() => {
                 progress.notice(format!("the {was} {name} snapshots stay in the schedule; {name}=0 ends them"));
             }
             _ => {}
@@ -211,15 +225,15 @@ pub async fn schedule(client: &Client, cluster: &Cluster, named: ScheduleChange,
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
     fn months_of_a_schedule_are_the_weeks_that_cover_them() {
-        assert_eq!(parse_schedule("Hourly=24, daily = 30, monthly=12"), Ok([24, 30, 53].map(Some)));
-        assert_eq!(
-            ["monthly=1,weekly=8", "weekly=2,monthly=1"].map(parse_schedule),
-            [8, 5].map(|weeks| Ok([None, None, Some(weeks)]))
-        );
+        let counts = |text, was| Period::ALL.map(|period| parse_schedule(text).unwrap().count(period, was));
+        assert_eq!(counts("Hourly=24, daily = 30, monthly=12", 0), [24, 30, 53]);
+        assert_eq!(["monthly=1,weekly=8", "weekly=2,monthly=1"].map(|text| counts(text, 9)), [[9, 9, 8], [9, 9, 5]]);
+        assert_eq!(counts("monthly=3", 52), [52; 3], "months take no weekly snapshots away");
         assert!(["monthly=217", "monthly", "yearly=1"].iter().all(|text| parse_schedule(text).is_err()));
     }
 }
