@@ -19,11 +19,15 @@ const NAMED_BYTES_MAX: u64 = 64 << 20;
 const DELETED_AT_ONCE: usize = 256;
 
 impl BlobStore {
-    /// Whether any bucket that answers has an object below a folder.
-    pub async fn has_named(&self, folder: &str) -> bool {
+    /// Whether any bucket has an object below a folder. Fails if only one that does not answer may have it.
+    pub async fn has_named(&self, folder: &str) -> Result<bool> {
         let backends = self.shared.backends.all();
         let ask = backends.iter().map(|one| self.shared.ask_once(one, "list", 0, one.bucket.has_below(folder)));
-        join_all(ask).await.into_iter().any(|found| found.unwrap_or(false))
+        let answers = join_all(ask).await;
+        if answers.iter().any(|found| matches!(found, Ok(true))) {
+            return Ok(true);
+        }
+        answers.into_iter().find(Result::is_err).unwrap_or(Ok(false))
     }
 }
 

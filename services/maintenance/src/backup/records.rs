@@ -64,7 +64,21 @@ pub(super) async fn run(client: Client, present: watch::Receiver<Cluster>) {
         // A replaced bucket that was deleted fails for ever.
         pause = match failed {
             Ok(failed) if failed.is_empty() => INTERVAL,
-            _ => INTERVAL.min(pause * 2),
+            Ok(failed) => {
+                for (bucket, why) in failed {
+                    let (bucket, why) = (bucket.url, why.message());
+                    tracing::warn!(
+                        bucket,
+                        why,
+                        "cannot write the backup's record; a restore may need a newer cluster.toml"
+                    );
+                }
+                INTERVAL.min(pause * 2)
+            }
+            Err(failure) => {
+                tracing::warn!(why = failure.message(), "cannot write the backup's records into the buckets");
+                INTERVAL.min(pause * 2)
+            }
         };
         let change = async {
             while buckets() == before {

@@ -44,15 +44,18 @@ impl BackupGuard {
         if cluster.backup_key.is_some() || (!are_strays && is_valid(&self.none_is_foreign)) {
             return None;
         }
-        let is_found = store.has_named(&backup::names::folder_of(GroupId::GLOBAL)).await;
-        *self.none_is_foreign.lock() = (!is_found).then(Instant::now);
-        is_found.then(|| {
-            format!(
+        let found = store.has_named(&backup::names::folder_of(GroupId::GLOBAL)).await;
+        *self.none_is_foreign.lock() = matches!(found, Ok(false)).then(Instant::now);
+        match found {
+            Ok(true) => Some(format!(
                 "the buckets hold a backup that this cluster has not written, so no {} is deleted: restore it with \
                  `globalfs backup restore`, or delete it with `globalfs backup off --yes`",
                 if are_strays { "stray" } else { "blob" }
-            )
-        })
+            )),
+            // This cluster has freed its garbage itself, but knows nothing about strays.
+            Err(error) if are_strays => Some(format!("no stray is deleted until every bucket can be listed: {error}")),
+            _ => None,
+        }
     }
 
     /// The reason to delete no stray, unless the backup of every group passes the present moment.
