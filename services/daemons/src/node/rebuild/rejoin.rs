@@ -92,8 +92,9 @@ fn newest_members(group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option
 pub struct Rejoin {
     data: PathBuf,
     discovered: mpsc::Receiver<Discovery>,
-    /// A group of which this node is a member, and that it has not learned from the topology yet.
-    unknown: Option<GroupId>,
+    /// Groups of which this node is a member, and that it has not learned from the topology yet.
+    unknown: Vec<GroupId>,
+    has_all_answers: bool,
     has_failed: bool,
 }
 
@@ -122,27 +123,26 @@ impl Rejoin {
             }
         };
         std::thread::Builder::new().name("newcomer".into()).spawn(ask)?;
-        Ok(Rejoin { data: data.into(), discovered, unknown: None, has_failed: false })
+        Ok(Rejoin { data: data.into(), discovered, unknown: Vec::new(), has_all_answers: false, has_failed: false })
     }
 
     /// Starts and removes replicas according to new answers. Returns true once nothing is left to do.
     pub fn settle(&mut self, name: &str, node: &partition_replica::Node, progress: &Progress) -> Result<bool> {
-        while let Some(discovered) = self.next() {
+        let again = std::mem::take(&mut self.unknown).into_iter();
+        for discovered in again.map(|id| Discovery::Group(id, MemberState::Member)).chain(self.discovered.try_iter()) {
             let is_member = matches!(discovered, Discovery::Group(_, MemberState::Member));
             let (group, done) = match discovered {
                 Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
                 // Spares a replica that an operator has requested in the meantime.
                 Discovery::Group(group, MemberState::Outside(members)) => (group, node.unhost_unwanted(group, members)),
-                // A replica that failed stays missing, as if its node were down; the next start tries again.
-                Discovery::Done if self.has_failed => return Ok(true),
-                Discovery::Done => return folder::finish(&self.data).map(|()| true),
+                Discovery::Done => {
+                    self.has_all_answers = true;
+                    continue;
+                }
             };
             match done {
                 Ok(()) => {}
-                Err(Refusal::UnknownGroup) if is_member => {
-                    self.unknown = Some(group);
-                    break;
-                }
+                Err(Refusal::UnknownGroup) if is_member => self.unknown.push(group),
                 // It cannot have a replica of that.
                 Err(Refusal::UnknownGroup) => {}
                 Err(why) => {
@@ -151,12 +151,12 @@ impl Rejoin {
                 }
             }
         }
-        Ok(false)
-    }
-
-    fn next(&mut self) -> Option<Discovery> {
-        let again = self.unknown.take().map(|group| Discovery::Group(group, MemberState::Member));
-        again.or_else(|| self.discovered.try_recv().ok())
+        let is_settled = self.has_all_answers && self.unknown.is_empty();
+        // A replica that failed stays missing, as if its node were down; the next start tries again.
+        if is_settled && !self.has_failed {
+            folder::finish(&self.data)?;
+        }
+        Ok(is_settled)
     }
 }
 
