@@ -77,3 +77,5 @@ pub const ACCESS_LEVEL: Level = Level(5);
 pub const PAST_REFERENCES_LEVEL: Level = Level(6);
 /// A forced group skips the inode numbers that its lost entries may have issued.
 pub const LOST_NUMBERS_LEVEL: Level = Level(6);
+/// The calendar is dropped after history was switched off.
+pub const OLD_CALENDAR_LEVEL: Level = Level(6);

@@ -540,7 +540,10 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
-        self.needs_beats = namespace.corrects_time() || metadata::rows::history::needs_beats(namespace.store())?;
+        namespace.set_level(self.ordering.order().level());
+        self.needs_beats = namespace.corrects_time()
+            || metadata::rows::history::needs_beats(namespace.store())?
+            || namespace.has_old_calendar()?;
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (overlay.into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));

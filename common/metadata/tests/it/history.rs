@@ -326,6 +326,20 @@ proptest! {
 }
 
 #[test]
+fn calendar_goes_after_history_is_switched_off() {
+    let mut cluster = with_history(1, 1000);
+    let beats = |cluster: &Cluster| cluster.stores[&GroupId::GLOBAL].rows().filter(|(key, _)| key[0] == 0x2b).count();
+    (0..20).for_each(|_| beat_after(&mut cluster, 1));
+    change(&mut cluster, CatalogChange::SwitchOff).unwrap();
+    for (level, is_left) in [(Level(5), true), (Level::NEWEST, false)] {
+        cluster.level = level;
+        (0..30).for_each(|_| beat_after(&mut cluster, 1));
+        assert_eq!(beats(&cluster) > 0, is_left, "at level {level}");
+    }
+    cluster.check();
+}
+
+#[test]
 fn listing_of_a_moment_skips_many_later_versions_and_names() {
     let mut cluster = with_history(1, 1_000_000);
     let dir = cluster.mkdir(S, ROOT, "d");

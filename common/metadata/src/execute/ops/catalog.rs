@@ -4,6 +4,7 @@
 use chrono::DateTime;
 use multicast::Moment;
 use multicast::ids::GroupId;
+use multicast::levels::OLD_CALENDAR_LEVEL;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -115,7 +116,7 @@ impl Namespace<'_> {
     pub(crate) fn beat_catalog(&mut self) -> Result<(), Error> {
         let mut catalog = history::catalog(self.store)?;
         if catalog.window_s.is_none() {
-            return Ok(());
+            return self.drop_old_calendar(catalog);
         }
         let mut retention = history::retention(self.store)?;
         let beat = Beat { moment: self.moment, time: self.now };
@@ -136,6 +137,26 @@ impl Namespace<'_> {
             catalog.first_beat = number + 1;
         }
         self.put_catalog(&catalog, retention)
+    }
+
+    /// True while beats have to drop the calendar of a history that was switched off.
+    pub fn has_old_calendar(&self) -> Result<bool, Error> {
+        if self.group != GroupId::GLOBAL || self.level < OLD_CALENDAR_LEVEL {
+            return Ok(false);
+        }
+        let catalog = history::catalog(self.store)?;
+        Ok(catalog.window_s.is_none() && catalog.first_beat < catalog.beats)
+    }
+
+    fn drop_old_calendar(&mut self, mut catalog: Catalog) -> Result<(), Error> {
+        if !self.has_old_calendar()? {
+            return Ok(());
+        }
+        for number in (catalog.first_beat..catalog.beats).take(self.step_rows) {
+            self.remove(&keys::numbered(keys::CALENDAR, number))?;
+            catalog.first_beat = number + 1;
+        }
+        self.put(keys::catalog(), rows::encode(&catalog))
     }
 
     fn expire_snapshots(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
