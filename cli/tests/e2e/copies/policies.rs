@@ -94,6 +94,22 @@ fn a_region_that_is_cut_off_holds_up_nobody_and_one_without_nodes_is_served_by_o
 }
 
 #[test]
+fn a_restored_policy_lacks_the_regions_that_were_removed_since() {
+    let cluster = Cluster::up(Options::default().separate().regions(&["us"]));
+    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", bucket(&cluster, "sa").to_str().unwrap()]);
+    fs::create_dir(cluster.path("us", "us/app")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/app", "--regions", "us,sa"]);
+    cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
+    fs::remove_dir(cluster.path("us", "us/app")).unwrap();
+    cluster.globalfs_within(PATIENCE, &["region", "remove", "sa"]);
+    let restored = cluster.globalfs(&["restore", "/us/app", "--from", "v1"]);
+    assert!(String::from_utf8_lossy(&restored.stderr).contains("lack region sa"), "{restored:?}");
+    cluster.sync_all();
+    write(&cluster, "us/app/file", BLOB);
+    assert_eq!(total(&json(&cluster, "data status").1, "missing"), 0);
+}
+
+#[test]
 fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing() {
     // Until the session of the killed replicator has ended, unlinked files are kept for it.
     let cluster = Cluster::with(

@@ -53,7 +53,9 @@ impl Change {
                 format!("region {both} is given with both --add and --remove"),
             ));
         }
-        Ok(Change::Edit { add: numbers(plan.add)?, remove: numbers(plan.remove)? })
+        // Releases up to level 5 bring a removed region back with a restored policy, and it has no name to give.
+        let removed = cluster.removed_regions.iter().map(|region| region.number);
+        Ok(Change::Edit { add: numbers(plan.add)?, remove: numbers(plan.remove)?.into_iter().chain(removed).collect() })
     }
 
     /// The regions that are to get copies, whether they did before or not.

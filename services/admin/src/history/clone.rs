@@ -156,6 +156,13 @@ impl Job<'_> {
         }
         let (totals, undo_snapshot) = copied?;
         self.pass_rights(old.as_ref(), &totals).await;
+        for region in totals.removed_regions.iter().filter_map(|number| self.cluster.numbered_region(*number)) {
+            self.progress.warn(format!(
+                "the data policies in {} lack region {}, which was removed: check them with `globalfs explain`",
+                plain(self.plan.target),
+                region.name
+            ));
+        }
         Ok(Report { files: totals.files, directories: totals.directories, bytes: totals.bytes, undo_snapshot })
     }
 
@@ -241,7 +248,7 @@ impl Job<'_> {
                 None => Subvolumes::AsInSource,
             };
             let workshop = make_workshop(client, dir, &self.workshop()).await?;
-            let tree = TreeCopy::new(past, self.progress.count("entries"));
+            let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries"));
             tree.copy(source, workshop, subvolumes, replaced.top()).await?;
             Ok((workshop, tree.into_totals()))
         };
@@ -272,7 +279,7 @@ impl Job<'_> {
                     "quotas at or below {target} are raised until this command, or its repetition, ends"
                 ));
             }
-            let (tree, mut copies) = (TreeCopy::new(past, self.progress.count("entries")), Vec::new());
+            let (tree, mut copies) = (TreeCopy::new(past, self.cluster, self.progress.count("entries")), Vec::new());
             for site in sites {
                 copies.push(in_place::build(client, &tree, site, name).await?);
             }

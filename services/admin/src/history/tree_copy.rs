@@ -2,9 +2,10 @@
 //! only there can it share the blobs.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use cluster::config::Cluster;
 use cluster::progress::Counter;
 use fs_client::fs::{CreateOutcome, NewEntry};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, InodePolicy, Result};
@@ -35,6 +36,7 @@ pub(super) static COPY: Bytes = Bytes::from_static(b"copy");
 /// One copy in the making.
 pub(super) struct TreeCopy<'a> {
     client: &'a Client,
+    cluster: &'a Cluster,
     past: Past<'a>,
     counter: Counter,
     totals: RefCell<Totals>,
@@ -54,6 +56,8 @@ pub(super) struct Totals {
     pub bytes: u64,
     /// Each subvolume of the source that has become one, and the new one.
     pub subvolumes: Vec<(Label, Label)>,
+    /// The regions that the source's policies name, and that have been removed since.
+    pub removed_regions: BTreeSet<u16>,
 }
 
 /// An inode that the first to need it makes.
@@ -108,9 +112,9 @@ pub(super) async fn create(client: &Client, parent: NodeRef, name: &Bytes, node:
 }
 
 impl<'a> TreeCopy<'a> {
-    pub(super) fn new(past: Past<'a>, counter: Counter) -> Self {
+    pub(super) fn new(past: Past<'a>, cluster: &'a Cluster, counter: Counter) -> Self {
         let (totals, linked, benches, quotas) = Default::default();
-        TreeCopy { client: past.client, past, counter, totals, linked, benches, quotas }
+        TreeCopy { client: past.client, cluster, past, counter, totals, linked, benches, quotas }
     }
 
     pub(super) fn counter(&self) -> &Counter {
@@ -359,11 +363,18 @@ impl<'a> TreeCopy<'a> {
             let value = self.past.xattr(source, name.clone()).await?;
             self.update(FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }).await?;
         }
-        let policy = spot.policy_with(policy.map_err(|_| Errno::EIO)?);
+        let policy = spot.policy_with(self.without_removed_regions(policy.map_err(|_| Errno::EIO)?));
         if !policy.regions.is_empty() && matches!(node.kind, FileKind::File | FileKind::Directory) {
             self.client.fs().writes().set_inode_policy(node, &policy).await?;
         }
         Ok(())
+    }
+
+    /// Writers would wait for such a region in vain.
+    fn without_removed_regions(&self, mut policy: InodePolicy) -> InodePolicy {
+        let removed = policy.regions.extract_if(.., |region| self.cluster.is_removed(*region));
+        self.totals.borrow_mut().removed_regions.extend(removed);
+        InodePolicy { sync: policy.sync.min(u8::try_from(policy.regions.len()).unwrap_or(u8::MAX)), ..policy }
     }
 
     /// `None` if the update has too many inline bytes.
