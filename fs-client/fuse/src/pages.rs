@@ -17,8 +17,9 @@
 //!
 //! * Each size is first announced to the file's kernel view. A read that is under way then goes on to that size.
 //! * A page that has its padding already is invalidated first, however long that takes.
-//! * The kernel then ignores the reply, so the last byte is stored. If the file may be mapped, nobody learns the size
-//!   before that: a program could otherwise write the byte first.
+//! * A reply that changes the size makes the kernel pad the page again, at a time that the mount cannot know. So the size
+//!   of a file that is being read is *raised* by a store, which also makes the kernel ignore the reply. Nobody learns the
+//!   size before that: a program with a mapping could otherwise write the byte first.
 //! * Lookups and listings do not wait. They make the kernel ignore their attributes.
 
 use std::collections::BTreeMap;
@@ -195,8 +196,10 @@ impl Pages {
 
     /// True if a reply may have these attributes at once. `ino` is the kernel's number.
     pub fn may_tell_size(&self, fs: &Fs, ino: InodeId, shown: &Attr) -> bool {
-        shown.kind != FileKind::File
-            || fs.table().file(ino).is_none_or(|file| self.announce(&file, shown.size) == Padding::Absent)
+        let is_free = |file: Arc<OpenFile>| {
+            !file.kernel_view.needs_raise(shown.size) && self.announce(&file, shown.size) == Padding::Absent
+        };
+        shown.kind != FileKind::File || fs.table().file(ino).is_none_or(is_free)
     }
 
     /// For a reply that cannot wait: unless it may have these attributes, makes the kernel ignore them.
@@ -209,13 +212,18 @@ impl Pages {
     /// Returns when a reply may have this size.
     pub async fn prepare_size(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId, size: u64) {
         let Some(file) = fs.table().file(ino) else { return };
-        if file.kernel_view.may_be_mapped() && self.begin_raise(&file, size).await {
-            let _raising = Raising { pages: self, file: &file, size };
-            self.remove_padding(&file, || file.kernel_view.padding_below(size)).await;
-            let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true)).await;
+        if self.begin_raise(&file, size).await {
+            self.raise(fs, &file, size).await;
         } else if self.remove_padding(&file, || self.announce(&file, size)).await && !file.kernel_view.may_be_mapped() {
             let _ = tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file, size, false)).await;
         }
+    }
+
+    /// Does a raise that has begun. False if the byte has not arrived in time.
+    async fn raise(self: &Arc<Self>, fs: &Arc<Fs>, file: &Arc<OpenFile>, size: u64) -> bool {
+        let _raising = Raising { pages: self, file, size };
+        self.remove_padding(file, || file.kernel_view.padding_below(size)).await;
+        tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true)).await.is_ok()
     }
 
     async fn begin_raise(&self, file: &OpenFile, size: u64) -> bool {
@@ -280,8 +288,10 @@ impl Pages {
         }
         let (pages, fs, size) = (self.clone(), fs.clone(), attr.size);
         self.runtime.spawn(async move {
-            pages.remove_padding(&file, || pages.announce(&file, size)).await;
-            pages.extend(&fs, file, size, false).await;
+            if !(pages.begin_raise(&file, size).await && pages.raise(&fs, &file, size).await) {
+                pages.remove_padding(&file, || pages.announce(&file, size)).await;
+                pages.extend(&fs, file, size, false).await;
+            }
         });
     }
 

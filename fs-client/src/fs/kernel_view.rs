@@ -50,7 +50,7 @@ struct Ends {
     is_raising: bool,
 }
 
-/// What to do before the kernel learns a new size of a file that may be mapped.
+/// What to do before a reply has a new size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Raise {
     /// Nothing.
@@ -192,14 +192,23 @@ impl KernelView {
         size > self.ends.lock().known
     }
 
-    /// Announces a size, and keeps it from everybody else if there is padding to remove, or if the caller `has_waited`:
+    /// True if a reply with this size would make the kernel pad a page that it may have.
+    pub fn needs_raise(&self, size: u64) -> bool {
+        self.was_read() && self.is_news(size)
+    }
+
+    fn was_read(&self) -> bool {
+        self.read_ms.load(Ordering::Relaxed) > 0
+    }
+
+    /// Announces a size, and keeps it from everybody else if the kernel may have pages, or if the caller `has_waited`:
     /// the kernel will ignore its reply.
     pub fn begin_raise(&self, size: u64, has_waited: bool) -> Raise {
         let mut ends = self.ends.lock();
         let is_padded = ends.announce(size) != Padding::Absent;
         if size > ends.known && ends.is_raising {
             Raise::Busy
-        } else if size > ends.known && (is_padded || has_waited) {
+        } else if size > ends.known && (is_padded || has_waited || self.was_read()) {
             ends.is_raising = true;
             Raise::Begun
         } else {
@@ -378,6 +387,15 @@ mod tests {
         view.note_cached_write(20..40);
         assert!(!view.is_news(30), "a mapping may have written that byte by now");
         assert!(view.admit_short_read(5, view.announcements()) && view.is_news(6), "the file was truncated");
+    }
+
+    #[test]
+    fn no_reply_changes_the_size_of_a_file_that_was_read_even_without_padding() {
+        let view = KernelView::default();
+        assert!(!view.needs_raise(10) && view.begin_raise(10, false) == Raise::Needless);
+        view.note_read();
+        assert_eq!([10, 20].map(|size| view.needs_raise(size)), [false, true]);
+        assert_eq!(view.begin_raise(20, false), Raise::Begun);
     }
 
     #[test]
