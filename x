@@ -168,7 +168,7 @@ use_packaged_binary() {
 
 # The Python programs of cli/tests/clients, in an environment of their own.
 setup_clients() {
-  packages python3-venv openssl rclone restic
+  packages python3-venv openssl rclone restic rsync
   local wanted=cli/tests/clients/requirements.txt
   cmp -s $wanted "$tools/clients/requirements.txt" && return 0
   say "installing the S3 clients for Python (once)"
