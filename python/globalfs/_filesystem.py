@@ -1,5 +1,6 @@
 """The file system as fsspec wants it."""
 
+import contextlib
 import errno
 import glob
 import os
@@ -10,10 +11,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 from fsspec import AbstractFileSystem  # type: ignore[import, unused-ignore]
+from fsspec.callbacks import DEFAULT_CALLBACK  # type: ignore[import, unused-ignore]
 from fsspec.utils import stringify_path  # type: ignore[import, unused-ignore]
 
 from ._feed import Feed
 from ._files import READ_BUFFER_BYTES, ReadFile, TextWriteFile, WriteFile
+from ._move import Move
 from ._native import Connection, NewFile, tenant_config
 from ._session import Settings, session_for
 
@@ -185,28 +188,44 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm_file(self, path: str) -> None:
         self._connection.remove(self._in_volume(path))
 
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        for one in reversed(self._expand_names_first(path, recursive, maxdepth)):
+            self.rm_file(one)
+
+    def _expand_names_first(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
+        """As ``expand_path``, but a path that exists is no pattern: removing ``f[1]`` must not remove ``f1``."""
+        paths = [path] if isinstance(path, str | os.PathLike) else path
+        found: set[str] = set()
+        for one in map(self._strip_protocol, paths):
+            if glob.has_magic(one) and self.exists(one):
+                found.update(self.find(one, maxdepth, withdirs=True) if recursive else [one])
+            else:
+                # As in fsspec, it is enough that one of the paths matches.
+                with contextlib.suppress(FileNotFoundError):
+                    found.update(self.expand_path(one, recursive, maxdepth))
+        if not found:
+            raise _error(errno.ENOENT, str(path))
+        return sorted(found)
+
     def _make_parent(self, path: str) -> None:
         if self.auto_mkdir:
             self.makedirs(self._parent(path), exist_ok=True)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """Renames one path atomically, also between regions. Lists, patterns and other subvolumes get a copy."""
-        is_one = not isinstance(path1, list) and (not glob.has_magic(str(path1)) or self.exists(path1))
-        if is_one and maxdepth is None:
-            source, target = self.info(path1)["name"], self._strip_protocol(path2)
-            if source != target and (self.isdir(target) or (str(path2).endswith("/") and not self.isdir(source))):
-                target = posixpath.join(target, posixpath.basename(source))
-            self._make_parent(target)
-            try:
-                return self._connection.rename(self._in_volume(source), self._in_volume(target))
-            except OSError as error:
-                if error.errno != errno.EXDEV:
-                    raise
-        super().mv(path1, path2, recursive, maxdepth, **kwargs)
+        """Renames, also between regions; only into another subvolume does it copy.
+
+        Lists and patterns get the targets that ``copy`` would give them. If that would lose one of the files, it raises
+        ``ValueError`` and changes nothing.
+        """
+        path1, path2 = (path if isinstance(path, list) else stringify_path(path) for path in (path1, path2))
+        Move(self, maxdepth).run(path1, path2, recursive)
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         """Within one group, this copies no data."""
-        if self.isdir(path1):
+        if not (info := self._info_or_empty(path1)):
+            # Also below a file, because a recursive copy skips only this error.
+            raise _error(errno.ENOENT, path1)
+        if info["type"] == "directory":
             return self.makedirs(path2, exist_ok=True)
         source, _ = self._connection.reader(self._in_volume(path1))
         copy = self._new_file(path2, self._info_or_empty(path2))
@@ -259,6 +278,20 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:
             file.write(value)
+
+    def put_file(
+        self, lpath: str, rpath: str, callback: Any = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
+    ) -> None:
+        """With ``mode="create"``, only one of several writers succeeds."""
+        if os.path.isdir(lpath):
+            return self.makedirs(rpath, exist_ok=mode != "create")
+        with open(lpath, "rb") as source:
+            callback.set_size(os.fstat(source.fileno()).st_size)
+            self.makedirs(self._parent(rpath), exist_ok=True)
+            with self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as target:
+                while data := source.read(self.blocksize):
+                    target.write(data)
+                    callback.relative_update(len(data))
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         # A buffer of one byte fetches no more than the range.

@@ -147,6 +147,66 @@ def test_long_listing_is_sorted_and_a_move_is_a_rename(fs, root):
     assert fs.info(f"/us{root}/0")["ino"] == ino and fs.ls(root) == []
 
 
+@pytest.mark.parametrize(
+    ("source", "target", "how", "expected"),
+    [
+        ("*.csv", "", {}, {"a.csv": "a.csv", "b.csv": "b.csv", "d/e": "d/e"}),
+        ("*", "old/", {"recursive": True}, {"old/a.csv": "a.csv", "old/b.csv": "b.csv", "old/d/e": "d/e"}),
+        ("*", "old/", {"recursive": True, "maxdepth": 1}, {"old/a.csv": "a.csv", "old/b.csv": "b.csv", "d/e": "d/e"}),
+        (["a.csv", "b.csv"], ["b.csv", "c.csv"], {}, {"b.csv": "a.csv", "c.csv": "b.csv", "d/e": "d/e"}),
+        (["d"], ["f"], {"recursive": True}, {"a.csv": "a.csv", "b.csv": "b.csv", "f/e": "d/e"}),
+        (["a.csv", "b.csv"], ["b.csv", "a.csv"], {}, "onto each other"),
+        (["a.csv", "b.csv"], ["c", "c"], {}, "different targets"),
+        (["a.csv", "a.csv"], ["c", "f"], {}, "to both"),
+        (["a.csv", "b.csv"], ["c"], {}, "2 sources and 1 targets"),
+    ],
+)
+def test_move_of_several_files_loses_none(fs, root, source, target, how, expected):
+    names = ["a.csv", "b.csv", "d/e"]
+    fs.pipe({f"{root}/{name}": name.encode() for name in names})
+    paths = [f"{root}/{side}" if isinstance(side, str) else [f"{root}/{n}" for n in side] for side in (source, target)]
+    if isinstance(expected, str):
+        with pytest.raises(ValueError, match=expected):
+            fs.mv(*paths, **how)
+        expected = {name: name for name in names}
+    else:
+        fs.mv(*paths, **how)
+    assert fs.cat(fs.find(root)) == {f"{root}/{name}": old.encode() for name, old in expected.items()}
+
+
+def test_move_keeps_modes_and_takes_names_for_names(cluster, fs, root):
+    team, directory = cluster.subvolume("--encrypt", "--key-saved"), cluster.mounted(f"{root}/in/d")
+    directory.mkdir(0o700, parents=True)
+    content = os.urandom(MIB)
+    for name in "f[1]", "f1", "g[1]", "g1":
+        (directory / name).touch(0o600)
+        (directory / name).write_bytes(content)
+    (directory.parent / "beside").touch()
+    fs.await_token(run(BINARY, "clock", "get", cluster.mount).stdout)
+    ino = fs.info(f"{root}/in/d")["ino"]
+    fs.mv(f"{root}/in/*", f"{root}/", recursive=True)
+    assert fs.info(f"{root}/d")["ino"] == ino
+    fs.mv(f"{root}/d/f[1]", team)
+    fs.rm(f"{root}/d/g[1]")
+    fs.mv(f"{root}/d", team)
+    modes = {path.removeprefix(team): info["mode"] for path, info in fs.glob(f"{team}/**/*", detail=True).items()}
+    assert modes == {"/f[1]": 0o600, "/d": 0o700, "/d/f1": 0o600, "/d/g1": 0o600}
+    assert cluster.mounted(f"{team}/d/f1").read_bytes() == content and not fs.exists(f"{root}/d")
+
+
+def test_put_that_creates_loses_against_a_quicker_writer(fs, far, root, tmp_path):
+    class Rival(fsspec.Callback):
+        def relative_update(self, inc=1):
+            far.pipe(f"{root}/f", b"first")
+
+    (tmp_path / "f").write_bytes(b"second")
+    far.await_token(fs.clock_token())
+    with pytest.raises(FileExistsError):
+        fs.put_file(tmp_path / "f", f"{root}/f", callback=Rival(), mode="create")
+    fs.await_token(far.clock_token())
+    assert fs.cat(f"{root}/f") == b"first"
+
+
 def test_pandas_and_pyarrow(cluster, fs, options, root):
     frame = pandas.DataFrame({"n": range(50_000), "part": [n % 2 for n in range(50_000)]})
     frame.to_csv(f"globalfs://{root}/f.csv.gz", index=False, storage_options=options)
