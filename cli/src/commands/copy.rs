@@ -71,8 +71,8 @@ pub struct CopyArgs {
     /// Name of the client certificate to use [default: the region's name]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
-    /// The server, unless it is the cloud's own
-    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", hide_env_values = true, help_heading = BUCKETS)]
+    /// The server, unless it is the cloud's own [default for s3://: $AWS_ENDPOINT_URL]
+    #[arg(long, value_name = "URL", help_heading = BUCKETS)]
     endpoint: Option<String>,
     /// The cloud's name of the region, if the server does not tell it
     #[arg(long, value_name = "NAME", help_heading = BUCKETS)]

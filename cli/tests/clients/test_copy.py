@@ -8,7 +8,9 @@ import socket
 import subprocess
 import threading
 import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pytest
 from machines import BINARY, MIB, eventually, free_port, keys_in, read, run, s3_client
@@ -41,6 +43,53 @@ def foreign(tmp_path, monkeypatch):
         eventually("the S3 server", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
         yield s3_client(f"http://127.0.0.1:{port}", key)
         server.kill()
+
+
+class Google(BaseHTTPRequestHandler):
+    """Lists, stores and deletes. Like Azure, it turns a backslash into a slash."""
+
+    def answer(self, body=""):
+        self.send_response(200)
+        self.send_header("ETag", '"1"')
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body.encode())
+
+    def key(self):
+        return unquote(self.path).split("/", 2)[2].replace("\\", "/")
+
+    def do_PUT(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.keys.add(self.key())
+        self.answer()
+
+    def do_DELETE(self):
+        self.server.keys.remove(self.key())
+        self.answer()
+
+    def do_GET(self):
+        query = dict(parse_qsl(urlsplit(self.path).query))
+        prefix, rows = query.get("prefix", ""), set()
+        for key in [key for key in self.server.keys if key.startswith(prefix)]:
+            name, slash, _ = key.removeprefix(prefix).partition("/")
+            if slash and "delimiter" in query:
+                rows.add(f"<CommonPrefixes><Prefix>{prefix}{name}/</Prefix></CommonPrefixes>")
+            else:
+                time = "<LastModified>2020-01-01T00:00:00Z</LastModified>"
+                rows.add(f"<Contents><Key>{key}</Key><Size>1</Size>{time}</Contents>")
+        self.answer(f"<ListBucketResult>{''.join(sorted(rows))}</ListBucketResult>")
+
+
+@pytest.fixture
+def google(tmp_path):
+    """The keys of its one bucket, and the options that lead there."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), Google) as server:
+        server.keys = set()
+        key = {"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": True}
+        (tmp_path / "key").write_text(json.dumps(key | {"gcs_base_url": f"http://127.0.0.1:{server.server_port}"}))
+        threading.Thread(target=server.serve_forever).start()
+        yield server.keys, ["--credentials-file", tmp_path / "key"]
+        server.shutdown()
 
 
 def plant(root, *paths):
@@ -189,6 +238,78 @@ def test_export_replaces_a_later_object_of_another_version(copy, foreign, tmp_pa
     # As an earlier release has left it.
     foreign.put_object(Bucket="foreign", Key="out/f", Body=b"0", Metadata={"mtime": "1.000000000"})
     assert [copy(tmp_path / name, "s3://foreign/out")["copied"] for name in ("monday", "tuesday")] == [0, 1]
+
+
+def test_endpoint_of_the_environment_is_only_for_s3(copy, foreign, google, tmp_path):
+    keys, options = google
+    copy(plant(tmp_path / "tree", "f"), "gs://foreign", *options)
+    assert keys == {"f"}
+
+
+def test_name_that_a_bucket_changes_is_reported_and_not_deleted(copy, foreign, google, tmp_path):
+    (keys, options), tree = google, plant(tmp_path / "tree", "d/a\\b", "e\\f/g")
+    for _ in range(2):
+        report = copy(tree, "gs://foreign", "--delete", *options, code=6)
+        assert sorted(failure["path"] for failure in report["failures"]) == ["d/a\\b", "e\\f"]
+        assert keys == {"d/a/b", "e/f/g"}
+    assert copy(tree, "s3://foreign", "--delete")["copied"] == 2
+
+
+@pytest.mark.parametrize("forged, wanted", [(0o755, 0o4755), (0o600, 0o644)])
+def test_forged_file_gains_no_privilege_and_no_reader(cluster, copy, target, tmp_path, forged, wanted):
+    for root, text, mode in ((tmp_path, "original", wanted), (cluster.mounted(target), "replaced", forged)):
+        (plant(root, "f") / "f").write_text(text)
+        (root / "f").chmod(mode)
+        os.utime(root / "f", (1, 1))
+    cluster.mounted(target)
+    copy(tmp_path, f"globalfs:{target}")
+    assert (cluster.mounted(target) / "f").read_text() == "original"
+
+
+def test_group_gains_nothing_where_an_acl_is_lost(copy, tmp_path):
+    tree, out = plant(tmp_path / "tree", "f"), tmp_path / "out"
+    run("setfacl", "-m", "u:5:rw,g::r,o::-", tree / "f")
+    out.mkdir()
+    run("mount", "-t", "ramfs", "plain", out)
+    try:
+        copy(tree, out)
+        assert (out / "f").stat().st_mode & 0o777 == 0o640
+    finally:
+        run("umount", out)
+
+
+def test_end_of_encryption_is_warned_of(cluster, command, target):
+    cluster.mounted(target).mkdir()
+    cluster.mounted(target)
+    for name in "secret", "safe":
+        cluster.command("subvolume", "create", f"{target}/{name}", "--encrypt", "--key-saved")
+    plant(cluster.mounted(target), "secret/d/f", "public")
+    cluster.mounted(target)
+    said = run(*command, f"globalfs:{target}", f"globalfs:{target}-plain", "--exclude", "safe").stderr
+    assert said.count("plain text") == 1 and '"secret" is encrypted' in said
+    assert "plain text" not in run(*command, f"globalfs:{target}/secret", f"globalfs:{target}/safe/new").stderr
+
+
+def test_vanished_paths_do_not_prevent_deletions(command, tmp_path):
+    # The names fill the pipe, so the copy cannot reach the last ones before they are removed.
+    tree = plant(tmp_path / "tree", *(f"{number:0250}" for number in range(400)), "y/f", "z")
+    out = plant(tmp_path / "out", "surplus")
+    arguments = [*command, tree, out, "--delete", "--verbose", "--parallel", "1"]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as running:
+        running.stdout.readline()
+        shutil.rmtree(tree / "y")
+        (tree / "z").unlink()
+        report = json.loads(running.stdout.readlines()[-1])
+    assert (running.returncode, report["failed"], report["vanished"]) == (6, 2, 2)
+    assert paths_in(out) == paths_in(tree)
+
+
+def test_file_that_has_become_a_pipe_is_deleted(copy, tmp_path):
+    tree, out = plant(tmp_path / "tree", "f"), plant(tmp_path / "out", "was-file")
+    for path in tree / "was-file", tree / "pipe", out / "pipe":
+        os.mkfifo(path)
+    copy(tree, out, "--delete")
+    assert paths_in(out) == ["f", "pipe"]
 
 
 def test_gateway_is_a_foreign_bucket_too(copy, gateway, s3, bucket, tmp_path):

@@ -5,8 +5,9 @@ use std::io;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use crate::compare::{self, Need};
 use crate::state::{Action, State};
-use crate::tree::{Dir, Entry, Kind, Opened, Writer, descend};
+use crate::tree::{Dir, Entry, Identity, Kind, Opened, Writer, descend};
 
 const PIECE_BYTES: u64 = 4 << 20;
 
@@ -19,100 +20,128 @@ pub struct FileCopy {
     pub path: Bytes,
     /// What has that path now; no directory.
     pub old: Option<Entry>,
+    need: Need,
+}
+
+/// The name in the target to which the other names of a source's file are linked.
+pub struct FirstName {
+    path: Bytes,
+    /// Its file, if that was there before and had several names.
+    kept: Option<Identity>,
 }
 
 /// A path's directory and its last name.
-fn split(path: &Bytes) -> (Bytes, Bytes) {
+pub fn split(path: &Bytes) -> (Bytes, Bytes) {
     let start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
     (path.slice(..start), path.slice(start..))
 }
 
 impl FileCopy {
-    /// Forgets a file in the target that only looks current in its listing.
-    pub async fn without_other_version(mut self) -> FileCopy {
-        if let Some((into, old)) = self.current().filter(|_| self.entry.kind == Kind::File)
-            && !into.is_of_version(old, &self.entry).await
-        {
-            self.old = None;
-        }
-        self
+    /// Compares the two, unless they are directories.
+    pub async fn new(from: Dir, entry: Entry, into: Option<Dir>, path: Bytes, old: Option<Entry>) -> FileCopy {
+        let need = match (&into, &old, entry.kind) {
+            // Boxed, because most files of a first run have nothing to be compared with.
+            (Some(into), Some(old), Kind::File | Kind::Symlink) => {
+                Box::pin(compare::need((&from, &entry), (into, old))).await
+            }
+            _ => Need::Content,
+        };
+        FileCopy { from, entry, into, path, old, need }
     }
 
-    /// Counts the file if its listings show that there is nothing to do.
-    pub fn is_settled(&self, state: &State) -> bool {
-        let kind = self.entry.kind;
-        if kind == Kind::Special || (kind == Kind::Symlink && !state.is_posix) {
-            let what = if kind == Kind::Special { "a device, pipe or socket" } else { "a symbolic link" };
+    /// Counts the file if there is nothing to do.
+    pub fn settle(&mut self, state: &State) -> bool {
+        if state.leaves_out(self.entry.kind) {
+            let what = if self.entry.kind == Kind::Special { "a device, pipe or socket" } else { "a symbolic link" };
             state.progress.warn(format_args!("{:?} is {what}, and is left out", String::from_utf8_lossy(&self.path)));
             state.report.lock().ignored += 1;
             return true;
         }
-        let Some((into, old)) = self.current() else { return false };
-        if let Some(identity) = self.entry.shared {
-            let _ = state.linked.lock().entry(identity).or_default().set(self.path.clone());
+        if self.need == Need::Nothing && self.kept().is_some_and(|copy| !state.claim(copy, self.entry.shared)) {
+            self.need = Need::Content;
         }
-        let is_settled = kind == Kind::File && into.has_attributes(old, &self.entry);
+        let is_linked = |identity| {
+            let first = state.first_name(identity);
+            first.set(self.as_first()).is_ok() || first.get().is_some_and(|first| self.is_linked_to(first))
+        };
+        let is_settled = self.need == Need::Nothing && self.shared(state).is_none_or(is_linked);
         state.report.lock().unchanged += u64::from(is_settled);
         is_settled
     }
 
-    /// The target's file, if it has the source's content.
-    fn current(&self) -> Option<(&Dir, &Entry)> {
-        let is_current = |(into, old): &(&Dir, &Entry)| {
-            (old.kind, old.size) == (self.entry.kind, self.entry.size) && into.is_as_new(old, &self.entry)
-        };
-        self.into.as_ref().zip(self.old.as_ref()).filter(is_current)
+    fn shared(&self, state: &State) -> Option<Identity> {
+        self.entry.shared.filter(|_| state.is_posix)
+    }
+
+    fn kept(&self) -> Option<Identity> {
+        self.old.as_ref().filter(|_| self.need == Need::Nothing)?.shared
+    }
+
+    fn as_first(&self) -> FirstName {
+        FirstName { path: self.path.clone(), kept: self.kept() }
+    }
+
+    fn is_linked_to(&self, first: &FirstName) -> bool {
+        first.kept.is_some() && first.kept == self.old.as_ref().and_then(|old| old.shared)
     }
 
     pub fn bytes_to_copy(&self) -> u64 {
-        if self.entry.kind == Kind::File && self.current().is_none() { self.entry.size } else { 0 }
+        if self.entry.kind == Kind::File && self.need == Need::Content { self.entry.size } else { 0 }
     }
 
     /// True if it has changed anything.
     pub async fn run(&self, state: &State) -> io::Result<bool> {
-        let mut current = self.current();
-        if let (Some((into, old)), Kind::Symlink) = (current, self.entry.kind) {
-            if into.read_link(old).await? == self.from.read_link(&self.entry).await?
-                && into.has_attributes(old, &self.entry)
-            {
-                state.report.lock().unchanged += 1;
-                return Ok(false);
-            }
-            current = None;
+        let met = match self.shared(state) {
+            Some(identity) => self.write_or_link(state, identity).await?,
+            None => self.write(state).await?,
+        };
+        if met == Need::Nothing {
+            state.report.lock().unchanged += 1;
+            return Ok(false);
         }
-        match (&self.into, current) {
-            (None, _) => {}
-            _ if state.options.dry_run => {}
-            (_, Some((into, old))) => {
-                into.set_attributes(old, &self.entry, self.from.xattrs(&self.entry).await?).await?
-            }
-            (Some(into), None) => self.replace(state, into).await?,
-        }
-        state.did(if current.is_some() { Action::Update } else { Action::Copy }, &self.path);
+        state.did(if met == Need::Content { Action::Copy } else { Action::Update }, &self.path);
         let mut report = state.report.lock();
         report.bytes = report.bytes.saturating_add(self.bytes_to_copy());
         Ok(true)
     }
 
-    async fn replace(&self, state: &State, into: &Dir) -> io::Result<()> {
+    /// Returns the need that it has met, as does the next.
+    async fn write(&self, state: &State) -> io::Result<Need> {
+        let Some(into) = self.into.as_ref().filter(|_| !state.options.dry_run) else { return Ok(self.need) };
         let (_, name) = split(&self.path);
-        if self.entry.kind == Kind::Symlink {
-            return into.symlink(&name, self.from.read_link(&self.entry).await?, &self.entry).await;
+        match (self.need, &self.old) {
+            (Need::Nothing, _) => {}
+            (Need::Attributes, Some(old)) => {
+                into.set_attributes(old, &self.entry, self.from.xattrs(&self.entry).await?).await?
+            }
+            _ if self.entry.kind == Kind::Symlink => {
+                into.symlink(&name, self.from.read_link(&self.entry).await?, &self.entry).await?
+            }
+            _ => {
+                self.copy_content(state, into, &name).await?;
+                state.note_written(&self.path);
+            }
         }
-        let (Some(identity), Some(top), true) = (self.entry.shared, &state.top, state.is_posix) else {
-            return self.copy_content(state, into, &name).await;
+        Ok(self.need)
+    }
+
+    async fn write_or_link(&self, state: &State, identity: Identity) -> io::Result<Need> {
+        let first = state.first_name(identity);
+        let first = first.get_or_try_init(|| async { self.write(state).await.map(|_| self.as_first()) }).await?;
+        if first.path == self.path {
+            return Ok(self.need);
+        }
+        if self.is_linked_to(first) {
+            return Ok(Need::Nothing);
+        }
+        let (Some(top), Some(into), false) = (&state.top, &self.into, state.options.dry_run) else {
+            return Ok(Need::Content);
         };
-        let first = state.linked.lock().entry(identity).or_default().clone();
-        let copy = || async { self.copy_content(state, into, &name).await.map(|()| self.path.clone()) };
-        let first = first.get_or_try_init(copy).await?;
-        if *first == self.path {
-            return Ok(());
-        }
-        let (directory, first_name) = split(first);
+        let ((_, name), (directory, first_name)) = (split(&self.path), split(&first.path));
         match into.link(&name, &*descend(top, &directory).await?, &first_name).await {
             // The names are in different subvolumes or local file systems.
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => self.copy_content(state, into, &name).await,
-            linked => linked.map(|()| state.counter.advance(self.entry.size)),
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => self.write(state).await,
+            linked => linked.map(|()| state.counter.advance(self.bytes_to_copy())).map(|()| Need::Content),
         }
     }
 

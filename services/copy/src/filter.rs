@@ -51,3 +51,42 @@ impl Filter {
             && (is_directory || self.include.is_empty() || self.include.iter().any(includes))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A slash at the end of a path marks a directory.
+    fn admitted<'a>(include: &[&str], exclude: &[&str], paths: &'a str) -> Vec<&'a str> {
+        let parse = |texts: &[&str]| texts.iter().map(|text| text.parse().expect("a valid pattern")).collect();
+        let filter = Filter { include: parse(include), exclude: parse(exclude) };
+        paths
+            .split(' ')
+            .filter(|path| filter.admits(path.trim_end_matches('/').as_bytes(), path.ends_with('/')))
+            .collect()
+    }
+
+    #[test]
+    fn a_name_matches_at_any_depth_and_a_path_from_the_top() {
+        assert_eq!(admitted(&[], &["*.tmp"], "a.tmp d/.tmp d/b.tmp/ a.tmpl"), ["a.tmpl"]);
+        for pattern in ["/build", "./build"] {
+            assert_eq!(admitted(&[], &[pattern], "build build/ d/build"), ["d/build"]);
+        }
+        assert_eq!(admitted(&[], &["a/*.o"], "a/x.o a/b/x.o b/a/x.o"), ["a/b/x.o", "b/a/x.o"]);
+        assert_eq!(admitted(&[], &["a/**/*.o"], "a/x.o a/b/x.o b/a/x.o"), ["b/a/x.o"]);
+        assert_eq!(admitted(&[], &["cache/"], "cache cache/ d/cache/"), ["cache"]);
+    }
+
+    #[test]
+    fn includes_choose_files_and_excludes_win() {
+        let paths = "a.jpg a.txt other/ raw x/raw/b.txt x/raw/old.txt old.jpg";
+        assert_eq!(admitted(&["*.jpg", "raw/"], &["old.*"], paths), ["a.jpg", "other/", "x/raw/b.txt"]);
+    }
+
+    #[test]
+    fn odd_names_are_matched_and_bad_patterns_refused() {
+        let filter = Filter { include: Vec::new(), exclude: vec!["*.tmp".parse().expect("a valid pattern")] };
+        assert!(!filter.admits(b"\xff\n.tmp", false));
+        assert!("[a".parse::<Pattern>().expect_err("an open bracket").contains("write a pattern"));
+    }
+}

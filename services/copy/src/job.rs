@@ -1,5 +1,6 @@
 //! Compares directories, and starts the work on their entries.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -10,13 +11,14 @@ use futures::{StreamExt, stream};
 use metadata::wire::types::NAME_BYTES_MAX;
 use tokio::task::JoinSet;
 
+use crate::compare::{self, Need};
 use crate::file::FileCopy;
 use crate::state::{Action, State};
 use crate::tree::{Dir, Entry, Kind, TEMPORARY_PREFIX, descend};
 
 const DIRECTORIES_AT_ONCE: usize = 256;
 const REMOVALS_AT_ONCE: usize = 256;
-const VERSIONS_AT_ONCE: usize = 64;
+const COMPARISONS_AT_ONCE: usize = 64;
 /// A listing with fewer entries does not count against [`State::listings`].
 const SMALL_LISTING: usize = 1024;
 const PATH_BYTES_MAX: usize = 4096;
@@ -52,7 +54,7 @@ pub struct Job {
 struct Surplus {
     path: Bytes,
     entries: Vec<Entry>,
-    /// The source's directory, whose time the copy gets again.
+    /// The source's directory, whose time and mode the copy gets again.
     original: Option<Entry>,
 }
 
@@ -67,6 +69,11 @@ fn join(path: &[u8], name: &Bytes) -> Bytes {
     if path.is_empty() { name.clone() } else { [path, name].join(&b'/').into() }
 }
 
+/// By name. Of an object and a prefix with one name, the prefix comes first and so gets the name.
+fn order(one: &Entry, other: &Entry) -> Ordering {
+    (&one.name, other.is_directory()).cmp(&(&other.name, one.is_directory()))
+}
+
 pub async fn copy_tree(state: &Arc<State>, top: Job) {
     let (mut waiting, mut running, mut surpluses) = (vec![top], JoinSet::new(), Vec::new());
     loop {
@@ -76,7 +83,7 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
             && let Some(job) = waiting.pop()
         {
             let state = state.clone();
-            running.spawn(async move { state.check(&job.path, job.run(&state).await) });
+            running.spawn(async move { job.check(&state, job.run(&state).await).await });
         }
         let Some(ended) = running.join_next().await else { break };
         if let Some((below, surplus)) = state.check(b"", ended.map_err(Into::into)).flatten() {
@@ -84,8 +91,13 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
             surpluses.extend(surplus);
         }
     }
+    check_doubtful_names(state).await;
+    let has_failed = {
+        let report = state.report.lock();
+        report.failed > report.vanished
+    };
     // A file that has failed may be one of these under a new name.
-    if state.report.lock().failed > 0 && !surpluses.is_empty() {
+    if has_failed && !surpluses.is_empty() {
         return state.progress.warn("--delete was not applied, because some paths have failed");
     }
     let admitted = |surplus: &Surplus| {
@@ -101,13 +113,48 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
     stream::iter(surpluses).for_each_concurrent(DIRECTORIES_AT_ONCE, remove).await;
 }
 
+/// Reports the names that a bucket has changed. Under their new names they would count as surplus.
+async fn check_doubtful_names(state: &State) {
+    let Some(top) = &state.top else { return };
+    let doubtful = std::mem::take(&mut *state.doubtful.lock());
+    for (directory, mut names) in doubtful {
+        let listed = async { descend(top, &directory).await?.list().await }.await;
+        let Some(listed) = state.check(&directory, listed) else { continue };
+        for entry in listed {
+            names.remove(&entry.name);
+        }
+        for name in names {
+            let problem = "the bucket does not keep the backslash in this name: rename it, or use --exclude";
+            let error = io::Error::new(io::ErrorKind::InvalidFilename, problem);
+            state.check::<()>(&[directory.clone(), name].concat(), Err(error));
+        }
+    }
+}
+
 impl Job {
+    async fn check<T>(&self, state: &State, result: io::Result<T>) -> Option<T> {
+        match self.source.entry.as_ref().filter(|_| !self.path.is_empty()) {
+            Some(entry) => state.check_entry(&self.path, (&self.source.parent, entry), result).await,
+            None => state.check(&self.path, result),
+        }
+    }
+
+    /// True at the top of each part of the tree that loses its encryption.
+    fn ends_encryption(&self, from: &Dir, into: &Dir) -> bool {
+        let ends = |from: &Dir, into: &Dir| from.is_encrypted() && !into.is_encrypted();
+        let has_ended = self.target.as_ref().is_some_and(|target| ends(&self.source.parent, &target.parent));
+        ends(from, into) && (self.path.is_empty() || !has_ended)
+    }
+
     /// Returns the subdirectories, which exist but have yet to be filled.
     async fn run(&self, state: &Arc<State>) -> io::Result<(Vec<Job>, Option<Surplus>)> {
         let turn = state.listings.acquire().await;
         state.check_running()?;
         let from = self.source.open().await?;
         let into = futures::future::OptionFuture::from(self.target.as_ref().map(Place::open)).await.transpose()?;
+        if into.as_ref().is_some_and(|into| self.ends_encryption(&from, into)) {
+            state.warn_of_plain_text(&self.path);
+        }
         let list_target =
             async { if let (Some(into), false) = (&into, self.is_new) { into.list().await } else { Ok(Vec::new()) } };
         let (entries, old) = tokio::try_join!(from.list(), list_target)?;
@@ -116,26 +163,37 @@ impl Job {
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
         let pair = |entry: Entry| {
-            let (path, mut take) =
-                (join(&self.path, &entry.name), |is_directory| old.remove(&(entry.name.clone(), is_directory)));
+            let path = join(&self.path, &entry.name);
+            // What is left out does not stand for an earlier file or directory of its name.
+            let mut take = |is_directory| {
+                let key = (entry.name.clone(), is_directory);
+                let is_paired = !state.leaves_out(entry.kind) || old.get(&key)?.kind == entry.kind;
+                is_paired.then(|| old.remove(&key)).flatten()
+            };
             let (old, obstacle) =
                 (take(entry.is_directory()), state.is_posix.then(|| take(!entry.is_directory())).flatten());
-            let item = FileCopy { from: from.clone(), entry, into: into.clone(), path, old };
-            async move { (item.without_other_version().await, obstacle) }
+            let item = FileCopy::new(from.clone(), entry, into.clone(), path, old);
+            async move { (item.await, obstacle) }
         };
-        let mut items = stream::iter(self.choose(state, entries)).map(pair).buffered(VERSIONS_AT_ONCE).boxed();
+        let mut items = stream::iter(self.choose(state, entries)).map(pair).buffered(COMPARISONS_AT_ONCE).boxed();
         let (mut below, mut work) = (Vec::new(), Vec::new());
-        while let Some((item, obstacle)) = items.next().await {
+        while let Some((mut item, obstacle)) = items.next().await {
             state.check_running()?;
             match item.entry.is_directory() {
                 true if item.old.is_some() => below.push(Job::below(item, false)),
-                false if item.is_settled(state) => {}
+                false if item.settle(state) => {}
                 _ => work.push((item, obstacle.map(Box::new))),
             }
         }
         drop(items);
         state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
-        let mut has_changed = self.work_on(state, work, &mut below).await?;
+        // Only where `finish` sets the mode again.
+        let gets_mode = !self.path.is_empty() && self.source.entry.as_ref().is_some_and(|entry| entry.owner.is_some());
+        let mut has_changed = false;
+        if let Some(into) = into.as_ref().filter(|_| gets_mode && !work.is_empty() && !state.options.dry_run) {
+            has_changed = into.make_writable().await;
+        }
+        has_changed |= self.work_on(state, work, &mut below).await?;
         let Some(into) = into else { return Ok((below, None)) };
         let (leftovers, entries): (Vec<_>, _) =
             old.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
@@ -143,20 +201,20 @@ impl Job {
             for leftover in &leftovers {
                 has_changed |= into.remove(leftover).await.is_ok();
             }
-            state.check(&self.path, self.finish(state, has_changed).await);
+            self.check(state, self.finish(state, has_changed).await).await;
         }
         let surplus = Surplus { path: self.path.clone(), entries, original: self.source.entry.clone() };
         Ok((below, Some(surplus).filter(|surplus| state.options.delete && !surplus.entries.is_empty())))
     }
 
-    fn below(FileCopy { from, entry, into, path, old }: FileCopy, is_new: bool) -> Job {
+    fn below(FileCopy { from, entry, into, path, old, .. }: FileCopy, is_new: bool) -> Job {
         let target = into.zip(old).map(|(parent, old)| Place { parent, entry: Some(old) });
         Job { path, source: Place { parent: from, entry: Some(entry) }, target, is_new }
     }
 
     /// Applies the filter, and reports the names that the target must not be given.
     fn choose(&self, state: &State, mut entries: Vec<Entry>) -> Vec<Entry> {
-        entries.sort_by(|one, other| (&one.name, other.is_directory()).cmp(&(&other.name, one.is_directory())));
+        entries.sort_by(order);
         let mut previous = Bytes::new();
         entries.retain(|entry @ Entry { name, .. }| {
             let path = join(&self.path, name);
@@ -197,8 +255,9 @@ impl Job {
         for (item, obstacle) in work {
             let (Ok(turn), state) = (state.turn(item.bytes_to_copy()).await, state.clone()) else { break };
             tasks.spawn(async move {
-                let (_turn, path) = (turn, item.path.clone());
-                state.check(&path, bring(&state, item, obstacle).await)
+                let (_turn, path, from, entry) = (turn, item.path.clone(), item.from.clone(), item.entry.clone());
+                let brought = bring(&state, item, obstacle).await;
+                state.check_entry(&path, (&from, &entry), brought).await
             });
             while let Some(ended) = tasks.try_join_next() {
                 note(ended);
@@ -215,8 +274,11 @@ impl Job {
         let (Some(original), Some(Place { parent, entry: Some(copy) })) = (&self.source.entry, &self.target) else {
             return Ok(());
         };
-        let is_equal = !has_changed && parent.is_as_new(copy, original) && parent.has_attributes(copy, original);
-        if !state.is_posix || original.owner.is_none() || (!self.is_new && (is_equal || self.path.is_empty())) {
+        if !state.is_posix || original.owner.is_none() || (!self.is_new && self.path.is_empty()) {
+            return Ok(());
+        }
+        let is_untouched = !self.is_new && !has_changed;
+        if is_untouched && compare::need((&self.source.parent, original), (parent, copy)).await == Need::Nothing {
             return Ok(());
         }
         parent.set_attributes(copy, original, self.source.parent.xattrs(original).await?).await
@@ -246,17 +308,18 @@ impl Surplus {
     async fn remove(self, state: &State) -> io::Result<()> {
         let Some(top) = &state.top else { return Ok(()) };
         state.check_running()?;
-        remove_all(state, &descend(top, &self.path).await?, &self.path, self.entries).await;
         let has_time = state.is_posix && !state.options.dry_run && !self.path.is_empty();
-        let Some(original) = self.original.filter(|original| has_time && original.owner.is_some()) else {
-            return Ok(());
-        };
+        let original = self.original.filter(|original| has_time && original.owner.is_some());
+        let dir = descend(top, &self.path).await?;
+        let has_other_mode = original.is_some() && dir.make_writable().await;
+        remove_all(state, &dir, &self.path, self.entries).await;
+        let Some(original) = original else { return Ok(()) };
         let parent = descend(top, &self.path[..self.path.len() - original.name.len()]).await?;
         let copy = parent.lookup(&original.name).await?.ok_or(io::ErrorKind::NotFound)?;
-        if parent.is_as_new(&copy, &original) {
+        if !has_other_mode && parent.is_as_new(&copy, &original) {
             Ok(())
         } else {
-            parent.set_attributes(&copy, &original, Vec::new()).await
+            parent.set_attributes(&copy, &original, parent.xattrs(&copy).await?).await
         }
     }
 }
@@ -295,7 +358,11 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
             }
             if entry.kind == Kind::Directory {
                 let inner = dir.enter(&entry).await?;
+                let has_other_mode = !state.options.dry_run && inner.make_writable().await;
                 if !remove_all(state, &inner, &path, inner.list().await?).await {
+                    if has_other_mode {
+                        dir.set_attributes(&entry, &entry, dir.xattrs(&entry).await?).await?;
+                    }
                     return Ok(false);
                 }
             }
@@ -309,4 +376,22 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
         };
         state.options.filter.admits(&path, entry.is_directory()) && state.check(&path, removed.await) == Some(true)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_ordered_by_their_bytes_and_a_prefix_precedes_its_object() {
+        let sorted = [("B", Kind::File), ("a", Kind::Directory), ("a", Kind::File), ("a.b", Kind::Directory)];
+        let mut entries = sorted.map(|(name, kind)| {
+            let mut entry = Entry::default();
+            (entry.name, entry.kind) = (name.into(), kind);
+            entry
+        });
+        entries.reverse();
+        entries.sort_by(order);
+        assert_eq!(entries.map(|entry| (entry.name, entry.kind)), sorted.map(|(name, kind)| (Bytes::from(name), kind)));
+    }
 }

@@ -1,9 +1,10 @@
 //! Copies trees between local directories, foreign buckets and the file system.
 //!
 //! `tree` gives all three the same interface. `guard` refuses harmful plans, `job` compares one pair of directories at
-//! a time, and `file` copies what differs. Nothing records progress: files appear whole, so a later run sees what is
-//! left.
+//! a time, `compare` says what a file lacks, and `file` copies that. Nothing records progress: files appear whole, so
+//! a later run sees what is left.
 
+mod compare;
 mod file;
 mod filter;
 mod guard;

@@ -19,7 +19,7 @@ pub struct Plan {
     pub region: Option<String>,
     /// The name of the client certificate; by default the region's.
     pub identity: Option<String>,
-    /// How to reach foreign buckets. Its URL is ignored.
+    /// How to reach foreign buckets. Its URL is ignored. Without an endpoint, `s3://` takes `AWS_ENDPOINT_URL`.
     pub buckets: BucketConfig,
     /// How to copy.
     pub options: Options,

@@ -76,7 +76,10 @@ impl Plan {
             (Root::Volume, Some(client)) => Ok((volume::root(client).await.map_err(client_failure)?, names)),
             (Root::Volume, None) => Err(invalid(format!("{location} needs a cluster: pass --config"))),
             (Root::Bucket(url), _) => {
-                let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), ..self.buckets.clone() });
+                // The variable names an S3 server, which must not get the data and tokens of other clouds.
+                let of_s3 = std::env::var("AWS_ENDPOINT_URL").ok().filter(|_| url.starts_with("s3://"));
+                let endpoint = self.buckets.endpoint.clone().or(of_s3);
+                let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), endpoint, ..self.buckets.clone() });
                 // A key may have no right to list the prefixes further up.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));
                 Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above), last))
@@ -178,8 +181,11 @@ async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])>
 
 async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
     let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
-    let file = FileCopy { from, entry, into: state.top.clone(), path, old }.without_other_version().await;
-    if state.options.filter.admits(&file.entry.name, false) && !file.is_settled(state) {
+    let mut file = FileCopy::new(from, entry, state.top.clone(), path, old).await;
+    if state.options.filter.admits(&file.entry.name, false) && !file.settle(state) {
+        if file.from.is_encrypted() && state.top.as_ref().is_some_and(|top| !top.is_encrypted()) {
+            state.warn_of_plain_text(&file.path);
+        }
         state.expect_bytes(file.bytes_to_copy());
         file.run(state).await?;
     }

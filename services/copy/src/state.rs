@@ -1,6 +1,6 @@
 //! What the tasks of one copy share.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 
+use crate::file::{FirstName, split};
 use crate::filter::Filter;
-use crate::tree::{Dir, Identity};
+use crate::tree::{Dir, Entry, Identity, Kind};
 
 const FAILURES_LISTED_MAX: usize = 1000;
 /// After so many failures without a success between them, a side is probably full or unreachable.
@@ -50,7 +51,7 @@ pub enum Action {
     Copy,
     /// A directory is created.
     Create,
-    /// A file gets another mode or owner.
+    /// A file gets another mode or other extended attributes.
     Update,
     /// A file or a directory is deleted.
     Delete,
@@ -65,7 +66,7 @@ pub struct Report {
     pub bytes: u64,
     /// New directories.
     pub directories: u64,
-    /// Files that only got another mode or owner.
+    /// Files that only got another mode or other extended attributes.
     pub updated: u64,
     /// Files that the target had already.
     pub unchanged: u64,
@@ -75,7 +76,9 @@ pub struct Report {
     pub ignored: u64,
     /// The number of paths that have failed.
     pub failed: u64,
-    /// The first of them.
+    /// Those of them that have left the source since they were listed.
+    pub vanished: u64,
+    /// The first paths that have failed.
     pub failures: Vec<FailedPath>,
     /// A signal has ended the copy early.
     pub interrupted: bool,
@@ -102,8 +105,12 @@ pub(crate) struct State {
     /// Those below the target, from its top.
     pub mount_points: Vec<Bytes>,
     pub listings: Semaphore,
-    /// Where the files with several names were first copied to.
-    pub linked: Mutex<HashMap<Identity, Arc<OnceCell<Bytes>>>>,
+    /// By directory, the names with a backslash that were written to a bucket. Some stores turn it into a slash.
+    pub doubtful: Mutex<BTreeMap<Bytes, BTreeSet<Bytes>>>,
+    /// For the source's files with several names.
+    linked: Mutex<HashMap<Identity, Arc<OnceCell<FirstName>>>>,
+    /// The target's files with several names that stay, each with the identity of its original.
+    claimed: Mutex<HashMap<Identity, Option<Identity>>>,
     /// In KiB.
     memory: Arc<Semaphore>,
     found_bytes: AtomicU64,
@@ -135,7 +142,9 @@ impl State {
             is_posix,
             mount_points,
             listings: Semaphore::new(LISTINGS_MAX),
+            doubtful: Mutex::default(),
             linked: Mutex::default(),
+            claimed: Mutex::default(),
             found_bytes: AtomicU64::new(0),
             failures_in_a_row: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
@@ -147,6 +156,41 @@ impl State {
         let kib =
             (size >> 10).min(FILE_KIB_MAX).max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
         self.memory.clone().acquire_many_owned(kib as u32).await.map_err(|_| io::ErrorKind::Interrupted.into())
+    }
+
+    /// True if the target cannot be given this kind.
+    pub fn leaves_out(&self, kind: Kind) -> bool {
+        kind == Kind::Special || (kind == Kind::Symlink && !self.is_posix)
+    }
+
+    pub fn first_name(&self, original: Identity) -> Arc<OnceCell<FirstName>> {
+        self.linked.lock().entry(original).or_default().clone()
+    }
+
+    /// False if this file of the target already stands for another one of the source.
+    pub fn claim(&self, copy: Identity, original: Option<Identity>) -> bool {
+        match self.claimed.lock().entry(copy) {
+            hash_map::Entry::Occupied(claim) => original.is_some() && *claim.get() == original,
+            hash_map::Entry::Vacant(free) => {
+                free.insert(original);
+                true
+            }
+        }
+    }
+
+    pub fn note_written(&self, path: &Bytes) {
+        let Some(at) = path.iter().position(|byte| *byte == b'\\').filter(|_| !self.is_posix) else { return };
+        let end = path[at..].iter().position(|byte| *byte == b'/').map_or(path.len(), |len| at + len);
+        let (directory, name) = split(&path.slice(..end));
+        self.doubtful.lock().entry(directory).or_default().insert(name);
+    }
+
+    pub fn warn_of_plain_text(&self, path: &[u8]) {
+        self.progress.warn(format_args!(
+            "{:?} is encrypted in the source, but its copy is stored in plain text: to keep it encrypted, copy it into \
+             an encrypted subvolume",
+            shown(path)
+        ));
     }
 
     pub fn stop(&self) {
@@ -176,6 +220,20 @@ impl State {
         }
     }
 
+    /// As [`State::check`], for work on an entry of the source, which may have vanished since it was listed.
+    pub async fn check_entry<T>(&self, path: &[u8], (from, entry): (&Dir, &Entry), result: io::Result<T>) -> Option<T> {
+        let is_gone =
+            |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
+        if result.as_ref().is_err_and(is_gone)
+            && from.lookup(&entry.name).await.map_or_else(|error| is_gone(&error), |found| found.is_none())
+            && self.check_running().is_ok()
+        {
+            self.report.lock().vanished += 1;
+            return self.check(path, Err(io::Error::new(io::ErrorKind::NotFound, "it has vanished from the source")));
+        }
+        self.check(path, result)
+    }
+
     /// Reports a failure, unless it comes from stopping.
     pub fn check<T>(&self, path: &[u8], result: io::Result<T>) -> Option<T> {
         let error = match result {
@@ -188,7 +246,7 @@ impl State {
             error.kind(),
             io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
         );
-        let path = String::from_utf8_lossy(if path.is_empty() { b"." } else { path }).into_owned();
+        let path = shown(path);
         self.progress.warn(format_args!("{path:?}: {error}"));
         let mut report = self.report.lock();
         report.failed += 1;
@@ -201,4 +259,8 @@ impl State {
         }
         None
     }
+}
+
+fn shown(path: &[u8]) -> String {
+    String::from_utf8_lossy(if path.is_empty() { b"." } else { path }).into_owned()
 }

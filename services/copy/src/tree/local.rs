@@ -6,23 +6,23 @@ use std::io::{ErrorKind, Result};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use metadata::wire::acl;
 use metadata::wire::validate::XATTR_VALUE_BYTES_MAX;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
-use rustix::process::geteuid;
+use rustix::process::{getegid, geteuid, getgroups};
 
 use super::{
-    Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, Reader, Writer, Xattrs, dense, is_portable,
-    temporary_name,
+    CAPABILITIES, Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, Reader, SET_ID_BITS, Writer, Xattrs,
+    access_list, dense, portable_names, temporary_name, value_of,
 };
 
 /// A file up to this size is read when it is opened, which saves a change of threads.
 const SMALL_BYTES: u64 = 256 << 10;
-const SET_ID_BITS: u16 = 0o6000;
 
 /// Opened with `O_PATH`, which needs no permission to read it.
 #[derive(Clone)]
@@ -63,12 +63,17 @@ fn times(original: &Entry) -> Timestamps {
     }
 }
 
-/// The owner to set, which only root can.
+/// Root can give a file to any group, and another user to its own.
+fn can_give_to(gid: u32) -> bool {
+    static GROUPS: LazyLock<Vec<Gid>> = LazyLock::new(|| [getgroups().unwrap_or_default(), vec![getegid()]].concat());
+    geteuid().is_root() || GROUPS.iter().any(|own| own.as_raw() == gid)
+}
+
+/// The owner and the group, as far as this user can set them.
 fn ids(owner: Option<Owner>) -> Option<(Option<Uid>, Option<Gid>)> {
+    let Owner { uid, gid, .. } = owner.filter(|owner| can_give_to(owner.gid))?;
     let known = |id| Some(id).filter(|id| *id != u32::MAX);
-    owner
-        .filter(|_| geteuid().is_root())
-        .map(|owner| (known(owner.uid).map(Uid::from_raw), known(owner.gid).map(Gid::from_raw)))
+    Some((known(uid).filter(|_| geteuid().is_root()).map(Uid::from_raw), known(gid).map(Gid::from_raw)))
 }
 
 /// False if the file system or the user's rights do not allow it, which cp(1) accepts too.
@@ -80,32 +85,50 @@ fn where_allowed(result: rustix::io::Result<()>) -> Result<bool> {
 }
 
 fn apply(file: &File, original: &Entry, xattrs: &Xattrs) -> Result<()> {
-    let has_owner = ids(original.owner).map_or(Ok(false), |(uid, gid)| where_allowed(fs::fchown(file, uid, gid)))?;
-    for (name, value) in xattrs {
-        where_allowed(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))?;
-    }
-    if let Some(Owner { mode, .. }) = original.owner {
+    if let Some(Owner { mut mode, .. }) = original.owner {
+        let has_ids = ids(original.owner).map_or(Ok(false), |(uid, gid)| where_allowed(fs::fchown(file, uid, gid)))?;
         // With another owner, these bits would lend the wrong user's rights.
-        let mode = if has_owner || original.is_directory() { mode } else { mode & !SET_ID_BITS };
+        if !(original.is_directory() || (has_ids && geteuid().is_root())) {
+            mode &= !SET_ID_BITS;
+        }
+        // Even a new file has some, if its directory has a default ACL.
+        let surplus: Vec<_> = xattr_names(file)?.into_iter().filter(|name| value_of(xattrs, name).is_none()).collect();
+        // A user needs the permission to write for `user.*`. The access ACL may end it, so the order is reversed.
+        if !(geteuid().is_root() || (surplus.is_empty() && xattrs.is_empty())) {
+            where_allowed(fs::fchmod(file, Mode::from_raw_mode(fs::fstat(file)?.st_mode) | Mode::WUSR))?;
+        }
+        for name in surplus {
+            where_allowed(fs::fremovexattr(file, &name[..]))?;
+        }
+        for (name, value) in xattrs.iter().rev() {
+            if !where_allowed(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))? && name == acl::ACCESS {
+                mode = access_list::mode_without(value, mode);
+            }
+        }
         where_allowed(fs::fchmod(file, Mode::from_raw_mode(mode.into())))?;
     }
     Ok(fs::futimens(file, &times(original))?)
 }
 
+/// Tries a small buffer first.
+fn sized(get: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Bytes> {
+    let attempt = |buffer: &mut [u8]| get(buffer).map(|len| Bytes::copy_from_slice(&buffer[..len]));
+    match attempt(&mut [0; 256]) {
+        Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_VALUE_BYTES_MAX]),
+        value => value,
+    }
+}
+
+fn xattr_names(file: &File) -> Result<Vec<Bytes>> {
+    match sized(|buffer| fs::flistxattr(file, buffer)) {
+        Err(Errno::OPNOTSUPP) => Ok(Vec::new()),
+        list => Ok(portable_names(&list?)),
+    }
+}
+
 fn xattrs_of(file: &File) -> Result<Xattrs> {
-    let sized = |get: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
-        let attempt = |buffer: &mut [u8]| get(buffer).map(|len| Bytes::copy_from_slice(&buffer[..len]));
-        match attempt(&mut [0; 256]) {
-            Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_VALUE_BYTES_MAX]),
-            value => value,
-        }
-    };
-    let names = match sized(&|buffer| fs::flistxattr(file, buffer)) {
-        Err(Errno::OPNOTSUPP) => Bytes::new(),
-        names => names?,
-    };
-    let read = |name| Ok((names.slice_ref(name), sized(&|buffer| fs::fgetxattr(file, name, buffer))?));
-    names.split(|byte| *byte == 0).filter(|name| is_portable(name)).map(read).collect()
+    let read = |name: Bytes| Ok((name.clone(), sized(|buffer| fs::fgetxattr(file, &name[..], buffer))?));
+    xattr_names(file)?.into_iter().map(read).collect()
 }
 
 fn data_of(file: &File, stat: &Stat) -> Result<Vec<Range<u64>>> {
@@ -250,10 +273,29 @@ impl Directory for Local {
         self.with(&entry.name, move |dir, name| Ok(fs::unlinkat(&dir.0, &name[..], flags)?)).await
     }
 
-    fn has_attributes(&self, copy: &Entry, original: &Entry) -> bool {
-        copy.owner.zip(original.owner).is_none_or(|(copy, original)| {
-            copy == original || ((copy.mode ^ original.mode) & !SET_ID_BITS == 0 && !geteuid().is_root())
-        })
+    fn owner_for(&self, present: Owner, original: Owner, kind: Kind) -> Owner {
+        if geteuid().is_root() {
+            return original;
+        }
+        Owner {
+            uid: present.uid,
+            gid: if can_give_to(original.gid) { original.gid } else { present.gid },
+            mode: if kind == Kind::Directory { original.mode } else { original.mode & !SET_ID_BITS },
+        }
+    }
+
+    fn can_set(&self, name: &[u8]) -> bool {
+        geteuid().is_root() || !(name == CAPABILITIES || name.starts_with(b"trusted."))
+    }
+
+    async fn make_writable(&self) -> bool {
+        let change = |dir: &Local, itself: Bytes| {
+            let mode = Mode::from_raw_mode(fs::fstat(&dir.0)?.st_mode);
+            Ok(!mode.contains(Mode::WUSR)
+                && fs::chmodat(&dir.0, &itself[..], mode | Mode::WUSR, AtFlags::empty()).is_ok())
+        };
+        // After a failure here, the change that needed it is reported.
+        !geteuid().is_root() && self.with(&".".into(), change).await.unwrap_or(false)
     }
 
     async fn xattrs(&self, entry: &Entry) -> Result<Xattrs> {

@@ -1,6 +1,7 @@
 //! One interface to the three kinds of trees. It works on open directories and single names, so no path and no link
 //! can lead out of a tree.
 
+mod access_list;
 pub mod bucket;
 pub mod local;
 pub mod volume;
@@ -16,9 +17,12 @@ use fs_client::Attr;
 
 /// Begins the name of a file that is about to be renamed. The next run removes those that a killed one has left.
 pub const TEMPORARY_PREFIX: &str = ".globalfs-copy-";
+pub const CAPABILITIES: &[u8] = b"security.capability";
+pub const SET_ID_BITS: u16 = 0o6000;
 const NS_PER_SECOND: i128 = 1_000_000_000;
 
 pub type Dir = Arc<dyn Directory>;
+/// Sorted by name.
 pub type Xattrs = Vec<(Bytes, Bytes)>;
 /// The numbers of a device and an inode.
 pub type Identity = (u64, u64);
@@ -103,15 +107,31 @@ pub trait Directory: Any + Send + Sync {
         true
     }
 
-    /// False if [`Directory::set_attributes`] would change the owner or the mode.
-    fn has_attributes(&self, _copy: &Entry, _original: &Entry) -> bool {
+    /// What [`Directory::set_attributes`] would make of the `present` owner and mode.
+    fn owner_for(&self, _present: Owner, original: Owner, _kind: Kind) -> Owner {
+        original
+    }
+
+    /// False for an xattr that this user can neither set nor remove.
+    fn can_set(&self, _name: &[u8]) -> bool {
         true
+    }
+
+    /// True if GlobalFS encrypts the files here.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
+    /// Lets this user change the entries of its own read-only directory. True if that has changed the mode.
+    async fn make_writable(&self) -> bool {
+        false
     }
 
     async fn xattrs(&self, _entry: &Entry) -> Result<Xattrs> {
         Ok(Xattrs::new())
     }
 
+    /// Also removes the portable xattrs that are not among these.
     async fn set_attributes(&self, _copy: &Entry, _original: &Entry, _xattrs: Xattrs) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -171,6 +191,10 @@ pub async fn descend(top: &Dir, path: &[u8]) -> Result<Dir> {
     Ok(dir)
 }
 
+pub fn value_of<'a>(xattrs: &'a Xattrs, name: &[u8]) -> Option<&'a Bytes> {
+    xattrs.iter().find(|(found, _)| found == name).map(|(_, value)| value)
+}
+
 fn temporary_name() -> Bytes {
     format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()).into()
 }
@@ -178,6 +202,14 @@ fn temporary_name() -> Bytes {
 /// The data of a file without holes.
 fn dense(size: u64) -> Vec<Range<u64>> {
     Vec::from_iter((size > 0).then_some(0..size))
+}
+
+/// The portable names in the result of listxattr(2), sorted.
+fn portable_names(list: &[u8]) -> Vec<Bytes> {
+    let mut names: Vec<_> =
+        list.split(|byte| *byte == 0).filter(|name| is_portable(name)).map(Bytes::copy_from_slice).collect();
+    names.sort();
+    names
 }
 
 /// False for the xattrs that belong to one file system or machine, such as SELinux labels.

@@ -10,11 +10,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fs_client::fs::{CreateOutcome, Named, Names, NewEntry, PageRequest, SharedRange, Unpublished};
 use fs_client::{Attr, Client, Condition, Errno, FileKind};
+use metadata::wire::acl;
 use metadata::wire::op::{NewNode, RenameMode, SetAttr, SetTime, XattrCondition};
 use metadata::wire::publish::FinalAttributes;
 use rustix::process::{getegid, geteuid};
 
-use super::{Dir, Directory, Entry, Kind, Opened, Owner, Reader, Writer, Xattrs, dense, is_portable, temporary_name};
+use super::{
+    CAPABILITIES, Dir, Directory, Entry, Kind, Opened, Owner, Reader, Writer, Xattrs, access_list, dense,
+    portable_names, temporary_name, value_of,
+};
 
 #[derive(Clone)]
 struct Volume {
@@ -168,7 +172,12 @@ impl Directory for Volume {
         }
     }
 
-    async fn create(&self, name: &Bytes, original: &Entry, xattrs: Xattrs) -> Result<Box<dyn Writer>> {
+    async fn create(&self, name: &Bytes, original: &Entry, mut xattrs: Xattrs) -> Result<Box<dyn Writer>> {
+        // The file would keep what it inherits from a default ACL of the directory.
+        if let Some(owner) = original.owner.filter(|_| self.dir.xattrs > 0 && value_of(&xattrs, acl::ACCESS).is_none())
+        {
+            xattrs.push((Bytes::from_static(acl::ACCESS), access_list::of_mode(owner.mode)));
+        }
         let file = self.client.fs().writes().unpublished(self.dir.node(), new_entry(NewNode::File, original.owner))?;
         let set = SetAttr { size: Some(original.size), ..attributes(original) };
         let attributes = FinalAttributes { set, xattrs, stamped: None };
@@ -179,16 +188,14 @@ impl Directory for Volume {
         Ok(self.names().remove(self.dir.node(), &entry.name, entry.is_directory()).await?)
     }
 
-    fn has_attributes(&self, copy: &Entry, original: &Entry) -> bool {
-        original.owner.is_none() || copy.owner == original.owner
+    fn is_encrypted(&self) -> bool {
+        self.dir.label().is_encrypted()
     }
 
     async fn xattrs(&self, entry: &Entry) -> Result<Xattrs> {
         let (attrs, attr, mut all) = (self.client.fs().attrs(), attr_of(entry)?, Xattrs::new());
         let names = if attr.xattrs > 0 { attrs.xattr_names(attr.node()).await? } else { Vec::new() };
-        let names: Vec<_> =
-            names.split(|byte| *byte == 0).filter(|name| is_portable(name)).map(Bytes::copy_from_slice).collect();
-        for name in names {
+        for name in portable_names(&names) {
             all.push((name.clone(), attrs.xattr(attr.node(), name).await?));
         }
         Ok(all)
@@ -196,8 +203,12 @@ impl Directory for Volume {
 
     async fn set_attributes(&self, copy: &Entry, original: &Entry, xattrs: Xattrs) -> Result<()> {
         let (attrs, node, set) = (self.client.fs().attrs(), attr_of(copy)?.node(), attributes(original));
-        if xattrs.is_empty() {
+        let present = self.xattrs(copy).await?;
+        if present == xattrs && value_of(&xattrs, CAPABILITIES).is_none() {
             return Ok(attrs.set_attr(node, set).await.map(drop)?);
+        }
+        for (name, _) in present.into_iter().filter(|(name, _)| value_of(&xattrs, name).is_none()) {
+            attrs.remove_xattr(node, name).await?;
         }
         // The owner comes first, because its change drops capabilities. The time comes last, and tells that all is done.
         attrs.set_attr(node, SetAttr { mtime: None, ..set }).await?;
