@@ -104,7 +104,11 @@ def test_fsx_beside_a_compactor(cluster, path, durability):
 
 def test_gateway_encrypts_objects_and_their_parts(cluster, path, tmp_path):
     (tmp_path / "file").write_bytes(CONTENT)
-    with Gateway(cluster, "eu", "--bucket", f"team={path}") as gateway:
+    with Gateway(cluster, "eu", "--bucket", f"team={path}", "--bucket", "above=/eu") as gateway:
+        inside = path.removeprefix("/eu/")
+        gateway.s3.upload_file(tmp_path / "file", "above", f"{inside}/from-above")
+        gateway.s3.copy({"Bucket": "team", "Key": "from-above"}, "above", f"{inside}/copied")
+        assert read(gateway.s3, "team", "copied") == CONTENT
         gateway.s3.put_object(Bucket="team", Key="small", Body=CONTENT[:9000])
         gateway.s3.upload_file(tmp_path / "file", "team", "parts")
         assert (read(gateway.s3, "team", "small"), read(gateway.s3, "team", "parts")) == (CONTENT[:9000], CONTENT)

@@ -68,7 +68,7 @@ def test_directories_come_and_go_with_their_keys_unless_somebody_made_them(s3, b
     written = ["a/b/c", "marked/x", "by-mount/x"]
     for key in [*written, "marked/"]:
         s3.put_object(Bucket=bucket, Key=key)
-    assert keys_in(s3, bucket) == ["a/b/c", "by-mount/x", "marked/", "marked/x"]
+    assert keys_in(s3, bucket) == ["a/b/c", "by-mount/", "by-mount/x", "marked/", "marked/x"]
     for key in "a/b", "a/b/c/d", "a/b/c/":
         with refused(409, "PathConflict"):
             s3.put_object(Bucket=bucket, Key=key)
@@ -106,6 +106,7 @@ def test_listings_equal_a_sorted_model(s3, bucket, files, seed):
             keys.add(key)
             (root / key).parent.mkdir(parents=True, exist_ok=True)
             (root / key).touch()
+    keys |= {key[: at + 1] for key in keys for at, letter in enumerate(key) if letter == "/"}
     for _ in range(120):
         prefix = dice.choice(sorted(keys))[: dice.randrange(5)]
         after = dice.choice(sorted(keys))[: dice.randrange(9)] + dice.choice(["", "", "-", "/", "0"])

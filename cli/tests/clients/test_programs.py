@@ -30,6 +30,8 @@ def test_aws_cli_syncs_copies_and_removes(gateway, bucket, files, tree, tmp_path
     aws("sync", f"s3://{bucket}/moved", tmp_path / "out")
     for copy in files() / "moved", tmp_path / "out":
         run("diff", "-r", tree, copy)
+    (files() / "by/a/mount").mkdir(parents=True)
+    (files() / "by/a/mount/file").touch()
     aws("rb", "--force", f"s3://{bucket}")
     assert not files().exists()
 

@@ -4,6 +4,7 @@ import base64
 import errno
 import fcntl
 import gzip
+import io
 import json
 import os
 import stat
@@ -305,6 +306,19 @@ def test_gateway_key_and_python_act_as_the_tenant(cluster, tenant):
             files.mkdir(f"{tenant.path}/late")
     with pytest.raises(ValueError, match="globalfs join"):
         fsspec.filesystem("globalfs", tenant="unknown", region="eu")
+
+
+def test_gateway_key_of_a_tenant_uploads_in_parts(cluster, tenant):
+    keys, inside = cluster.operator / "gateway.keys", tenant.path.removeprefix("/eu/")
+    key = cluster.json("gateway", "key", "add", tenant.name, "--keys", keys, "--tenant", tenant.name)
+    (cluster.mounted(tenant.path) / "far").mkdir()
+    cluster.command("place", "set", f"{tenant.path}/far", "--group", "us")
+    with Gateway(cluster, "eu", "--bucket", f"own={tenant.path}", "--bucket", "above=/eu") as gateway:
+        s3 = s3_client(gateway.endpoint, key)
+        for bucket, name in [("own", "near"), ("own", "far/f"), ("above", f"{inside}/from-above")]:
+            s3.upload_fileobj(io.BytesIO(CONTENT * 2), bucket, name)
+            assert read(s3, bucket, name) == CONTENT * 2
+    assert sorted(os.listdir(cluster.mounted(tenant.path))) == ["far", "from-above", "near"]
 
 
 def test_audit_has_every_acknowledged_update_after_a_kill(cluster, tenant):

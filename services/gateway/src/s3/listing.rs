@@ -263,3 +263,32 @@ pub async fn list_parts(view: View, S3Request { input, .. }: S3Request<ListParts
         ..Default::default()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn query(prefix: &str, delimiter: &str) -> Query {
+        Query::new(Some(prefix.into()), Some(delimiter.into()), None, None).unwrap()
+    }
+
+    #[test]
+    fn group_ends_at_the_first_delimiter_after_the_prefix() {
+        assert_eq!(query("a/", "/").group_of("a/b/c/d").as_deref(), Some("a/b/"));
+        assert_eq!(query("ü", "--").group_of("ü-a--b--").as_deref(), Some("ü-a--"));
+        for (prefix, delimiter) in [("a/", "/"), ("b", "/"), ("", "")] {
+            assert_eq!(query(prefix, delimiter).group_of("a/b"), None);
+        }
+    }
+
+    #[test]
+    fn next_page_begins_after_a_key_and_its_group_and_skips_nothing_else() {
+        let keys = ["a", "a\u{1}", "a-b", "a/", "a/b", "a/b/c", "a/\u{10ffff}", "a0", "ü", "ü/a"];
+        for query in [query("", ""), query("", "/"), query("a/", "/"), query("a", "b")] {
+            let listed = |key: &str| query.group_of(key).unwrap_or_else(|| key.into());
+            for (last, key) in keys.iter().flat_map(|last| keys.map(|key| (*last, key))) {
+                assert_eq!(*key.as_bytes() >= *query.successor(last), listed(key) > listed(last), "{last} {key}");
+            }
+        }
+    }
+}

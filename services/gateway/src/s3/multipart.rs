@@ -8,7 +8,7 @@ use s3s::dto::*;
 
 use super::description::describe;
 use super::read::Source;
-use super::receive::receive;
+use super::receive::{BODY_BYTES_MAX, receive};
 use super::write::{algorithm, check_content, preconditions};
 use super::{Answer, answer};
 use crate::checksum::{Algorithm, Checksum, etag_of_parts, field, with_checksum};
@@ -32,9 +32,10 @@ pub async fn create_multipart_upload(
         request.input;
     let algorithm = algorithm(checksum_algorithm.as_ref())?;
     let composite = is_composite(algorithm, checksum_type.as_ref())?;
-    let pending = Some(Pending { key: key.clone(), algorithm, composite });
-    let record = Record { pending, ..describe(&request.headers, metadata, tagging)? };
-    let upload_id = Some(view.bucket(&bucket).await?.begin_upload(&ObjectKey::parse(&key)?, &record).await?);
+    let pending = Pending { key: key.clone(), algorithm, composite };
+    let description = describe(&request.headers, metadata, tagging)?;
+    let upload_id =
+        Some(view.bucket(&bucket).await?.begin_upload(&ObjectKey::parse(&key)?, &description, &pending).await?);
     let (bucket, key) = (Some(bucket), Some(key));
     answer(CreateMultipartUploadOutput {
         bucket,
@@ -90,10 +91,19 @@ pub async fn upload_part_copy(view: View, request: S3Request<UploadPartCopyInput
         }
         Some(_) => refuse!(InvalidArgument, "x-amz-copy-source-range must have the form bytes=FIRST-LAST"),
     };
+    if range.end - range.start > BODY_BYTES_MAX {
+        refuse!(
+            EntityTooLarge,
+            "a part may have {} GiB: copy the object in several, with x-amz-copy-source-range",
+            BODY_BYTES_MAX >> 30
+        );
+    }
     // An MD5 would need the bytes, which are not read.
     let etag = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(format!("{} {range:?}", source.object.etag).as_bytes()));
     let checksum = source.checksum(range.clone(), upload.pending.algorithm).await?;
-    let (record, mut draft) = (Record { etag: Some(etag), checksum, ..Record::default() }, bucket.draft_part(&upload)?);
+    let record =
+        Record { etag: Some(etag), checksum, origin: Some(source.object.origin(range.start)), ..Record::default() };
+    let mut draft = bucket.draft_part(&upload)?;
     draft.share(&[SharedRange { file: source.object.attr.clone(), range, to: 0 }]).await?;
     let last_modified =
         Some(timestamp(bucket.put_part(&upload, input.part_number, draft, &record).await?.modified_ns()));
@@ -169,8 +179,16 @@ async fn complete(
         parts: if runs.len() <= RUNS_MAX { runs } else { Vec::new() },
         ..upload.record
     };
-    let mut draft = bucket.draft(key).await?;
-    draft.share(&sources).await?;
+    // This is how clients change the metadata of a large object.
+    if parts.iter().all(|part| part.record.origin.is_some())
+        && let Some(object) = bucket.find(key).await?
+        && (object.size(), object.is_directory()) == (size, false)
+        && parts.iter().zip(&sources).all(|(part, source)| part.record.origin == Some(object.origin(source.to)))
+    {
+        let record = Record { etag: Some(object.etag.clone()), ..record };
+        return bucket.redescribe(key, &object, &record, &required).await.map(|()| record);
+    }
+    let draft = bucket.draft_of_parts(key, sources, &required).await?;
     bucket.put(key, draft, &record, &required).await.map(|_| record)
 }
 

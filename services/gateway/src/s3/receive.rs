@@ -14,7 +14,7 @@ use crate::store::object::Record;
 use crate::store::writing::Draft;
 
 /// Of one PUT or part, as in S3.
-const BODY_BYTES_MAX: u64 = 5 << 30;
+pub const BODY_BYTES_MAX: u64 = 5 << 30;
 /// Each request may have this backlog, whatever the others have.
 const OWN_BACKLOG_BYTES: usize = 2 << 20;
 const BACKLOGS_BYTES_MAX: usize = 256 << 20;

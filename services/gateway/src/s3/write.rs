@@ -79,9 +79,9 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
     let (old, size, algorithm) =
         (source.object.record.clone(), source.object.size(), algorithm(input.checksum_algorithm.as_ref())?);
     check_content(&key, size)?;
+    let is_itself = matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
     let mut record = describe(&request.headers, input.metadata, input.tagging)?;
     if !replaces(input.metadata_directive.as_ref().map(MetadataDirective::as_str))? {
-        let is_itself = matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
         if is_itself && algorithm.is_none() {
             refuse!(InvalidRequest, "a copy of an object onto itself must replace its metadata");
         }
@@ -91,12 +91,15 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
         record.tags = old.tags;
     }
     let checksum = source.checksum(0..size, algorithm).await?;
-    let (record, mut draft) = (
-        Record { etag: Some(source.object.etag.clone()), checksum, parts: old.parts, ..record },
-        bucket.draft(&key).await?,
-    );
-    draft.share(&[SharedRange { file: source.object.attr.clone(), range: 0..size, to: 0 }]).await?;
-    let last_modified = Some(timestamp(bucket.put(&key, draft, &record, &required).await?.modified_ns()));
+    let record = Record { etag: Some(source.object.etag.clone()), checksum, parts: old.parts, ..record };
+    let last_modified = Some(if is_itself {
+        bucket.redescribe(&key, &source.object, &record, &required).await?;
+        source.object.modified()
+    } else {
+        let mut draft = bucket.draft(&key).await?;
+        draft.share(&[SharedRange { file: source.object.attr.clone(), range: 0..size, to: 0 }]).await?;
+        timestamp(bucket.put(&key, draft, &record, &required).await?.modified_ns())
+    });
     let result = CopyObjectResult { e_tag: Some(source.object.strong_etag()), last_modified, ..Default::default() };
     answer(CopyObjectOutput { copy_object_result: Some(with_checksum!(record.checksum, result)), ..Default::default() })
 }

@@ -46,7 +46,52 @@ impl ObjectKey {
         &self.names[..self.names.len() - 1]
     }
 
+    /// The text after so many of the parents.
+    pub fn below(&self, depth: usize) -> &str {
+        self.text.splitn(depth + 1, '/').last().unwrap_or_default()
+    }
+
     pub fn name(&self) -> &Bytes {
         &self.names[self.names.len() - 1]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_is_split_into_names() {
+        let key = ObjectKey::parse("a b/ü/.c").unwrap();
+        assert_eq!(key.parents(), ["a b", "ü"]);
+        assert_eq!(key.name(), ".c");
+        assert_eq!([0, 1, 2].map(|depth| key.below(depth)), ["a b/ü/.c", "ü/.c", ".c"]);
+        assert!(!key.is_directory());
+    }
+
+    #[test]
+    fn last_slash_makes_a_directory() {
+        let key = ObjectKey::parse("a/b/").unwrap();
+        assert!(key.is_directory());
+        assert_eq!(key.names, ["a", "b"]);
+        assert_eq!(key.below(1), "b/");
+    }
+
+    #[test]
+    fn no_key_leaves_its_bucket_or_reaches_hidden_files() {
+        for text in ["", "/", "/a", "a//b", "a//", ".", "a/../b", "../", "a/.snapshots/b", ".globalfs-uploads/x", "a\0"]
+        {
+            assert!(ObjectKey::parse(text).is_err(), "{text:?}");
+        }
+        for text in ["...", "..a", ".snapshots2", ".globalfs", "a\\b", " "] {
+            assert!(ObjectKey::parse(text).is_ok(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn limits_count_bytes() {
+        let is_key = |text: String| ObjectKey::parse(&text).is_ok();
+        assert!(is_key("ü".repeat(127) + "a") && !is_key("ü".repeat(128)));
+        assert!(is_key("a/".repeat(512)) && !is_key("a/".repeat(512) + "a"));
     }
 }

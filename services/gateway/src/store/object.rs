@@ -35,6 +35,9 @@ pub struct Record {
     pub metadata: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
     pub tags: BTreeMap<String, String>,
+    /// For a part that is a copy: what [`Object::origin`] gives for its first byte.
+    #[serde(skip_serializing_if = "is_default")]
+    pub origin: Option<String>,
     /// A directory that exists only for the keys below it.
     #[serde(skip_serializing_if = "is_default")]
     pub implicit: bool,
@@ -116,12 +119,19 @@ impl Object {
         self.is_directory() && self.record.implicit && self.attr.size == 0
     }
 
-    /// A directory is an object if it was put as one, or if nothing else would show it.
+    /// A directory is an object unless it exists only for its keys, so whoever deletes all listed keys of a tree
+    /// removes the tree. A subvolume's root cannot be deleted, and is an object only if it was put or is empty.
     pub fn is_visible(&self) -> bool {
         match self.attr.kind {
-            FileKind::Directory => !self.record.implicit && (self.record.etag.is_some() || self.attr.size == 0),
+            FileKind::Directory if self.record.implicit => false,
+            FileKind::Directory => !self.attr.is_subvolume_root() || self.record.etag.is_some() || self.attr.size == 0,
             kind => kind == FileKind::File,
         }
+    }
+
+    /// Names a position in the present content of this very file.
+    pub fn origin(&self, offset: u64) -> String {
+        format!("{} {} {} {offset}", self.attr.ino.0, self.attr.btime.0, self.attr.data_version)
     }
 
     pub fn size(&self) -> u64 {

@@ -1,5 +1,9 @@
-//! Unfinished multipart uploads. Each is a hidden directory with a file for every part. It lives in the group of its
-//! object's directory, because only there can the object share the parts' blobs.
+//! Unfinished multipart uploads. Each is a hidden directory with a file for every part. It lives in the subvolume of its
+//! object, whose encryption, tenants and quota then apply to the parts, and in the group of the object's directory,
+//! because only there can the object share the parts' blobs.
+//!
+//! The hidden directories are below a *top*, to which their keys are relative: the bucket's root, or the root of a
+//! subvolume inside the bucket. In the second case the bucket's root has a *pointer*, so that listings find the upload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,13 +11,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use fs_client::fs::{CreateOutcome, NewEntry};
-use fs_client::{Attr, Condition, Errno};
+use fs_client::{Attr, Condition, Errno, FileKind};
 use futures::{StreamExt, TryStreamExt};
 use metadata::wire::op::{NewNode, XattrCondition};
 use s3s::s3_error;
 
 use super::ATTEMPTS_MAX;
-use super::buckets::{Bucket, Store};
+use super::buckets::{Bucket, Store, View};
 use super::key::ObjectKey;
 use super::object::{Object, Pending, Record};
 use super::writing::Draft;
@@ -21,11 +25,13 @@ use crate::error::{Error, Result, refuse};
 use crate::keys::Key;
 
 const DIRECTORY: Bytes = Bytes::from_static(b".globalfs-uploads");
+/// Follows the id in a pointer's name. Gateways that know no pointers then put no parts there.
+const POINTER_SUFFIX: &str = ".pointer";
 /// In one bucket. A listing reads them all.
 const UPLOADS_MAX: u64 = 10_000;
 const IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
-const REMOVALS_AT_ONCE: usize = 256;
+const REQUESTS_AT_ONCE: usize = 256;
 
 pub struct Upload {
     pub id: String,
@@ -34,14 +40,41 @@ pub struct Upload {
     pub record: Record,
     /// Its key is empty if the gateway that began it was killed at once.
     pub pending: Pending,
+    is_pointer: bool,
+    top: Attr,
     parent: Attr,
 }
 
 impl Upload {
-    fn new(parent: &Attr, id: &[u8], Object { attr, mut record, .. }: Object) -> Option<Upload> {
-        let (id, pending) = (str::from_utf8(id).ok()?.to_owned(), record.pending.take().unwrap_or_default());
-        (is_id(&id) && attr.parent.is_some()).then(|| Upload { id, dir: attr, record, pending, parent: parent.clone() })
+    fn new(top: &Attr, parent: &Attr, name: &[u8], Object { attr, mut record, .. }: Object) -> Option<Upload> {
+        let (name, pending) = (str::from_utf8(name).ok()?, record.pending.take().unwrap_or_default());
+        let id = name.strip_suffix(POINTER_SUFFIX).unwrap_or(name);
+        (is_id(id) && attr.kind == FileKind::Directory).then(|| Upload {
+            id: id.into(),
+            dir: attr,
+            record,
+            pending,
+            is_pointer: id != name,
+            top: top.clone(),
+            parent: parent.clone(),
+        })
     }
+
+    fn name(&self) -> Bytes {
+        if self.is_pointer { pointer_name(&self.id) } else { self.id.clone().into() }
+    }
+
+    fn is_idle(&self) -> bool {
+        is_long_ago(self.dir.modified_ns())
+    }
+}
+
+fn pointer_name(id: &str) -> Bytes {
+    format!("{id}{POINTER_SUFFIX}").into()
+}
+
+fn is_long_ago(ns: i128) -> bool {
+    ns < now().saturating_sub(IDLE_MAX).as_nanos() as i128
 }
 
 fn is_id(text: &str) -> bool {
@@ -56,53 +89,146 @@ pub fn no_such_upload() -> Error {
     s3_error!(NoSuchUpload, "this key has no such upload: it was completed, aborted, or idle for seven days").into()
 }
 
-impl Bucket {
-    async fn uploads_directory(&self) -> Result<Option<Attr>> {
-        Ok(self.descend(&[DIRECTORY]).await?.into_iter().nth(1))
+impl View {
+    async fn uploads_directory(&self, top: &Attr) -> Result<Option<Attr>> {
+        let found = self.lookup(top, &DIRECTORY, &Bytes::new()).await?;
+        Ok(found.map(|found| found.attr).filter(|attr| attr.kind == FileKind::Directory))
     }
 
-    /// Returns the id. Ids sort by their time, as listings must.
-    pub async fn begin_upload(&mut self, key: &ObjectKey, record: &Record) -> Result<String> {
-        let id = format!("{:016x}{:016x}", now().as_nanos() as u64, rand::random::<u64>());
-        let node = NewNode::Directory { placement: Some(self.nearest(key).await?.home) };
-        // The object's directory may be more private than the bucket's.
-        let entry = NewEntry { mode: 0o700, ..self.view.new_entry(node) };
+    /// Makes an upload's directory, in the group of `near`, or a pointer.
+    async fn make_upload(&self, top: &Attr, name: &Bytes, near: Option<&Attr>, record: &Record) -> Result {
+        let parent = self.make_directory(top, &DIRECTORY, None).await?;
+        if parent.size >= UPLOADS_MAX {
+            refuse!(SlowDown, "the bucket has {UPLOADS_MAX} unfinished uploads: complete or abort some");
+        }
+        // The object's directory may be more private than the top.
+        let entry = |placement| NewEntry { mode: 0o700, ..self.new_entry(NewNode::Directory { placement }) };
+        let placement = near.map(|near| near.home).filter(|home| *home != parent.placement);
+        let mut created = self.names().create(parent.node(), name, &entry(placement)).await;
+        if placement.is_some() && matches!(created, Err(Errno::EPERM)) {
+            // A tenant may not choose a group, so its completion has to copy the bytes.
+            created = self.names().create(parent.node(), name, &entry(None)).await;
+        }
+        let dir = match created? {
+            CreateOutcome::New(dir) => dir,
+            // By an earlier attempt of this request.
+            CreateOutcome::Taken(node) => Attr::clone(&*self.client().fs().attrs().attr(node).await?),
+        };
+        self.set_record(&dir, record, XattrCondition::Any).await
+    }
+
+    async fn upload_at(&self, top: &Attr, key: &str, id: &str) -> Result<Option<Upload>> {
+        let Some(parent) = self.uploads_directory(top).await? else { return Ok(None) };
+        let found = self.inode(&parent, &Bytes::copy_from_slice(id.as_bytes())).await?;
+        let upload = found.and_then(|dir| Upload::new(top, &parent, id.as_bytes(), dir));
+        Ok(upload.filter(|upload| upload.pending.key == key))
+    }
+
+    /// With the pointers.
+    async fn uploads_at(&self, top: &Attr) -> Result<Vec<Upload>> {
+        let Some(parent) = self.uploads_directory(top).await? else { return Ok(Vec::new()) };
+        let entries = self.entries(&parent).await?.into_iter();
+        Ok(entries.filter_map(|(name, dir)| Upload::new(top, &parent, &name, dir)).collect())
+    }
+
+    async fn remove_with_parts(&self, upload: &Upload) -> Result {
+        let remove = |(name, _): (Bytes, Object)| async move {
+            match self.names().remove(upload.dir.node(), &name, false).await {
+                Err(Errno::ENOENT) => Ok(()),
+                removed => removed,
+            }
+        };
+        // Parts may still arrive.
         for _ in 0..ATTEMPTS_MAX {
-            let created = async {
-                let parent = self.view.make_directory(&self.root, &DIRECTORY, None).await?;
-                if parent.size >= UPLOADS_MAX {
-                    refuse!(SlowDown, "the bucket has {UPLOADS_MAX} unfinished uploads: complete or abort some");
-                }
-                Ok(self.view.names().create(parent.node(), &id.clone().into(), &entry).await?)
-            };
-            match created.await {
-                Ok(CreateOutcome::New(dir)) => {
-                    return self.view.set_record(&dir, record, XattrCondition::Any).await.map(|()| id);
-                }
-                Ok(CreateOutcome::Taken(_)) => break,
-                Err(Error::File(Errno::ENOENT | Errno::ESTALE)) => self.refresh().await?,
-                Err(error) => return Err(error),
+            let removals = futures::stream::iter(self.entries(&upload.dir).await?).map(remove);
+            removals.buffer_unordered(REQUESTS_AT_ONCE).try_collect::<()>().await?;
+            if self.remove_if_empty(&upload.parent, &upload.name()).await? {
+                return self.remove_if_empty(&upload.top, &DIRECTORY).await.map(drop);
             }
         }
         Err(Errno::ESTALE.into())
     }
 
+    /// Removes the idle uploads of a subvolume, to which no pointer may lead: it can have been renamed.
+    async fn remove_forgotten_uploads(&self, top: &Attr) -> Result {
+        // The directory goes with its last upload, so it is rarely this old.
+        if self.uploads_directory(top).await?.is_some_and(|parent| is_long_ago(parent.btime.0.into())) {
+            for upload in self.uploads_at(top).await? {
+                if upload.is_idle() {
+                    self.remove_with_parts(&upload).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A tenant may have rights in a subvolume, but none in the bucket's root above it. Its uploads then have no pointers.
+fn unless_denied<T: Default>(result: Result<T>) -> Result<T> {
+    if matches!(result, Err(Error::File(Errno::EACCES))) { Ok(T::default()) } else { result }
+}
+
+impl Bucket {
+    /// The root of the subvolume inside the bucket that a key leads into, and the rest of the key.
+    async fn subvolume_of<'a>(&self, key: &'a ObjectKey) -> Result<Option<(Attr, &'a str)>> {
+        let mut below_root = self.descend(key.parents()).await?.into_iter().enumerate().skip(1);
+        Ok(below_root.find(|(_, dir)| dir.is_subvolume_root()).map(|(depth, dir)| (dir, key.below(depth))))
+    }
+
+    /// Returns the id. Ids sort by their time, as listings must.
+    pub async fn begin_upload(&mut self, key: &ObjectKey, description: &Record, pending: &Pending) -> Result<String> {
+        let id = format!("{:016x}{:016x}", now().as_nanos() as u64, rand::random::<u64>());
+        for _ in 0..ATTEMPTS_MAX {
+            match self.try_begin(&id, key, description, pending).await {
+                Err(Error::File(Errno::ENOENT | Errno::ESTALE)) => self.refresh().await?,
+                Err(error) => {
+                    // The first error is the one to report.
+                    let _ = self.remove_pointer(&id).await;
+                    return Err(error);
+                }
+                Ok(()) => return Ok(id),
+            }
+        }
+        Err(Errno::ESTALE.into())
+    }
+
+    async fn try_begin(&self, id: &str, key: &ObjectKey, description: &Record, pending: &Pending) -> Result {
+        let (mut top, mut pending) = (self.root.clone(), pending.clone());
+        if let Some((subvolume, rest)) = self.subvolume_of(key).await? {
+            self.view.remove_forgotten_uploads(&subvolume).await?;
+            let pointer = Record { pending: Some(pending.clone()), ..Record::default() };
+            unless_denied(self.view.make_upload(&self.root, &pointer_name(id), None, &pointer).await)?;
+            (top, pending.key) = (subvolume, rest.into());
+        }
+        let (record, near) = (Record { pending: Some(pending), ..description.clone() }, self.nearest(key).await?);
+        self.view.make_upload(&top, &Bytes::copy_from_slice(id.as_bytes()), Some(&near), &record).await
+    }
+
+    async fn find_upload(&self, key: &str, id: &str) -> Result<Option<Upload>> {
+        let Some(parsed) = ObjectKey::parse(key).ok().filter(|_| is_id(id)) else { return Ok(None) };
+        if let Some((top, rest)) = self.subvolume_of(&parsed).await?
+            && let Some(mut upload) = self.view.upload_at(&top, rest, id).await?
+        {
+            upload.pending.key = key.into();
+            return Ok(Some(upload));
+        }
+        // Also for a subvolume that is younger than the upload, and for all uploads that earlier releases have begun.
+        unless_denied(self.view.upload_at(&self.root, key, id).await)
+    }
+
     pub async fn upload(&self, key: &str, id: &str) -> Result<Upload> {
-        let parent = self.uploads_directory().await?.filter(|_| is_id(id)).ok_or_else(no_such_upload)?;
-        let found = self.view.inode(&parent, &Bytes::copy_from_slice(id.as_bytes())).await?;
-        let upload = found.and_then(|dir| Upload::new(&parent, id.as_bytes(), dir));
-        upload.filter(|upload| upload.pending.key == key).ok_or_else(no_such_upload)
+        self.find_upload(key, id).await?.ok_or_else(no_such_upload)
+    }
+
+    /// The upload itself for a pointer, if it exists.
+    async fn follow(&self, entry: Upload) -> Result<Option<Upload>> {
+        if entry.is_pointer { self.find_upload(&entry.pending.key, &entry.id).await } else { Ok(Some(entry)) }
     }
 
     pub async fn uploads(&self) -> Result<Vec<Upload>> {
-        let Some(parent) = self.uploads_directory().await? else { return Ok(Vec::new()) };
-        Ok(self
-            .view
-            .entries(&parent)
-            .await?
-            .into_iter()
-            .filter_map(|(id, dir)| Upload::new(&parent, &id, dir))
-            .collect())
+        let followed = futures::stream::iter(self.view.uploads_at(&self.root).await?).map(|entry| self.follow(entry));
+        let found: Vec<_> = followed.buffered(REQUESTS_AT_ONCE).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
     }
 
     pub fn draft_part(&self, upload: &Upload) -> Result<Draft<'static>> {
@@ -118,32 +244,33 @@ impl Bucket {
     }
 
     pub async fn parts(&self, upload: &Upload) -> Result<BTreeMap<i32, Object>> {
-        let files = self.view.entries(&upload.dir).await?.into_iter().filter(|(_, part)| !part.is_directory());
+        // What `Draft::take` has emptied is no part any more.
+        let is_part = |part: &Object| !part.is_directory() && (part.size() > 0 || part.record.etag.is_some());
+        let files = self.view.entries(&upload.dir).await?.into_iter().filter(|(_, part)| is_part(part));
         Ok(files.filter_map(|(name, part)| Some((str::from_utf8(&name).ok()?.parse().ok()?, part))).collect())
     }
 
     pub async fn remove_upload(&self, upload: &Upload) -> Result {
-        let remove = |(name, _): (Bytes, Object)| async move {
-            match self.view.names().remove(upload.dir.node(), &name, false).await {
-                Err(Errno::ENOENT) => Ok(()),
-                removed => removed,
-            }
-        };
-        // Parts may still arrive.
-        for _ in 0..ATTEMPTS_MAX {
-            let removals = futures::stream::iter(self.view.entries(&upload.dir).await?).map(remove);
-            removals.buffer_unordered(REMOVALS_AT_ONCE).try_collect::<()>().await?;
-            if self.view.remove_if_empty(&upload.parent, &upload.id.clone().into()).await? {
-                return self.view.remove_if_empty(&self.root, &DIRECTORY).await.map(drop);
-            }
-        }
-        Err(Errno::ESTALE.into())
+        self.view.remove_with_parts(upload).await?;
+        if upload.top.ino == self.root.ino { Ok(()) } else { unless_denied(self.remove_pointer(&upload.id).await) }
+    }
+
+    async fn remove_pointer(&self, id: &str) -> Result {
+        let Some(parent) = self.view.uploads_directory(&self.root).await? else { return Ok(()) };
+        self.view.remove_if_empty(&parent, &pointer_name(id)).await?;
+        self.view.remove_if_empty(&self.root, &DIRECTORY).await.map(drop)
     }
 
     pub(super) async fn remove_uploads(&self, is_meant: impl Fn(&Upload) -> bool) -> Result {
-        for upload in self.uploads().await? {
-            if is_meant(&upload) {
-                self.remove_upload(&upload).await?;
+        for entry in self.view.uploads_at(&self.root).await? {
+            // A pointer is older than its upload's last part.
+            if is_meant(&entry) {
+                let id = entry.id.clone();
+                match self.follow(entry).await? {
+                    Some(upload) if is_meant(&upload) => self.remove_upload(&upload).await?,
+                    Some(_) => {}
+                    None => self.remove_pointer(&id).await?,
+                }
             }
         }
         self.view.remove_if_empty(&self.root, &DIRECTORY).await.map(drop)
@@ -153,10 +280,9 @@ impl Bucket {
 impl Store {
     pub async fn keep_removing_idle_uploads(self: &Arc<Self>) {
         loop {
-            let oldest = now().saturating_sub(IDLE_MAX).as_nanos() as i128;
             // An unreachable cluster is reported elsewhere, and the next round tries again.
             for bucket in self.view(Arc::new(Key::generate("sweep")), true).buckets().await.unwrap_or_default() {
-                match bucket.remove_uploads(|upload| upload.dir.modified_ns() < oldest).await {
+                match bucket.remove_uploads(Upload::is_idle).await {
                     Ok(()) | Err(Error::File(Errno::EROFS)) => {}
                     Err(error) => {
                         tracing::warn!(bucket.name, ?error, "cannot remove idle uploads; trying again in an hour")

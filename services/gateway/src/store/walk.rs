@@ -108,6 +108,15 @@ fn has_entries(object: &Object) -> bool {
     object.is_directory() && object.attr.size > 0
 }
 
+/// The names that are less than `from`, but as directories have greater keys, or contain it.
+fn earlier_names(from: &Bytes, prefix: &str) -> Vec<Bytes> {
+    (0..from.len())
+        .filter(|len| from[*len] <= b'/')
+        .map(|len| from.slice(..len))
+        .filter(|name| str::from_utf8(name).is_ok_and(|name| is_component(name) && name.starts_with(prefix)))
+        .collect()
+}
+
 impl Scope<'_> {
     /// Reads the first page of the names that begin with `prefix`.
     async fn open(&self, key: String, dir: Attr, prefix: &str) -> Result<Cursor> {
@@ -118,12 +127,7 @@ impl Scope<'_> {
             None => return Ok(cursor),
         };
         let from = Bytes::copy_from_slice(rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default());
-        // These names are less than `from`, but as directories they have greater keys, or contain it.
-        let earlier: Vec<Bytes> = (0..from.len())
-            .filter(|len| from[*len] <= b'/')
-            .map(|len| from.slice(..len))
-            .filter(|name| str::from_utf8(name).is_ok_and(|name| is_component(name) && name.starts_with(prefix)))
-            .collect();
+        let earlier = earlier_names(&from, prefix);
         let xattr = XATTR;
         let found = try_join_all(earlier.iter().map(|name| self.view.lookup(&cursor.dir, name, &xattr))).await?;
         cursor.add(self.view, found.into_iter().flatten().filter(|named| named.attr.kind == FileKind::Directory));
@@ -171,6 +175,29 @@ impl Cursor {
             match self.next.take_if(|next| first.is_none_or(|first| *first >= *next.from)) {
                 Some(request) => self.read(view, request).await?,
                 None => return Ok(self.waiting.pop_first()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_names_are_the_directories_that_a_page_would_miss() {
+        let mut names = vec!["a".to_owned()];
+        for at in 0..21 {
+            let longer = ["-", ".", "0", "a"].map(|last| format!("{}{last}", names[at]));
+            names.extend(longer);
+        }
+        names.sort();
+        for from in names.iter().flat_map(|name| [name.clone(), format!("{name}/")]) {
+            for prefix in ["", "a-"] {
+                let is_missed =
+                    |name: &&String| name.starts_with(prefix) && **name < from && format!("{name}/") >= from;
+                let missed: Vec<_> = names.iter().filter(is_missed).map(|name| Bytes::from(name.clone())).collect();
+                assert_eq!(earlier_names(&Bytes::from(from.clone()), prefix), missed, "{from} {prefix}");
             }
         }
     }

@@ -1,12 +1,14 @@
 //! Stores and removes objects under conditions.
 
+use std::cmp::Reverse;
+
 use fs_client::fs::{SharedRange, Unpublished};
 use fs_client::{Attr, Condition, Errno};
-use metadata::wire::op::{NewNode, XattrCondition};
+use metadata::wire::op::{NewNode, SetAttr, XattrCondition};
 use s3s::dto::ETagCondition;
 
 use super::ATTEMPTS_MAX;
-use super::buckets::Bucket;
+use super::buckets::{Bucket, View};
 use super::key::ObjectKey;
 use super::object::{Object, Record};
 use crate::error::{Error, Result, obstacle, refuse};
@@ -18,8 +20,14 @@ pub struct Preconditions {
     pub if_none_match: Option<ETagCondition>,
 }
 
-pub fn matches(condition: &ETagCondition, object: &Object) -> bool {
-    condition.as_etag().is_none_or(|etag| etag.value() == object.etag)
+impl Preconditions {
+    fn check(&self, key: &ObjectKey, object: &Object) -> Result {
+        let matches = |condition: &ETagCondition| condition.as_etag().is_none_or(|etag| etag.value() == object.etag);
+        if !self.if_match.iter().all(matches) || self.if_none_match.iter().any(matches) {
+            refuse!(PreconditionFailed, "the object {:?} has the ETag {}", key.text, object.etag);
+        }
+        Ok(())
+    }
 }
 
 /// The content of a new object or part.
@@ -54,6 +62,19 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Shares whole files and empties each in turn, so that a quota needs room for only one of them twice.
+    async fn take(&mut self, view: &View, mut sources: Vec<SharedRange>) -> Result {
+        // If the largest does not fit, nothing is lost.
+        sources.sort_by_key(|source| Reverse(source.file.allocated));
+        for source in &sources {
+            self.share(std::slice::from_ref(source)).await?;
+            // A removed file would count for some more seconds.
+            let empty = SetAttr { size: Some(0), ..SetAttr::default() };
+            view.client().fs().attrs().set_attr(source.file.node(), empty).await?;
+        }
+        Ok(())
+    }
+
     /// Finds another directory to inherit from, if the first has gone with its last object.
     async fn recover(&mut self, errno: Errno, attempt: u32) -> Result {
         let place = self.place.as_mut().filter(|_| errno == Errno::ENOENT && attempt < ATTEMPTS_MAX);
@@ -71,6 +92,56 @@ fn has_lost_race<T>(result: &Result<T>) -> bool {
 impl Bucket {
     pub async fn draft<'a>(&self, key: &'a ObjectKey) -> Result<Draft<'a>> {
         Ok(Draft { place: Some((self.clone(), key)), ..Draft::new(self, &self.nearest(key).await?)? })
+    }
+
+    /// Joins parts. They stay as they are, unless the quota has no room for the object beside them.
+    pub async fn draft_of_parts<'a>(
+        &self,
+        key: &'a ObjectKey,
+        parts: Vec<SharedRange>,
+        required: &Preconditions,
+    ) -> Result<Draft<'a>> {
+        let mut draft = self.draft(key).await?;
+        if !self.is_too_tight_for(&parts).await? {
+            return draft.share(&parts).await.map(|()| draft);
+        }
+        // A completion that is going to be refused must leave the parts.
+        self.evaluate(key, required).await?;
+        let chain = self.descend(key.parents()).await?;
+        let (deepest, is_parent) = (chain.len() - 1, chain.len() == key.names.len());
+        match self.view.inode(&chain[deepest], &key.names[deepest]).await? {
+            Some(found) if is_parent && found.is_directory() && !found.is_needless() => {
+                return Err(obstacle(&key.text, "a directory"));
+            }
+            Some(found) if !is_parent && !found.is_directory() => {
+                return Err(obstacle(&String::from_utf8_lossy(&key.names[deepest]), "a file"));
+            }
+            _ => {}
+        }
+        draft.take(&self.view, parts).await.map(|()| draft)
+    }
+
+    /// True if several parts do not fit into their quota twice. A failed attempt would itself hold room for a while.
+    async fn is_too_tight_for(&self, parts: &[SharedRange]) -> Result<bool> {
+        let [SharedRange { file: first, .. }, _, ..] = parts else { return Ok(false) };
+        if !first.label().is_subvolume() {
+            return Ok(false);
+        }
+        let usage = self.view.client().fs().attrs().usage(first.node()).await?;
+        let wanted = parts.iter().fold(usage.bytes, |sum, part| sum.saturating_add(part.file.allocated));
+        Ok(usage.quota.bytes.is_some_and(|limit| wanted > limit))
+    }
+
+    /// Gives an object another record. Its file stays, with its owner, mode, times, links and other attributes.
+    pub async fn redescribe(
+        &self,
+        key: &ObjectKey,
+        object: &Object,
+        record: &Record,
+        required: &Preconditions,
+    ) -> Result {
+        required.check(key, object)?;
+        self.view.set_record(&object.attr, record, XattrCondition::Any).await
     }
 
     /// Makes the object appear.
@@ -131,18 +202,10 @@ impl Bucket {
     }
 
     /// Translates conditions on the ETag into one that the group can check.
-    async fn evaluate(
-        &self,
-        key: &ObjectKey,
-        Preconditions { if_match, if_none_match }: &Preconditions,
-    ) -> Result<Condition> {
-        let found = if if_match.is_some() { Some(self.object(key).await?) } else { self.find(key).await? };
+    async fn evaluate(&self, key: &ObjectKey, required: &Preconditions) -> Result<Condition> {
+        let found = if required.if_match.is_some() { Some(self.object(key).await?) } else { self.find(key).await? };
         let Some(object) = found else { return Ok(Condition::Absent) };
-        if if_match.iter().any(|etag| !matches(etag, &object))
-            || if_none_match.iter().any(|etag| matches(etag, &object))
-        {
-            refuse!(PreconditionFailed, "the object {:?} has the ETag {}", key.text, object.etag);
-        }
+        required.check(key, &object)?;
         Ok(Condition::unchanged(&object.attr))
     }
 
