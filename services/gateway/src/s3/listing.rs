@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     fn query(prefix: &str, delimiter: &str) -> Query {
-        Query::new(Some(prefix.into()), Some(delimiter.into()), None, None).unwrap()
+        Query::new(Some(prefix.into()), Some(delimiter.into()), None, None).expect("a valid query")
     }
 
     #[test]

@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn key_is_split_into_names() {
-        let key = ObjectKey::parse("a b/ü/.c").unwrap();
+        let key = ObjectKey::parse("a b/ü/.c").expect("a valid key");
         assert_eq!(key.parents(), ["a b", "ü"]);
         assert_eq!(key.name(), ".c");
         assert_eq!([0, 1, 2].map(|depth| key.below(depth)), ["a b/ü/.c", "ü/.c", ".c"]);
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn last_slash_makes_a_directory() {
-        let key = ObjectKey::parse("a/b/").unwrap();
+        let key = ObjectKey::parse("a/b/").expect("a valid key");
         assert!(key.is_directory());
         assert_eq!(key.names, ["a", "b"]);
         assert_eq!(key.below(1), "b/");
