@@ -45,6 +45,9 @@ pub struct GatewayArgs {
     /// A port on loopback, or an address with its port
     #[arg(long, value_name = "[ADDRESS:]PORT", default_value = "9000")]
     listen: Address,
+    /// A host name of the gateway, so that BUCKET.NAME always means a bucket; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = domain)]
+    domain: Vec<String>,
     /// Serve a directory of the volume as a bucket; may be repeated
     #[arg(long, value_name = "NAME=PATH", value_parser = export, required_unless_present = "buckets_in")]
     bucket: Vec<(String, String)>,
@@ -158,6 +161,16 @@ fn bucket_name(text: &str) -> std::result::Result<String, &'static str> {
         .ok_or("a bucket's name has 3 to 63 lower-case letters, digits, dots or hyphens")
 }
 
+fn domain(text: &str) -> std::result::Result<String, &'static str> {
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    let is_label =
+        |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    name.split('.')
+        .all(is_label)
+        .then_some(name)
+        .ok_or("write a host name without a scheme or a port, such as s3.example.com")
+}
+
 fn export(text: &str) -> std::result::Result<(String, String), &'static str> {
     let (name, path) =
         text.split_once('=').ok_or("write a name and a path in the volume, such as models=/eu/models")?;
@@ -202,6 +215,7 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     let settings = Settings {
         tenant_clients,
         address,
+        domains: args.domain,
         keys,
         tls: args.cert.zip(args.key).map(|(certificate, key)| TlsFiles { certificate, key }),
         exports: Exports { named, parent: args.buckets_in },

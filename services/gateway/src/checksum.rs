@@ -206,3 +206,25 @@ pub fn etag_of_parts(etags: &[String]) -> String {
     }
     format!("{:032x}-{}", u128::from_be_bytes(md5.finalize()), etags.len())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(algorithm: Algorithm, bytes: &[u8]) -> Checksum {
+        let mut hasher = Hasher::new(algorithm);
+        hasher.update(bytes);
+        hasher.finish()
+    }
+
+    #[test]
+    fn crcs_of_parts_join_to_that_of_the_whole() {
+        assert_eq!(of(Algorithm::Crc32, b"123456789").1, BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes()));
+        for algorithm in Algorithm::ALL {
+            let [first, empty, last] = ["1234", "", "56789"].map(|part| of(algorithm, part.as_bytes()));
+            let joined = Checksum::join(algorithm, false, &[(Some(&first), 4), (Some(&empty), 0), (Some(&last), 5)]);
+            assert_eq!(joined, algorithm.crc().map(|_| of(algorithm, b"123456789")));
+            assert_eq!(Checksum::join(algorithm, true, &[(Some(&first), 4), (None, 5)]), None);
+        }
+    }
+}

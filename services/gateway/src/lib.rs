@@ -4,6 +4,7 @@
 //! implements the operations that the library `s3s` has parsed and authenticated, and `store` maps keys to files.
 
 mod checksum;
+mod cors;
 mod error;
 mod http;
 pub mod keys;

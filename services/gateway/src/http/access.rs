@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::RwLock;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
 use super::supported;
 use crate::keys::Key;
@@ -15,9 +15,21 @@ use crate::keys::Key;
 #[derive(Clone, Default)]
 pub struct Keys(Arc<RwLock<HashMap<String, Arc<Key>>>>);
 
-/// A request's extension that gets the name of its operation.
-#[derive(Clone, Default)]
-pub struct OperationName(pub Arc<OnceLock<String>>);
+/// A request's extension that gets what the log and the meters say about it.
+#[derive(Default)]
+pub struct Trace {
+    pub operation: OnceLock<String>,
+    /// Only that of a valid signature.
+    pub access_key: OnceLock<String>,
+}
+
+/// A request's extension with the access key whose signature it had, before that was removed.
+#[derive(Clone)]
+pub struct Verified(pub String);
+
+pub fn unsigned() -> S3Error {
+    s3_error!(AccessDenied, "the request is not signed: give the client an access key and its secret")
+}
 
 impl Keys {
     pub fn replace(&self, keys: Vec<Key>) {
@@ -43,13 +55,17 @@ impl S3Access for Keys {
     /// The key's buckets are checked where one is opened, because a copy has two.
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
         let operation = request.s3_op().name().to_owned();
-        if let Some(OperationName(name)) = request.extensions_mut().get() {
-            name.get_or_init(|| operation.clone());
-        }
-        let unsigned =
-            || s3_error!(AccessDenied, "the request is not signed: give the client an access key and its secret");
-        let key = self.get(&request.credentials().ok_or_else(unsigned)?.access_key)?;
-        supported::check_signed_headers(request.uri(), request.headers())?;
+        let trace: Arc<Trace> = request.extensions_mut().get().cloned().unwrap_or_default();
+        trace.operation.get_or_init(|| operation.clone());
+        let access_key = match request.extensions_mut().remove() {
+            Some(Verified(access_key)) => access_key,
+            None => {
+                let access_key = request.credentials().ok_or_else(unsigned)?.access_key.clone();
+                supported::check_signed_headers(request.uri(), request.headers())?;
+                access_key
+            }
+        };
+        let key = self.get(trace.access_key.get_or_init(|| access_key))?;
         supported::check_features(&operation, request.uri(), request.headers())?;
         if key.read_only && !request.method().is_safe() {
             return Err(s3_error!(AccessDenied, "the key {:?} is read-only", key.name));

@@ -68,16 +68,14 @@ impl BoundedBody {
     }
 
     /// Applies the limits for XML unless the body is the content of an object.
-    pub fn expect_xml(&mut self, head: &Parts) -> Result {
+    pub fn expect_xml(&mut self, head: &Parts, has_key: bool) -> Result {
         let has = |names: &[&str]| names.iter().any(|name| parameter(&head.uri, name).is_some());
-        let path = percent_encoding::percent_decode_str(head.uri.path()).decode_utf8_lossy();
-        let has_key = path.splitn(3, '/').nth(2).is_some_and(|key| !key.is_empty());
         if head.method == Method::PUT && has_key && !has(&["acl", "legal-hold", "retention", "tagging"]) {
             return Ok(());
         }
         check_xml_size(self.size_hint().lower())?;
         self.xml = Some(XmlBounds::default());
-        if has(&["delete", "tagging"]) && !head.headers.contains_key("x-amz-decoded-content-length") {
+        if has(&["cors", "delete", "tagging"]) && !head.headers.contains_key("x-amz-decoded-content-length") {
             self.verifier = Some(Verifier::new(&head.headers, None)?);
         }
         Ok(())

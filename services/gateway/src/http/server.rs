@@ -12,9 +12,9 @@ use fs_client::{Client, ConnectOptions};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, CONTENT_RANGE, ORIGIN};
 use hyper::server::conn::http1;
-use hyper::{Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::RwLock;
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -25,16 +25,18 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::access::{Keys, OperationName};
+use super::access::{Keys, Trace};
+use super::address::{Address, Buckets, HOSTED, Hosts};
 use super::body::{BoundedBody, XML_BYTES_MAX};
+use super::lenient::Lenient;
 use super::meters::Meters;
 use super::supported;
 use super::tls::{Tls, TlsFiles};
-use crate::error::refuse;
-use crate::keys;
-use crate::s3::{Api, Backlog};
-use crate::store::buckets::{Exports, Store};
+use crate::error::{custom, refuse};
+use crate::s3::{Api, Backlog, CALLER};
+use crate::store::buckets::{Exports, Lookup, Store};
 use crate::store::tenants::Stores;
+use crate::{cors, keys};
 
 /// A connection's buffer, which also limits the headers of a request.
 const BUFFER_BYTES: usize = 128 << 10;
@@ -51,6 +53,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Settings {
     /// Where to listen.
     pub address: SocketAddr,
+    /// The host names by which clients reach it, in lower case. A name below one of them is a bucket.
+    pub domains: Vec<String>,
     /// The file of [`keys`].
     pub keys: PathBuf,
     /// Without these, it serves plain HTTP.
@@ -79,6 +83,7 @@ pub struct Server {
 struct Shared {
     settings: Settings,
     service: S3Service,
+    store: Arc<Store>,
     keys: Keys,
     tls: RwLock<Option<Tls>>,
     backlogs: Arc<AtomicUsize>,
@@ -98,10 +103,10 @@ impl Server {
         let listener = listen(address)
             .or_kind_with(ErrorKind::Config, || format!("cannot listen on {address}; choose another address"))?;
         let store = Arc::new(Store::open(client, settings.exports.clone(), settings.is_causal).await?);
-        let stores = Arc::new(Stores::new(store, settings.tenant_clients.clone()));
+        let stores = Arc::new(Stores::new(store.clone(), settings.tenant_clients.clone()));
         let service = service(&stores, &keys);
         let shared =
-            Arc::new(Shared { settings, service, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
+            Arc::new(Shared { settings, service, store, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
         Ok(Server { address: listener.local_addr()?, listener, stores, shared })
     }
 
@@ -143,11 +148,31 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 fn service(stores: &Arc<Stores>, keys: &Keys) -> S3Service {
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
-    let mut builder = S3ServiceBuilder::new(Api::new(stores.clone()));
-    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-    builder.set_auth(keys.clone());
-    builder.set_access(keys.clone());
-    builder.build()
+    let (api, config) = (Api::new(stores.clone()), Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    let builder = || {
+        let mut builder = S3ServiceBuilder::new(api.clone());
+        builder.set_config(config.clone());
+        builder.set_host(Hosts);
+        builder.set_auth(keys.clone());
+        builder.set_access(keys.clone());
+        builder
+    };
+    let mut first = builder();
+    first.set_route(Lenient(builder().build()));
+    first.build()
+}
+
+impl Buckets for Lookup<'_> {
+    async fn has(&self, name: &str, is_fresh: bool) -> crate::error::Result<bool> {
+        Ok(self.root(name, is_fresh).await?.is_some())
+    }
+}
+
+/// What is found out about a request before its operation begins, and is needed also if that fails.
+#[derive(Default)]
+struct Findings {
+    bucket: String,
+    cors_headers: HeaderMap,
 }
 
 impl Shared {
@@ -218,12 +243,15 @@ impl Shared {
         };
         let service = hyper::service::service_fn(|request| {
             // In a task of its own, so that a client that goes away interrupts no sequence of updates.
-            let (answer, meters) = (tokio::spawn(self.clone().answer(request, has_room)), self.meters.clone());
+            let (caller, meters) = (Arc::new(()), self.meters.clone());
+            let answer = tokio::spawn(CALLER.scope(Arc::downgrade(&caller), self.clone().answer(request, has_room)));
             let count = move |frame: hyper::body::Frame<Bytes>| {
                 meters.sent_bytes.fetch_add(frame.data_ref().map_or(0, |bytes| bytes.len() as u64), Ordering::Relaxed);
                 frame
             };
             async {
+                // `hyper` drops this future when the connection ends.
+                let _caller = caller;
                 Ok::<_, S3Error>(answer.await.map_err(S3Error::internal_error)??.map(|body| body.map_frame(count)))
             }
         });
@@ -238,30 +266,42 @@ impl Shared {
     }
 
     async fn answer(self: Arc<Self>, mut request: Request<Incoming>, has_room: bool) -> S3Result<HttpResponse> {
-        let (began, uri, name) = (Instant::now(), request.uri().clone(), OperationName::default());
-        request.extensions_mut().insert(name.clone());
-        let mut response =
-            self.pass_on(request, has_room).await.or_else(|error| S3Error::from(error).to_http_response())?;
+        let (began, uri, trace) = (Instant::now(), request.uri().clone(), Arc::<Trace>::default());
+        request.extensions_mut().insert(trace.clone());
+        let mut findings = Findings::default();
+        let answered = self.pass_on(request, has_room, &trace, &mut findings).await;
+        let mut response = answered.or_else(|error| S3Error::from(error).to_http_response())?;
+        let operation = trace.operation.get().map_or("Unknown", String::as_str);
+        response.headers_mut().extend(findings.cors_headers);
         if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         // The content of an object is always a stream.
         if let Some(xml) = response.body().bytes().filter(|xml| !xml.is_empty()).map(escape_controls) {
+            let xml = if operation == "GetObjectAttributes" { unquote_etag(xml) } else { xml };
             response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
             *response.body_mut() = xml.into();
         }
         // Without the query, which may be a presigned URL's signature.
-        let (operation, path, status) =
-            (name.0.get().map_or("Unknown", String::as_str), uri.path(), response.status().as_u16());
+        let (bucket, path, status) = (findings.bucket.as_str(), uri.path(), response.status().as_u16());
+        let access_key = trace.access_key.get().map(String::as_str);
         match status {
-            500 => tracing::warn!(operation, path, "a request has failed; see the messages before this one"),
-            _ => tracing::debug!(operation, path, status, took = ?began.elapsed(), "answered a request"),
+            500 => tracing::warn!(operation, bucket, path, "a request has failed; see the messages before this one"),
+            _ => {
+                tracing::debug!(operation, bucket, path, access_key, status, took = ?began.elapsed(), "answered a request")
+            }
         }
         self.meters.record(operation, status, began.elapsed());
         Ok(response)
     }
 
-    async fn pass_on(&self, request: Request<Incoming>, has_room: bool) -> crate::error::Result<HttpResponse> {
+    async fn pass_on(
+        &self,
+        request: Request<Incoming>,
+        has_room: bool,
+        trace: &Trace,
+        findings: &mut Findings,
+    ) -> crate::error::Result<HttpResponse> {
         let ((mut head, body), backlog) = (request.into_parts(), Backlog::new(self.backlogs.clone()));
         let mut body = BoundedBody::new(&head, body, self.settings.stall_timeout, backlog.clone(), self.meters.clone());
         if !has_room {
@@ -271,14 +311,45 @@ impl Shared {
                 self.settings.connections_max
             );
         }
+        let lookup = self.store.lookup(head.method.is_safe());
+        let address = Address::of(&head, &self.settings.domains, &lookup).await?;
+        findings.bucket.clone_from(&address.bucket);
+        if head.headers.contains_key(ORIGIN) {
+            let rules = lookup.cors_rules(&address.bucket).await?;
+            findings.cors_headers = cors::grant(&rules, &head.method, &head.headers).unwrap_or_default();
+        }
+        if head.method == Method::OPTIONS {
+            trace.operation.get_or_init(|| "Preflight".into());
+            return preflight(&head.headers, findings);
+        }
         supported::check_authentication(&head.method, &head.uri, &head.headers)?;
-        body.expect_xml(&head)?;
+        body.expect_xml(&head, address.has_key)?;
         head.extensions.insert(backlog);
         let refusal = body.refusal.clone();
-        let answered = self.service.call(Request::from_parts(head, s3s::Body::http_body(body))).await;
+        let call = self.service.call(Request::from_parts(head, s3s::Body::http_body(body)));
+        let answered = HOSTED.scope(address.is_in_host.then_some(address.bucket), call).await;
         refusal.lock().take().map_or(Ok(()), Err)?;
         Ok(answered.map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?)
     }
+}
+
+/// Browsers ask without a signature.
+fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> crate::error::Result<HttpResponse> {
+    if !sent.contains_key(ORIGIN) || !sent.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+        refuse!(InvalidRequest, "OPTIONS needs the headers Origin and Access-Control-Request-Method");
+    }
+    if cors_headers.is_empty() {
+        let message = format!(
+            "no CORS rule of the bucket {bucket:?} allows this origin, method and headers: add one with PutBucketCors"
+        );
+        return Err(custom(StatusCode::FORBIDDEN, "AccessForbidden", message).into());
+    }
+    Ok(HttpResponse::new(s3s::Body::empty()))
+}
+
+/// Among an object's attributes S3 gives the ETag without quotes, which `s3s` always adds.
+fn unquote_etag(xml: Bytes) -> Bytes {
+    String::from_utf8_lossy(&xml).replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>").into()
 }
 
 /// Writes control characters as references, as S3 does. A parser would turn a bare carriage return into a line feed.

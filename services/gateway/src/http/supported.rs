@@ -46,6 +46,10 @@ const OF_SIGNATURES: [&str; 13] = [
     "x-id",
 ];
 
+pub fn is_of_signature(parameter: &str) -> bool {
+    OF_SIGNATURES.iter().any(|known| parameter.eq_ignore_ascii_case(known))
+}
+
 /// The checks that must come before `s3s` looks at a request.
 pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result {
     let has = |name, start: &str| {
@@ -103,9 +107,13 @@ pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result
         _ => None,
     };
     for (name, value) in parameters(uri) {
-        let lower = name.to_ascii_lowercase();
-        let is_unknown = known.map_or(lower.starts_with("x-amz-"), |known| !known.contains(&&*name));
-        if is_unknown && !OF_SIGNATURES.contains(&&*lower) {
+        if operation == "ListBuckets" && name == "list-type" {
+            refuse!(
+                InvalidRequest,
+                "the listing names no bucket: use path-style addresses, or give the gateway its name with --domain"
+            );
+        }
+        if known.is_some_and(|known| !known.contains(&&*name)) && !is_of_signature(&name) {
             refuse!(NotImplemented, "the gateway lacks the feature that the parameter {name:?} asks for");
         }
         if name == "versionId" {

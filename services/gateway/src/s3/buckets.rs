@@ -5,6 +5,8 @@ use s3s::dto::*;
 
 use super::description::{check_private, private_grants};
 use super::{Answer, answer, owner};
+use crate::cors::{self, Rule};
+use crate::error::refuse;
 use crate::store::buckets::View;
 use crate::store::object::timestamp;
 
@@ -51,6 +53,46 @@ pub async fn put_bucket_acl(view: View, request: S3Request<PutBucketAclInput>) -
     view.bucket(&request.input.bucket).await?;
     check_private(&view, request.input.access_control_policy)?;
     answer(PutBucketAclOutput::default())
+}
+
+pub async fn get_bucket_cors(view: View, request: S3Request<GetBucketCorsInput>) -> Answer<GetBucketCorsOutput> {
+    let rules = view.bucket(&request.input.bucket).await?.cors_rules().await?;
+    if rules.is_empty() {
+        refuse!(NoSuchCORSConfiguration, "the bucket {:?} has no CORS rules", request.input.bucket);
+    }
+    let rules = rules.into_iter().map(|rule| CORSRule {
+        id: rule.id,
+        allowed_origins: rule.origins,
+        allowed_methods: rule.methods,
+        allowed_headers: Some(rule.headers),
+        expose_headers: Some(rule.exposed),
+        max_age_seconds: rule.max_age_seconds,
+    });
+    answer(GetBucketCorsOutput { cors_rules: Some(rules.collect()) })
+}
+
+pub async fn put_bucket_cors(view: View, request: S3Request<PutBucketCorsInput>) -> Answer<PutBucketCorsOutput> {
+    let bucket = view.bucket(&request.input.bucket).await?;
+    let convert = |rule: CORSRule| Rule {
+        id: rule.id,
+        origins: rule.allowed_origins,
+        methods: rule.allowed_methods,
+        headers: rule.allowed_headers.unwrap_or_default(),
+        exposed: rule.expose_headers.unwrap_or_default(),
+        max_age_seconds: rule.max_age_seconds,
+    };
+    let rules: Vec<_> = request.input.cors_configuration.cors_rules.into_iter().map(convert).collect();
+    cors::check(&rules)?;
+    bucket.set_cors_rules(&rules).await?;
+    answer(PutBucketCorsOutput::default())
+}
+
+pub async fn delete_bucket_cors(
+    view: View,
+    request: S3Request<DeleteBucketCorsInput>,
+) -> Answer<DeleteBucketCorsOutput> {
+    view.bucket(&request.input.bucket).await?.remove_cors_rules().await?;
+    answer(DeleteBucketCorsOutput::default())
 }
 
 pub async fn list_buckets(view: View, request: S3Request<ListBucketsInput>) -> Answer<ListBucketsOutput> {

@@ -8,6 +8,7 @@ use s3s::S3Request;
 use s3s::dto::*;
 
 use super::{Answer, answer, owner};
+use crate::checksum::with_checksum;
 use crate::error::{Result, refuse};
 use crate::store::buckets::View;
 use crate::store::key::ObjectKey;
@@ -17,6 +18,7 @@ pub const CONTENT_HEADERS: [&str; 6] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
 /// Content headers and user metadata together.
 const METADATA_BYTES_MAX: usize = 8 << 10;
+const PARTS_IN_PAGE_MAX: i32 = 1000;
 const TAGS_MAX: usize = 10;
 const TAG_KEY_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
@@ -101,6 +103,58 @@ pub async fn delete_object_tagging(
 ) -> Answer<DeleteObjectTaggingOutput> {
     set_tags(&view, &request.input.bucket, &request.input.key, BTreeMap::new()).await?;
     answer(DeleteObjectTaggingOutput::default())
+}
+
+pub async fn get_object_attributes(
+    view: View,
+    request: S3Request<GetObjectAttributesInput>,
+) -> Answer<GetObjectAttributesOutput> {
+    let input = request.input;
+    let object = object(&view, &input.bucket, &input.key).await?;
+    let Record { checksum, parts, .. } = &object.record;
+    let mut output = GetObjectAttributesOutput { last_modified: Some(object.modified()), ..Default::default() };
+    for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {
+        match name.trim() {
+            "ETag" => output.e_tag = Some(object.strong_etag()),
+            "ObjectSize" => output.object_size = Some(object.size() as i64),
+            "StorageClass" => output.storage_class = Some(StorageClass::from_static(StorageClass::STANDARD)),
+            "ObjectParts" => output.object_parts = page_of_parts(parts, input.part_number_marker, input.max_parts),
+            "Checksum" => {
+                output.checksum = checksum.clone().map(|mut known| {
+                    let checksum_type = Some(ChecksumType::from_static(known.kind()));
+                    // Here S3 leaves out the number of parts.
+                    known.1.truncate(known.1.find('-').unwrap_or(known.1.len()));
+                    with_checksum!(Some(known), Checksum { checksum_type, ..Default::default() })
+                });
+            }
+            other => refuse!(
+                InvalidArgument,
+                "an object has no attribute {other:?}: ask for ETag, Checksum, ObjectParts, StorageClass or ObjectSize"
+            ),
+        }
+    }
+    answer(output)
+}
+
+/// `None` for an object whose parts are not recorded.
+fn page_of_parts(runs: &[(u16, u64)], after: Option<i32>, limit: Option<i32>) -> Option<GetObjectAttributesParts> {
+    let total = runs.iter().map(|(count, _)| i32::from(*count)).reduce(i32::saturating_add)?;
+    let (after, limit) = (after.unwrap_or(0).max(0), limit.unwrap_or(PARTS_IN_PAGE_MAX).clamp(0, PARTS_IN_PAGE_MAX));
+    let last = after.saturating_add(limit).min(total);
+    let sizes = runs.iter().flat_map(|(count, size)| std::iter::repeat_n(*size as i64, usize::from(*count)));
+    let parts = (1..=last).zip(sizes).skip(after as usize).map(|(number, size)| ObjectPart {
+        part_number: Some(number),
+        size: Some(size),
+        ..Default::default()
+    });
+    Some(GetObjectAttributesParts {
+        total_parts_count: Some(total),
+        part_number_marker: Some(after),
+        next_part_number_marker: Some(last),
+        max_parts: Some(limit),
+        is_truncated: Some(last < total),
+        parts: Some(parts.collect()),
+    })
 }
 
 pub fn private_grants(view: &View) -> Option<Vec<Grant>> {

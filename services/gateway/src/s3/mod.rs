@@ -3,17 +3,18 @@
 mod buckets;
 mod description;
 mod listing;
+mod media_types;
 mod multipart;
 mod read;
 mod receive;
 mod write;
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use hyper::Uri;
+use hyper::{HeaderMap, Uri};
 use s3s::dto::*;
-use s3s::{S3, S3Request, S3Response, S3Result};
+use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders};
 use tokio::sync::Semaphore;
 
 use crate::error::{Result, refuse};
@@ -21,8 +22,32 @@ use crate::keys::Key;
 use crate::store::buckets::View;
 use crate::store::tenants::Stores;
 
+pub use description::CONTENT_HEADERS;
 pub use receive::Backlog;
 
+tokio::task_local! {
+    /// Lives as long as the client of this task's request waits for the response.
+    pub static CALLER: Weak<()>;
+}
+
+/// Lets other requests run, and fails if the client has gone. For long work that has changed nothing yet.
+async fn give_way() -> Result {
+    tokio::task::yield_now().await;
+    if CALLER.try_with(|caller| caller.strong_count() == 0).unwrap_or(false) {
+        refuse!(RequestTimeout, "the client has closed its connection");
+    }
+    Ok(())
+}
+
+/// A request's extension with the parts of it that have bypassed the parser of `s3s`.
+#[derive(Clone)]
+pub struct Withheld {
+    pub uri: Uri,
+    pub headers: HeaderMap,
+    pub trailers: Option<TrailingHeaders>,
+}
+
+#[derive(Clone)]
 pub struct Api {
     stores: Arc<Stores>,
     downloads: Arc<Semaphore>,
@@ -50,7 +75,11 @@ macro_rules! operations {
     ($($module:ident::$name:ident($input:ty $(, $state:ident)?) -> $output:ty;)*) => {
         #[async_trait::async_trait]
         impl S3 for Api {
-            $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
+            $(async fn $name(&self, mut request: S3Request<$input>) -> S3Result<S3Response<$output>> {
+                if let Some(Withheld { uri, headers, trailers }) = request.extensions.remove() {
+                    request.headers.extend(headers);
+                    (request.uri, request.trailing_headers) = (uri, trailers);
+                }
                 let view = self.view(request.extensions.get(), request.method.is_safe()).await?;
                 Ok($module::$name(view, request $(, &self.$state)?).await?)
             })*
@@ -61,14 +90,18 @@ macro_rules! operations {
 operations! {
     buckets::create_bucket(CreateBucketInput) -> CreateBucketOutput;
     buckets::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
+    buckets::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
     buckets::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
+    buckets::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput;
     buckets::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
     buckets::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
     buckets::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     buckets::list_buckets(ListBucketsInput) -> ListBucketsOutput;
     buckets::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
+    buckets::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
     description::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
     description::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
+    description::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     description::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
     description::put_object_acl(PutObjectAclInput) -> PutObjectAclOutput;
     description::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;

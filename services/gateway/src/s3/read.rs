@@ -16,7 +16,7 @@ use s3s::{S3Request, S3Response, s3_error};
 use tokio::sync::Semaphore;
 
 use super::description::CONTENT_HEADERS;
-use super::{Answer, check_version, parameter};
+use super::{Answer, check_version, give_way, media_types, parameter};
 use crate::checksum::{Algorithm, Checksum, Hasher};
 use crate::error::{Error, Result, refuse};
 use crate::store::ATTEMPTS_MAX;
@@ -27,6 +27,8 @@ use crate::store::object::Object;
 /// Downloads above [`LARGE_BYTES`] at once. Each holds a blob or two in memory.
 pub const DOWNLOADS_MAX: usize = 512;
 const LARGE_BYTES: u64 = 1 << 20;
+/// So much is hashed before other requests get a turn.
+const HASHED_AT_ONCE: usize = 256 << 10;
 
 /// What the conditions of a read say about an object.
 #[derive(PartialEq)]
@@ -54,6 +56,7 @@ fn judge(headers: &HeaderMap, prefix: &str, object: &Object) -> Verdict {
 /// Checks the conditions of a GET or HEAD. Returns the bytes that it means, and the headers of the response.
 fn prepare<T>(
     request: &S3Request<T>,
+    key: &str,
     object: &Object,
     range: Option<dto::Range>,
     part: Option<i32>,
@@ -89,11 +92,7 @@ fn prepare<T>(
     let range = chosen.unwrap_or(0..size);
     put(&mut headers, "content-length", range.end - range.start);
     put(&mut headers, "accept-ranges", "bytes");
-    put(
-        &mut headers,
-        "content-type",
-        if object.is_directory() { "application/x-directory" } else { "binary/octet-stream" },
-    );
+    put(&mut headers, "content-type", media_types::of_key(key));
     for name in CONTENT_HEADERS {
         if let Some(value) =
             parameter(&request.uri, &format!("response-{name}")).or(record.headers.get(name).map(Into::into))
@@ -116,7 +115,7 @@ fn prepare<T>(
 
 /// Leaves out a value that no header can have.
 fn put(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
-    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
+    if let Ok(value) = HeaderValue::try_from(value.to_string().into_bytes()) {
         headers.insert(name, value);
     }
 }
@@ -147,7 +146,7 @@ fn user_metadata(object: Object) -> Option<dto::Metadata> {
 pub async fn head_object(view: View, request: S3Request<HeadObjectInput>) -> Answer<HeadObjectOutput> {
     let HeadObjectInput { bucket, key, range, part_number, .. } = &request.input;
     let object = view.bucket(bucket).await?.object(&ObjectKey::parse(key)?).await?;
-    let (_, headers) = prepare(&request, &object, *range, *part_number)?;
+    let (_, headers) = prepare(&request, key, &object, *range, *part_number)?;
     Ok(S3Response::with_headers(HeadObjectOutput { metadata: user_metadata(object), ..Default::default() }, headers))
 }
 
@@ -159,7 +158,8 @@ pub async fn get_object(
     let (bucket, key) = (view.bucket(&request.input.bucket).await?, ObjectKey::parse(&request.input.key)?);
     for _ in 0..ATTEMPTS_MAX {
         let Source { object, reader } = Source::open(&bucket, &key).await?;
-        let (range, headers) = prepare(&request, &object, request.input.range, request.input.part_number)?;
+        let (range, headers) =
+            prepare(&request, &request.input.key, &object, request.input.range, request.input.part_number)?;
         let body = match reader {
             None => None,
             Some(reader) => match download(reader, range, downloads).await {
@@ -236,7 +236,11 @@ impl Source {
         let mut hasher = Hasher::new(algorithm);
         while let Some(reader) = self.reader.as_ref().filter(|_| !range.is_empty()) {
             let piece = reader.read(range.clone()).await?;
-            hasher.update(&piece);
+            // Reading a hole or cached data never waits, and a sparse file may have terabytes.
+            for slice in piece.chunks(HASHED_AT_ONCE) {
+                hasher.update(slice);
+                give_way().await?;
+            }
             range.start += piece.len() as u64;
         }
         Ok(Some(hasher.finish()))

@@ -9,12 +9,17 @@ use cluster::error::{ErrorKind, Failure};
 use fs_client::connect::client_failure;
 use fs_client::fs::{Named, Names, NewEntry, PageRequest};
 use fs_client::{Attr, Client, Errno, FileKind};
-use metadata::wire::op::NewNode;
+use metadata::wire::op::{NewNode, XattrCondition};
 
 use super::key::ObjectKey;
 use super::object::{Object, XATTR};
+use crate::cors::Rule;
 use crate::error::{Error, Result, refuse};
 use crate::keys::Key;
+
+/// The extended attribute of a bucket's directory that has its CORS rules.
+const CORS_XATTR: Bytes = Bytes::from_static(b"user.s3.cors");
+const CORS_BYTES_MAX: usize = 32 << 10;
 
 /// The directories that are buckets, as absolute paths in the volume.
 #[derive(Clone, Debug)]
@@ -23,6 +28,13 @@ pub struct Exports {
     pub named: BTreeMap<String, String>,
     /// Each directory in this one is a bucket, and clients may create and delete them.
     pub parent: Option<String>,
+}
+
+impl Exports {
+    fn path_of(&self, name: &str) -> Option<String> {
+        let below = || self.parent.as_ref().filter(|_| is_bucket_name(name)).map(|parent| format!("{parent}/{name}"));
+        self.named.get(name).cloned().or_else(below)
+    }
 }
 
 /// True if S3 allows the name.
@@ -43,6 +55,12 @@ pub struct View {
     store: Arc<Store>,
     pub key: Arc<Key>,
     /// Reads include what was acknowledged at this time.
+    since: Option<Instant>,
+}
+
+/// What a request needs to know of buckets before its key is known.
+pub struct Lookup<'a> {
+    store: &'a Store,
     since: Option<Instant>,
 }
 
@@ -86,7 +104,41 @@ impl Store {
 
     /// `is_read`: the request changes nothing. Others always see the latest state.
     pub fn view(self: &Arc<Self>, key: Arc<Key>, is_read: bool) -> View {
-        View { store: self.clone(), key, since: (!(self.is_causal && is_read)).then(Instant::now) }
+        View { store: self.clone(), key, since: self.lookup(is_read).since }
+    }
+
+    pub fn lookup(&self, is_read: bool) -> Lookup<'_> {
+        Lookup { store: self, since: (!(self.is_causal && is_read)).then(Instant::now) }
+    }
+}
+
+impl Lookup<'_> {
+    /// Without `is_fresh`, it may miss a bucket that has just been made elsewhere.
+    pub async fn root(&self, name: &str, is_fresh: bool) -> Result<Option<Attr>> {
+        let Some(path) = self.store.exports.path_of(name) else { return Ok(None) };
+        match directory_at(&self.store.client, &path, self.since.filter(|_| is_fresh)).await {
+            // The request's key may act as a tenant that has more rights than the gateway.
+            Err(Errno::EACCES) => Ok(None),
+            found => Ok(found?),
+        }
+    }
+
+    /// None if there is no such bucket.
+    pub async fn cors_rules(&self, name: &str) -> Result<Vec<Rule>> {
+        let Some(root) = self.root(name, true).await? else { return Ok(Vec::new()) };
+        if let Some(since) = self.since {
+            self.store.client.fs().names().catch_up_with(root.node(), since).await?;
+        }
+        cors_rules(&self.store.client, &root).await
+    }
+}
+
+/// Users of mounts can write anything into the attribute. What is no list of rules allows nothing.
+async fn cors_rules(client: &Client, root: &Attr) -> Result<Vec<Rule>> {
+    match client.fs().attrs().xattr(root.node(), CORS_XATTR).await {
+        Ok(json) => Ok(serde_json::from_slice(&json).unwrap_or_default()),
+        Err(Errno::ENODATA | Errno::ENOENT | Errno::ESTALE) => Ok(Vec::new()),
+        Err(errno) => Err(errno.into()),
     }
 }
 
@@ -152,9 +204,7 @@ impl View {
         if !self.key.may_use(name) {
             refuse!(AccessDenied, "the key {:?} may not use the bucket {name:?}", self.key.name);
         }
-        let Exports { named, parent } = &self.store.exports;
-        let below_parent = || parent.as_ref().filter(|_| is_bucket_name(name)).map(|parent| format!("{parent}/{name}"));
-        let Some(path) = named.get(name).cloned().or_else(below_parent) else { return Ok(None) };
+        let Some(path) = self.store.exports.path_of(name) else { return Ok(None) };
         Ok(directory_at(self.client(), &path, self.since).await?)
     }
 
@@ -219,6 +269,26 @@ impl Bucket {
         self.view.since = Some(Instant::now());
         *self = self.view.bucket(&self.name).await?;
         Ok(())
+    }
+
+    pub async fn cors_rules(&self) -> Result<Vec<Rule>> {
+        cors_rules(self.view.client(), &self.root).await
+    }
+
+    pub async fn set_cors_rules(&self, rules: &[Rule]) -> Result {
+        let json = serde_json::to_vec(rules).map_err(s3s::S3Error::internal_error)?;
+        if json.len() > CORS_BYTES_MAX {
+            refuse!(InvalidRequest, "a bucket's CORS rules may have {} KiB together", CORS_BYTES_MAX >> 10);
+        }
+        let attrs = self.view.client().fs().attrs();
+        Ok(attrs.set_xattr(self.root.node(), CORS_XATTR, json.into(), XattrCondition::Any).await?)
+    }
+
+    pub async fn remove_cors_rules(&self) -> Result {
+        match self.view.client().fs().attrs().remove_xattr(self.root.node(), CORS_XATTR).await {
+            Ok(()) | Err(Errno::ENODATA) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     /// The root, and then the directories of a path as far as they exist.
