@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bulk_copy::{Filter, Location, OnAction, Options, Pattern, Plan, Report};
-use clap::Args;
+use clap::builder::{StringValueParser, TypedValueParser};
+use clap::parser::ValueSource;
+use clap::{Arg, Args, Command};
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
@@ -71,9 +73,10 @@ pub struct CopyArgs {
     /// Name of the client certificate to use [default: the region's name]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
-    /// The server, unless it is the cloud's own [default for s3://: $AWS_ENDPOINT_URL]
-    #[arg(long, value_name = "URL", help_heading = BUCKETS)]
-    endpoint: Option<String>,
+    /// The server, unless it is the cloud's own; the variable applies only to s3://
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", hide_env_values = true, help_heading = BUCKETS)]
+    #[arg(value_parser = WithSource)]
+    endpoint: Option<(String, ValueSource)>,
     /// The cloud's name of the region, if the server does not tell it
     #[arg(long, value_name = "NAME", help_heading = BUCKETS)]
     bucket_region: Option<String>,
@@ -108,6 +111,7 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     };
     let CopyArgs { delete, dry_run, parallel, json, endpoint, credentials_file, profile, anonymous, identity, .. } =
         args;
+    let (endpoint, endpoint_source) = endpoint.unzip();
     let buckets = BucketConfig {
         endpoint,
         region: args.bucket_region,
@@ -120,7 +124,9 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     let (progress, filter) = (args.consent.progress(!json), Filter { include: args.include, exclude: args.exclude });
     let on_action = (args.verbose || dry_run).then(|| printer(progress.clone(), json));
     let options = Options { filter, delete, dry_run, parallel, memory: args.memory.0, on_action };
-    let report = bulk_copy::run(&Plan { source, target, cluster, region, identity, buckets, options }, &progress)?;
+    let is_endpoint_only_for_s3 = endpoint_source == Some(ValueSource::EnvVariable);
+    let plan = Plan { source, target, cluster, region, identity, buckets, is_endpoint_only_for_s3, options };
+    let report = bulk_copy::run(&plan, &progress)?;
     print(&report, dry_run, json);
     let (exit, advice) = match report {
         Report { interrupted: true, .. } => (Exit::Interrupted, "the copy was interrupted"),
@@ -129,6 +135,28 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     };
     tell!("globalfs: {advice}; the same command continues with what is left");
     Ok(exit)
+}
+
+/// Keeps where a value has come from.
+#[derive(Clone)]
+struct WithSource;
+
+impl TypedValueParser for WithSource {
+    type Value = (String, ValueSource);
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> clap::error::Result<Self::Value> {
+        self.parse_ref_(command, arg, value, ValueSource::CommandLine)
+    }
+
+    fn parse_ref_(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+        source: ValueSource,
+    ) -> clap::error::Result<Self::Value> {
+        Ok((StringValueParser::new().parse_ref(command, arg, value)?, source))
+    }
 }
 
 /// The mount would only be a slower way to the same files.

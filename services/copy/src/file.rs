@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::compare::{self, Need};
-use crate::state::{Action, State};
+use crate::state::{Action, FirstName, State, split};
 use crate::tree::{Dir, Entry, Identity, Kind, Opened, Writer, descend};
 
 const PIECE_BYTES: u64 = 4 << 20;
@@ -21,19 +21,6 @@ pub struct FileCopy {
     /// What has that path now; no directory.
     pub old: Option<Entry>,
     need: Need,
-}
-
-/// The name in the target to which the other names of a source's file are linked.
-pub struct FirstName {
-    path: Bytes,
-    /// Its file, if that was there before and had several names.
-    kept: Option<Identity>,
-}
-
-/// A path's directory and its last name.
-pub fn split(path: &Bytes) -> (Bytes, Bytes) {
-    let start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-    (path.slice(..start), path.slice(start..))
 }
 
 impl FileCopy {

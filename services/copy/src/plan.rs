@@ -19,8 +19,10 @@ pub struct Plan {
     pub region: Option<String>,
     /// The name of the client certificate; by default the region's.
     pub identity: Option<String>,
-    /// How to reach foreign buckets. Its URL is ignored. Without an endpoint, `s3://` takes `AWS_ENDPOINT_URL`.
+    /// How to reach foreign buckets. Its URL is ignored.
     pub buckets: BucketConfig,
+    /// That endpoint is an S3 server, which must not get the data and tokens of other clouds.
+    pub is_endpoint_only_for_s3: bool,
     /// How to copy.
     pub options: Options,
 }

@@ -76,9 +76,8 @@ impl Plan {
             (Root::Volume, Some(client)) => Ok((volume::root(client).await.map_err(client_failure)?, names)),
             (Root::Volume, None) => Err(invalid(format!("{location} needs a cluster: pass --config"))),
             (Root::Bucket(url), _) => {
-                // The variable names an S3 server, which must not get the data and tokens of other clouds.
-                let of_s3 = std::env::var("AWS_ENDPOINT_URL").ok().filter(|_| url.starts_with("s3://"));
-                let endpoint = self.buckets.endpoint.clone().or(of_s3);
+                let applies = !self.is_endpoint_only_for_s3 || url.starts_with("s3://");
+                let endpoint = self.buckets.endpoint.clone().filter(|_| applies);
                 let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), endpoint, ..self.buckets.clone() });
                 // A key may have no right to list the prefixes further up.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 
-use crate::file::{FirstName, split};
 use crate::filter::Filter;
 use crate::tree::{Dir, Entry, Identity, Kind};
 
@@ -259,6 +258,19 @@ impl State {
         }
         None
     }
+}
+
+/// The name in the target to which the other names of a source's file are linked.
+pub(crate) struct FirstName {
+    pub path: Bytes,
+    /// Its file, if that was there before and had several names.
+    pub kept: Option<Identity>,
+}
+
+/// A path's directory and its last name.
+pub(crate) fn split(path: &Bytes) -> (Bytes, Bytes) {
+    let start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    (path.slice(..start), path.slice(start..))
 }
 
 fn shown(path: &[u8]) -> String {
