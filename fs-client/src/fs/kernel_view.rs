@@ -57,7 +57,7 @@ pub enum Raise {
     Needless,
     /// Wait for another raise, and ask again.
     Busy,
-    /// Remove the padding, store the last byte, and call [`KernelView::end_raise`].
+    /// Remove the padding, store the last byte, and call `end_raise`.
     Begun,
 }
 
