@@ -166,10 +166,19 @@ use_packaged_binary() {
   export GLOBALFS_BINARY=$folder/usr/bin/globalfs
 }
 
-# The Python programs of cli/tests/clients, in an environment of their own.
+# The programs of cli/tests/clients, in environments of their own.
 setup_clients() {
   packages python3-venv openssl rclone restic rsync
-  local wanted=cli/tests/clients/requirements.txt
+  if ! command -v node >/dev/null || ! command -v npm >/dev/null; then packages nodejs npm; fi
+  local wanted=cli/tests/clients/package.json
+  if ! cmp -s $wanted "$tools/clients-js/installed.json"; then
+    say "installing the clients for JavaScript (once)"
+    rm -rf "$tools/clients-js"
+    install -D -m 644 $wanted "$tools/clients-js/package.json"
+    (cd "$tools/clients-js" && npm install --ignore-scripts --no-audit --no-fund --loglevel error)
+    cp $wanted "$tools/clients-js/installed.json"
+  fi
+  wanted=cli/tests/clients/requirements.txt
   cmp -s $wanted "$tools/clients/requirements.txt" && return 0
   say "installing the S3 clients for Python (once)"
   python3 -m venv --clear "$tools/clients"
@@ -187,6 +196,7 @@ test_clients() {
   cp "$CARGO_TARGET_DIR/debug/libglobalfs_native.so" "$site/globalfs/_native.abi3.so"
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
   GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} GLOBALFS_DELAYED_S3=$CARGO_TARGET_DIR/debug/examples/delayed_s3 \
+    GLOBALFS_NODE_MODULES=$tools/clients-js \
     PYTHONPATH=$site PATH=$tools/clients/bin:$PATH .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
 }
 

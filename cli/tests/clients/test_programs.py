@@ -1,5 +1,6 @@
 """Real programs write through the gateway, and a mount checks the result."""
 
+import json
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,27 @@ def test_aws_cli_syncs_copies_and_removes(gateway, bucket, files, tree, tmp_path
     (files() / "by/a/mount/file").touch()
     aws("rb", "--force", f"s3://{bucket}")
     assert not files().exists()
+
+
+def test_javascript_sdk_works_with_its_default_settings(cluster, gateway, tmp_path):
+    bucket, large = f"javascript-{next(cluster.numbers)}", os.urandom(11 * MIB + 5)
+    (tmp_path / "large").write_bytes(large)
+    variables = os.environ | gateway.variables
+    variables["AWS_ENDPOINT_URL"] = f"http://s3.localhost:{gateway.port}"
+    variables["NODE_PATH"] = f"{os.environ['GLOBALFS_NODE_MODULES']}/node_modules"
+    done = run("node", Path(__file__).with_name("javascript_sdk.cjs"), bucket, tmp_path / "large", env=variables)
+    kept = {"a/grüße + 100%": b"text", "a/stream": large, "empty": b"", "parts": large, "presigned": b"from a page"}
+    assert json.loads(done.stdout) == {
+        "hosts": [f"{bucket}.s3.localhost"],
+        "listed": sorted([*kept, "gone/1", "gone/2"]),
+        "intact": [True] * 3,
+        "missing": "NoSuchKey",
+        "presigned": [200, "a b", "from a page"],
+    }
+    top = cluster.mounted(f"/eu/s3/{bucket}")
+    assert sorted(str(path.relative_to(top)) for path in top.rglob("*")) == ["a", *kept]
+    assert [key for key, content in kept.items() if (top / key).read_bytes() != content] == []
+    assert gateway.s3.head_object(Bucket=bucket, Key="parts")["ETag"].endswith('-3"')
 
 
 def test_rclone_syncs_and_checks(gateway, bucket, files, tree):
