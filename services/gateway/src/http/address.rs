@@ -13,7 +13,7 @@ use s3s::host::{S3Host, VirtualHost};
 
 use super::supported::is_of_signature;
 use crate::error::{Result, refuse};
-use crate::s3::parameters;
+use crate::s3::{parameter, parameters};
 use crate::store::buckets::is_bucket_name;
 
 /// The parameters of `GET /` that only a listing of buckets has, and those that clients also send for objects.
@@ -99,11 +99,16 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
         })
     };
     let is_root = head.uri.path() == "/";
-    let needs_bucket = is_root && (head.method != Method::GET || has_parameter(&OF_BOTH_LISTINGS));
-    let is_path_plausible = match is_root {
-        true => !needs_bucket && !has_parameter(&[]),
-        false => may_create_bucket(head, in_path) || buckets.has(&in_path.bucket, false).await?,
+    let needs_bucket = match is_root {
+        true => head.method != Method::GET || has_parameter(&OF_BOTH_LISTINGS),
+        // The SDKs for JavaScript and Go name their operation.
+        false => !in_path.has_key && parameter(&head.uri, "x-id").is_some_and(|name| name.ends_with("Object")),
     };
+    let is_path_plausible = !needs_bucket
+        && match is_root {
+            true => !has_parameter(&[]),
+            false => may_create_bucket(head, in_path) || buckets.has(&in_path.bucket, false).await?,
+        };
     let mut found = Vec::new();
     for (bucket, domain) in readings {
         // A machine is often named after a bucket: `backup.example.com/logs`, or `backup.eu.example.com/backup`.
@@ -123,7 +128,10 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
             "the host {host:?} may mean the bucket {one:?} or {other:?}: give the gateway its name with --domain"
         ),
     };
-    if is_for_buckets(domain) || !(is_path_plausible || (!is_root && buckets.has(&in_path.bucket, true).await?)) {
+    if is_for_buckets(domain)
+        || needs_bucket
+        || !(is_path_plausible || (!is_root && buckets.has(&in_path.bucket, true).await?))
+    {
         return Ok(Some(bucket.into()));
     }
     if !is_machine {
@@ -200,6 +208,8 @@ mod tests {
             ("GET shop.gateway.example.com/?prefix=a", "host shop"),
             ("GET missing.gateway.example.com/?list-type=2", "host missing"),
             ("PUT new.one.s3.example.com/", "host new.one"),
+            ("DELETE missing.s3.localhost/logs?x-id=DeleteObject", "host missing"),
+            ("GET shop.example.com/logs?x-id=GetObject", "host shop"),
             ("DELETE shop.gateway.example.com/logs/x", "refused"),
             ("GET two.ways.s3.example.com/x", "refused"),
         ] {

@@ -21,7 +21,7 @@ pub struct Lenient(pub S3Service);
 #[async_trait::async_trait]
 impl S3Route for Lenient {
     fn is_match(&self, _: &Method, uri: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
-        parameters(uri).any(|(name, value)| is_header(&name) || is_odd_override(&name, &value))
+        parameters(uri).any(|(name, value)| is_header(&name, &value) || is_odd_override(&name, &value))
             || headers.iter().any(|(name, value)| is_odd(name, value))
     }
 
@@ -55,8 +55,12 @@ impl S3Route for Lenient {
 }
 
 /// True for a parameter that stands for a header, as in the URLs that the JavaScript SDK presigns.
-fn is_header(parameter: &str) -> bool {
-    parameter.to_ascii_lowercase().starts_with("x-amz-") && !is_of_signature(parameter)
+fn is_header(parameter: &str, value: &str) -> bool {
+    match parameter.to_ascii_lowercase().as_str() {
+        // That SDK signs the checksum of an empty body unless it is given one, and S3 takes any body then.
+        "x-amz-checksum-crc32" => value != "AAAAAA==",
+        name => name.starts_with("x-amz-") && !is_of_signature(name),
+    }
 }
 
 /// True if `s3s` would refuse a header that the operations read by themselves, or that HTTP says to ignore.
@@ -83,10 +87,11 @@ fn is_odd_override(parameter: &str, value: &str) -> bool {
 /// Returns the rest of the URI, without the signature and odd overrides.
 fn move_to_headers(uri: &Uri, headers: &mut HeaderMap) -> S3Result<Uri> {
     let mut rest = url::form_urlencoded::Serializer::new(String::new());
-    for (name, value) in parameters(uri).filter(|(name, value)| !is_of_signature(name) && !is_odd_override(name, value))
-    {
-        if !is_header(&name) {
-            rest.append_pair(&name, &value);
+    for (name, value) in parameters(uri) {
+        if !is_header(&name, &value) {
+            if !is_of_signature(&name) && !is_odd_override(&name, &value) {
+                rest.append_pair(&name, &value);
+            }
             continue;
         }
         let (Ok(header), Ok(value)) = (HeaderName::try_from(&*name), HeaderValue::from_bytes(value.as_bytes())) else {
@@ -107,8 +112,9 @@ mod tests {
     #[test]
     fn only_headers_leave_the_query() {
         let mut headers = HeaderMap::new();
-        let uri =
-            Uri::from_static("/b/a%20b?X-Amz-Meta-By=a%2Bb&X-Amz-Signature=1&uploadId=%26&x-amz-checksum-crc32=A");
+        let uri = Uri::from_static(
+            "/b/a%20b?X-Amz-Meta-By=a%2Bb&X-Amz-Signature=1&uploadId=%26&x-amz-checksum-crc32=AAAAAA%3D%3D",
+        );
         assert_eq!(move_to_headers(&uri, &mut headers).expect("a URI"), "/b/a%20b?uploadId=%26");
         assert_eq!((headers.len(), headers["x-amz-meta-by"].as_bytes()), (1, &b"a+b"[..]));
         for bad in ["/b/k?x-amz-meta-by=other", "/b/k?x-amz-meta-a=%0A", "/b/k?x-amz-meta-%20=a"] {

@@ -29,7 +29,7 @@ const FEATURES: [(&str, &[&str]); 16] = [
     ("x-amz-write-offset-bytes", &[]),
 ];
 
-/// The parameters of a presigned URL, in lower case. Some SDKs add the checksum of an empty body, which S3 ignores too.
+/// The parameters of a presigned URL, in lower case, with those that some SDKs always add.
 const OF_SIGNATURES: [&str; 13] = [
     "x-amz-algorithm",
     "x-amz-checksum-crc32",
