@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use fs_client::fs::{CreateOutcome, NewEntry};
+use fs_client::fs::{CreateOutcome, NewEntry, PageRequest};
 use fs_client::{Attr, Condition, Errno, FileKind};
 use futures::{StreamExt, TryStreamExt};
 use metadata::wire::op::{NewNode, XattrCondition};
@@ -19,18 +19,20 @@ use s3s::s3_error;
 use super::ATTEMPTS_MAX;
 use super::buckets::{Bucket, Store, View};
 use super::key::ObjectKey;
-use super::object::{Object, Pending, Record};
+use super::object::{Object, Pending, Record, XATTR};
 use super::writing::Draft;
 use crate::error::{Error, Result, refuse};
 use crate::keys::Key;
 
-const DIRECTORY: Bytes = Bytes::from_static(b".globalfs-uploads");
+pub(super) const DIRECTORY: Bytes = Bytes::from_static(b".globalfs-uploads");
 /// Follows the id in a pointer's name. Gateways that know no pointers then put no parts there.
 const POINTER_SUFFIX: &str = ".pointer";
 /// In one bucket. A listing reads them all.
 const UPLOADS_MAX: u64 = 10_000;
 const IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+/// So many of a subvolume's oldest uploads are looked at when another begins.
+const OLDEST_CHECKED: u32 = 16;
 const REQUESTS_AT_ONCE: usize = 256;
 
 pub struct Upload {
@@ -65,16 +67,12 @@ impl Upload {
     }
 
     fn is_idle(&self) -> bool {
-        is_long_ago(self.dir.modified_ns())
+        self.dir.modified_ns() < now().saturating_sub(IDLE_MAX).as_nanos() as i128
     }
 }
 
 fn pointer_name(id: &str) -> Bytes {
     format!("{id}{POINTER_SUFFIX}").into()
-}
-
-fn is_long_ago(ns: i128) -> bool {
-    ns < now().saturating_sub(IDLE_MAX).as_nanos() as i128
 }
 
 fn is_id(text: &str) -> bool {
@@ -149,14 +147,17 @@ impl View {
         Err(Errno::ESTALE.into())
     }
 
-    /// Removes the idle uploads of a subvolume, to which no pointer may lead: it can have been renamed.
+    /// Removes idle uploads of a subvolume, to which no pointer may lead: it can have been renamed.
     async fn remove_forgotten_uploads(&self, top: &Attr) -> Result {
-        // The directory goes with its last upload, so it is rarely this old.
-        if self.uploads_directory(top).await?.is_some_and(|parent| is_long_ago(parent.btime.0.into())) {
-            for upload in self.uploads_at(top).await? {
-                if upload.is_idle() {
-                    self.remove_with_parts(&upload).await?;
-                }
+        let Some(parent) = self.uploads_directory(top).await? else { return Ok(()) };
+        let oldest = PageRequest { limit: OLDEST_CHECKED, xattr: XATTR, ..PageRequest::default() };
+        for named in self.names().sorted(parent.node(), oldest).await?.0 {
+            let upload = Upload::new(top, &parent, &named.name.clone(), Object::new(self.client(), named));
+            // A pointer's age says nothing about its upload.
+            let Some(upload) = upload.filter(|upload| upload.is_idle() && !upload.is_pointer) else { continue };
+            // Its latest part may have come through another gateway, to another group.
+            if self.upload_at(top, &upload.pending.key, &upload.id).await?.is_some_and(|upload| upload.is_idle()) {
+                self.remove_with_parts(&upload).await?;
             }
         }
         Ok(())
@@ -195,7 +196,10 @@ impl Bucket {
     async fn try_begin(&self, id: &str, key: &ObjectKey, description: &Record, pending: &Pending) -> Result {
         let (mut top, mut pending) = (self.root.clone(), pending.clone());
         if let Some((subvolume, rest)) = self.subvolume_of(key).await? {
-            self.view.remove_forgotten_uploads(&subvolume).await?;
+            // The new upload does not depend on it, and the next one tries again.
+            if let Err(error) = self.view.remove_forgotten_uploads(&subvolume).await {
+                tracing::debug!(bucket = self.name, key = key.text, ?error, "cannot remove a subvolume's idle uploads");
+            }
             let pointer = Record { pending: Some(pending.clone()), ..Record::default() };
             unless_denied(self.view.make_upload(&self.root, &pointer_name(id), None, &pointer).await)?;
             (top, pending.key) = (subvolume, rest.into());
