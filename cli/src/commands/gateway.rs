@@ -10,7 +10,7 @@ use cluster::units::ByteSize;
 use daemons::http::Address;
 use fs_client::ConnectOptions;
 use gateway::keys::{self, Key};
-use gateway::{Exports, Settings, TlsFiles};
+use gateway::{Exports, Memory, Settings, TlsFiles};
 use serde_json::json;
 
 use super::copy::memory;
@@ -66,7 +66,7 @@ pub struct GatewayArgs {
     /// What a read is sure to see
     #[arg(long, value_enum, default_value_t)]
     consistency: Consistency,
-    /// Memory for buffers and caches
+    /// Memory for buffers and caches, including those of the keys' tenants
     #[arg(long, value_name = "SIZE", default_value = "384MiB", value_parser = memory)]
     memory: ByteSize,
     /// Cache file contents in this directory
@@ -205,8 +205,9 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
         return Err(usage("--bucket: each name may be given only once"));
     }
     let cluster = find::cluster(globals.config.as_deref(), None)?;
+    let memory = Memory::divide(args.memory.0, &keys::load(&keys)?);
     let mut client =
-        ConnectOptions::of_program("gateway", args.region.unwrap_or_default(), args.identity).memory(args.memory.0);
+        ConnectOptions::of_program("gateway", args.region.unwrap_or_default(), args.identity).memory(memory.own);
     // Without the disk cache, which has one user.
     let tenant_clients = client.clone();
     if let Some(directory) = args.cache_dir {
@@ -214,6 +215,7 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     }
     let settings = Settings {
         tenant_clients,
+        memory,
         address,
         domains: args.domain,
         keys,

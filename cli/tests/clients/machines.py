@@ -93,9 +93,9 @@ def keys_in(s3, bucket, operation="list_objects_v2", **options):
 
 
 class Gateway:
-    def __init__(self, cluster, region, *options):
+    def __init__(self, cluster, region, *options, keys=None):
         self.machine = cluster.machine(f"client.{region}")
-        self.keys = Path(shutil.copy(cluster.operator / "gateway.keys", self.machine))
+        self.keys = Path(shutil.copy(keys or cluster.operator / "gateway.keys", self.machine))
         fixed = ["--region", region, "--keys", self.keys, "--listen", 0, "--metrics", 0]
         self.process, ready = cluster.start(self.machine, "gateway", *fixed, *options)
         self.endpoint, self.metrics, self.key = ready["endpoint"], ready["metrics"], cluster.key

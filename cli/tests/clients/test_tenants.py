@@ -7,6 +7,7 @@ import gzip
 import io
 import json
 import os
+import re
 import stat
 import subprocess
 import textwrap
@@ -319,6 +320,30 @@ def test_gateway_key_of_a_tenant_uploads_in_parts(cluster, tenant):
             s3.upload_fileobj(io.BytesIO(CONTENT * 2), bucket, name)
             assert read(s3, bucket, name) == CONTENT * 2
     assert sorted(os.listdir(cluster.mounted(tenant.path))) == ["far", "from-above", "near"]
+
+
+def test_gateway_divides_its_memory_among_the_tenants_of_its_keys(cluster, tenant, monkeypatch):
+    def add(one):
+        return cluster.json("gateway", "key", "add", one.name, "--keys", keys, "--tenant", one.name)
+
+    def shares():
+        return [int(size) // MIB for size in re.findall(r"memory\W+(\d{7,})", (gateway.machine / "log").read_text())]
+
+    keys, late = cluster.machine("client.eu") / "gateway.keys", Tenant(cluster)
+    first = add(tenant)
+    monkeypatch.setenv("RUST_LOG", "gateway=debug")
+    with Gateway(cluster, "eu", "--bucket", f"own={tenant.path}", "--memory", "128MiB", keys=keys) as gateway:
+        s3, keys = s3_client(gateway.endpoint, first), gateway.keys
+        s3.put_object(Bucket="own", Key="f", Body=CONTENT * 3)
+        assert shares() == [64]
+        running_download = s3.get_object(Bucket="own", Key="f")["Body"]
+        add(late)
+        eventually("the smaller share", lambda: s3.head_bucket(Bucket="own") and shares() == [64, 32])
+        s3.put_object(Bucket="own", Key="f", Body=CONTENT * 4)
+        assert (running_download.read(), read(s3, "own", "f")) == (CONTENT * 3, CONTENT * 4)
+        assert "restart the gateway" not in (gateway.machine / "log").read_text()
+        cluster.command("gateway", "key", "add", "third", "--keys", keys, "--tenant", "third")
+        eventually("the warning", lambda: "--memory 128MiB" in (gateway.machine / "log").read_text())
 
 
 def test_audit_has_every_acknowledged_update_after_a_kill(cluster, tenant):

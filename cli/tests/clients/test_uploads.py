@@ -52,6 +52,46 @@ def test_parts_live_in_their_subvolume_and_are_listed_aborted_and_expired(cluste
     ]
 
 
+def test_forgotten_uploads_go_with_a_sweep_or_with_the_next_upload_of_their_subvolume(cluster, s3, bucket, files):
+    def directory(top, upload):
+        return files() / top / ".globalfs-uploads" / upload["UploadId"]
+
+    cluster.command("subvolume", "create", files() / "old")
+    plain, idle, busy, stuck = (begin(s3, bucket, key, b"part") for key in ["plain", "old/a", "old/b", "old/c"])
+    # The pointers now lead nowhere.
+    (files() / "old").rename(files() / "team")
+    (directory("team", stuck) / "by a mount").mkdir()
+    pointers = (files() / ".globalfs-uploads").iterdir()
+    for path in [*pointers, directory("team", idle), directory("team", stuck)]:
+        os.utime(path, (0, 0))
+    with Gateway(cluster, "eu", "--bucket", f"only=/eu/s3/{bucket}"):
+        eventually("the sweep", lambda: os.listdir(files()) == ["team"])
+    with refused(404, "NoSuchUpload"):
+        s3.list_parts(**plain)
+    assert directory("team", idle).exists()
+    begin(s3, bucket, "team/d")
+    assert not directory("team", idle).exists()
+    complete(s3, busy | {"Key": "team/b"})
+    assert read(s3, bucket, "team/b") == b"part"
+
+
+def test_refused_deletion_of_a_bucket_leaves_its_uploads(cluster, s3, bucket, files):
+    cluster.command("subvolume", "create", files() / "team")
+    upload = begin(s3, bucket, "team/f", b"part")
+    with refused(409, "BucketNotEmpty"):
+        s3.delete_bucket(Bucket=bucket)
+    complete(s3, upload)
+
+
+def test_root_of_a_subvolume_outlives_its_key_and_its_last_object(cluster, s3, bucket, files):
+    cluster.command("subvolume", "create", files() / "team")
+    for key in "team/", "team/f":
+        s3.put_object(Bucket=bucket, Key=key)
+    s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "team/"}]})
+    s3.delete_object(Bucket=bucket, Key="team/f")
+    assert os.listdir(files() / "team") == []
+
+
 def test_upload_in_the_root_of_the_bucket_still_ends_in_a_subvolume(cluster, s3, bucket, files):
     """Releases have begun all uploads there."""
     done, aborted = (begin(s3, bucket, f"team/{name}", b"part") for name in "ab")

@@ -7,7 +7,7 @@ import os
 import socket
 import zlib
 from contextlib import closing
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import boto3
 import pytest
@@ -51,11 +51,20 @@ def presigned(gateway, method, target):
     return request.url
 
 
+def name_operation(request, **_):
+    request.url += "?x-id=PutObject"
+
+
 def test_bucket_in_the_host_is_served_or_refused_but_not_taken_for_a_path(gateway, s3, bucket, named):
     hosted, name, large = (named(gateway, "s3.localhost", "virtual"), f"{bucket}-shop", os.urandom(9 * MIB))
     s3.put_object(Bucket=bucket, Key="old", Body=b"first")
     with refused(404, "NoSuchBucket"):
         hosted.list_objects_v2(Bucket=name)
+    # The JavaScript SDK names its operation, and this is no request for a new bucket.
+    hosted.meta.events.register("before-sign.s3.PutObject", name_operation)
+    with refused(404, "NoSuchBucket"):
+        hosted.put_object(Bucket=name, Key="empty")
+    hosted.meta.events.unregister("before-sign.s3.PutObject", name_operation)
     hosted.create_bucket(Bucket=name)
     hosted.put_object(Bucket=name, Key=f"{bucket}/old", Body=b"second", ContentDisposition="é")
     hosted.put_object(Bucket=name, Key="empty")
@@ -85,12 +94,15 @@ def test_domain_settles_every_address_and_the_log_names_the_key(cluster, s3, buc
     monkeypatch.setenv("RUST_LOG", "gateway=debug")
     with Gateway(cluster, "eu", "--buckets-in", "/eu/s3", "--domain", "Store.Example.Test") as gateway:
         hosted = named(gateway, "store.example.test", "virtual")
-        hosted.put_object(Bucket=bucket, Key=f"{bucket}/f")
+        request_id = hosted.put_object(Bucket=bucket, Key=f"{bucket}/f")["ResponseMetadata"]["RequestId"]
         with refused(404, "NoSuchBucket"):
             hosted.put_object(Bucket="missing", Key=f"{bucket}/g")
+        _, headers, error = fetch("GET", f"{gateway.endpoint}/{bucket}")
+        assert f"<RequestId>{headers['x-amz-request-id']}</RequestId></Error>" in error.decode()
         assert keys_in(named(gateway, "store.example.test", "path"), bucket) == [f"{bucket}/f"]
     log = (gateway.machine / "log").read_text()
-    assert gateway.key["access_key"] in log and gateway.key["secret_key"] not in log
+    [line] = [line for line in log.splitlines() if request_id in line]
+    assert gateway.key["access_key"] in line and gateway.key["secret_key"] not in log
 
 
 def test_headers_in_a_presigned_query_count_as_headers(gateway, s3, bucket):
@@ -103,6 +115,15 @@ def test_headers_in_a_presigned_query_count_as_headers(gateway, s3, bucket):
     assert fetch("PUT", presigned(gateway, "PUT", f"/{bucket}/f?x-amz-acl=public-read"), b"changed")[0] == 501
     got = s3.get_object(Bucket=bucket, Key="f")
     assert (got["Metadata"], got["TagCount"], got["Body"].read()) == ({"sender": "a b"}, 1, b"hello")
+
+
+def test_checksum_in_a_presigned_query_is_verified_unless_it_is_that_of_nothing(gateway, bucket):
+    def put(signed, sent):
+        crc = quote(base64.b64encode(zlib.crc32(signed).to_bytes(4, "big")), safe="")
+        return fetch("PUT", presigned(gateway, "PUT", f"/{bucket}/f?x-amz-checksum-crc32={crc}"), sent)[0]
+
+    assert [put(b"", b"any"), put(b"right", b"right"), put(b"right", b"wrong")] == [200, 200, 400]
+    assert read(gateway.s3, bucket, "f") == b"right"
 
 
 def test_odd_headers_are_stored_or_ignored(gateway, s3, bucket):
@@ -144,9 +165,30 @@ def test_attributes_of_objects(s3, bucket):
     s3.upload_fileobj(io.BytesIO(bytes(9 * MIB)), bucket, "large")
     first, rest = (attributes("large", **more)["ObjectParts"] for more in [{"MaxParts": 1}, {"PartNumberMarker": 1}])
     assert (first["TotalPartsCount"], first["IsTruncated"], rest["IsTruncated"]) == (2, True, False)
-    assert first["Parts"] + rest["Parts"] == [{"PartNumber": 1, "Size": 8 * MIB}, {"PartNumber": 2, "Size": MIB}]
+    crcs = [base64.b64encode(zlib.crc32(bytes(size)).to_bytes(4, "big")).decode() for size in (8 * MIB, MIB)]
+    assert first["Parts"] + rest["Parts"] == [
+        {"PartNumber": 1, "Size": 8 * MIB, "ChecksumCRC32": crcs[0]},
+        {"PartNumber": 2, "Size": MIB, "ChecksumCRC32": crcs[1]},
+    ]
+    part = s3.get_object(Bucket=bucket, Key="large", PartNumber=2)
+    assert (part["ChecksumCRC32"], part["Body"].read()) == (crcs[1], bytes(MIB))
     with refused(404, "NoSuchKey"):
         attributes("missing")
+
+
+def test_tags_and_location_of_a_bucket_hold_on_every_gateway(far_gateway, s3, bucket):
+    far, name, tags = far_gateway.s3, f"{bucket}-west", [{"Key": f"{n:02}", "Value": "ü"} for n in range(51)]
+    for location in "eu-west-1", "eu-west-2":
+        s3.create_bucket(Bucket=name, CreateBucketConfiguration={"LocationConstraint": location})
+    assert [far.get_bucket_location(Bucket=one)["LocationConstraint"] for one in (bucket, name)] == [None, "eu-west-1"]
+    assert [far.head_bucket(Bucket=one)["BucketRegion"] for one in (bucket, name)] == ["us-east-1", "eu-west-1"]
+    s3.put_bucket_tagging(Bucket=name, Tagging={"TagSet": tags[:50]})
+    with refused(400, "InvalidTag"):
+        s3.put_bucket_tagging(Bucket=name, Tagging={"TagSet": tags})
+    assert far.get_bucket_tagging(Bucket=name)["TagSet"] == tags[:50]
+    s3.delete_bucket_tagging(Bucket=name)
+    with refused(404, "NoSuchTagSet"):
+        far.get_bucket_tagging(Bucket=name)
 
 
 def test_cors_rules_hold_on_every_gateway(far_gateway, s3, bucket):

@@ -15,3 +15,4 @@ pub use http::meters::{Meters, Report};
 pub use http::server::{Server, Settings};
 pub use http::tls::TlsFiles;
 pub use store::buckets::{Exports, is_bucket_name};
+pub use store::memory::Memory;

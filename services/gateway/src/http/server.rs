@@ -12,7 +12,7 @@ use fs_client::{Client, ConnectOptions};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, CONTENT_RANGE, ORIGIN};
+use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, CONTENT_RANGE, HeaderValue, ORIGIN};
 use hyper::server::conn::http1;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -35,6 +35,7 @@ use super::tls::{Tls, TlsFiles};
 use crate::error::{custom, refuse};
 use crate::s3::{Api, Backlog, CALLER};
 use crate::store::buckets::{Exports, Lookup, Store};
+use crate::store::memory::Memory;
 use crate::store::tenants::Stores;
 use crate::{cors, keys};
 
@@ -69,6 +70,8 @@ pub struct Settings {
     pub stall_timeout: Duration,
     /// The options of the clients for keys that act as tenants.
     pub tenant_clients: ConnectOptions,
+    /// Those clients share what the gateway's own leaves of it.
+    pub memory: Memory,
 }
 
 /// A gateway that listens, and does not answer yet.
@@ -76,14 +79,13 @@ pub struct Server {
     /// With the port that the kernel has chosen for 0.
     pub address: SocketAddr,
     listener: TcpListener,
-    stores: Arc<Stores>,
     shared: Arc<Shared>,
 }
 
 struct Shared {
     settings: Settings,
     service: S3Service,
-    store: Arc<Store>,
+    stores: Arc<Stores>,
     keys: Keys,
     tls: RwLock<Option<Tls>>,
     backlogs: Arc<AtomicUsize>,
@@ -96,18 +98,18 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 impl Server {
     /// Checks the files and the directories, and binds the port.
     pub async fn bind(client: Client, settings: Settings) -> Result<Server> {
-        let keys = Keys::default();
-        keys.replace(keys::load(&settings.keys)?);
         let tls = RwLock::new(settings.tls.as_ref().map(TlsFiles::load).transpose()?);
         let address = settings.address;
         let listener = listen(address)
             .or_kind_with(ErrorKind::Config, || format!("cannot listen on {address}; choose another address"))?;
         let store = Arc::new(Store::open(client, settings.exports.clone(), settings.is_causal).await?);
-        let stores = Arc::new(Stores::new(store.clone(), settings.tenant_clients.clone()));
+        let stores = Arc::new(Stores::new(store, settings.tenant_clients.clone(), settings.memory));
+        let keys = Keys::default();
         let service = service(&stores, &keys);
         let shared =
-            Arc::new(Shared { settings, service, store, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
-        Ok(Server { address: listener.local_addr()?, listener, stores, shared })
+            Arc::new(Shared { settings, service, stores, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
+        shared.reload_keys()?;
+        Ok(Server { address: listener.local_addr()?, listener, shared })
     }
 
     /// Its counters.
@@ -120,18 +122,18 @@ impl Server {
     #[must_use]
     pub fn serve(self, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Server { listener, stores, shared, .. } = self;
+            let Server { listener, shared, .. } = self;
             let stopping = watch::Sender::new(());
             tokio::select! {
                 () = stop => {}
                 () = shared.accept(listener, &stopping) => {}
                 () = shared.keep_reloading("keys", Shared::reload_keys) => {}
                 () = shared.keep_reloading("certificate", Shared::reload_certificate) => {}
-                () = stores.own.keep_removing_idle_uploads() => {}
+                () = shared.stores.own.keep_removing_idle_uploads() => {}
             }
             stopping.send_replace(());
             let _ = timeout(STOP_TIMEOUT, stopping.closed()).await;
-            stores.close().await;
+            shared.stores.close().await;
         })
     }
 }
@@ -192,7 +194,10 @@ impl Shared {
     }
 
     fn reload_keys(&self) -> Result {
-        keys::load(&self.settings.keys).map(|keys| self.keys.replace(keys))
+        let keys = keys::load(&self.settings.keys)?;
+        self.stores.admit(&keys);
+        self.keys.replace(keys);
+        Ok(())
     }
 
     fn reload_certificate(&self) -> Result {
@@ -273,25 +278,41 @@ impl Shared {
         let mut response = answered.or_else(|error| S3Error::from(error).to_http_response())?;
         let operation = trace.operation.get().map_or("Unknown", String::as_str);
         response.headers_mut().extend(findings.cors_headers);
+        let request_id = format!("{:016X}", rand::random::<u64>());
+        response
+            .headers_mut()
+            .insert("x-amz-request-id", HeaderValue::from_str(&request_id).map_err(S3Error::internal_error)?);
+        if response.status() == StatusCode::NOT_FOUND && matches!(operation, "GetObject" | "HeadObject") {
+            // Without versions, no missing object is hidden behind a marker.
+            response.headers_mut().insert("x-amz-delete-marker", HeaderValue::from_static("false"));
+        }
         if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         // The content of an object is always a stream.
         if let Some(xml) = response.body().bytes().filter(|xml| !xml.is_empty()).map(escape_controls) {
             let xml = if operation == "GetObjectAttributes" { unquote_etag(xml) } else { xml };
+            let xml = identify_error(xml, &request_id);
             response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
             *response.body_mut() = xml.into();
         }
         // Without the query, which may be a presigned URL's signature.
         let (bucket, path, status) = (findings.bucket.as_str(), uri.path(), response.status().as_u16());
-        let access_key = trace.access_key.get().map(String::as_str);
+        let (access_key, took) = (trace.access_key.get().map(String::as_str), began.elapsed());
         match status {
-            500 => tracing::warn!(operation, bucket, path, "a request has failed; see the messages before this one"),
+            500 => tracing::warn!(
+                request_id,
+                operation,
+                bucket,
+                path,
+                access_key,
+                "a request has failed; see the messages before this one"
+            ),
             _ => {
-                tracing::debug!(operation, bucket, path, access_key, status, took = ?began.elapsed(), "answered a request")
+                tracing::debug!(request_id, operation, bucket, path, access_key, status, ?took, "answered a request")
             }
         }
-        self.meters.record(operation, status, began.elapsed());
+        self.meters.record(operation, status, took);
         Ok(response)
     }
 
@@ -311,7 +332,7 @@ impl Shared {
                 self.settings.connections_max
             );
         }
-        let lookup = self.store.lookup(head.method.is_safe());
+        let lookup = self.stores.own.lookup(head.method.is_safe());
         let address = Address::of(&head, &self.settings.domains, &lookup).await?;
         findings.bucket.clone_from(&address.bucket);
         if head.headers.contains_key(ORIGIN) {
@@ -345,6 +366,12 @@ fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> 
         return Err(custom(StatusCode::FORBIDDEN, "AccessForbidden", message).into());
     }
     Ok(HttpResponse::new(s3s::Body::empty()))
+}
+
+/// Adds the id to the document of an error, most of which `s3s` encodes out of reach.
+fn identify_error(xml: Bytes, request_id: &str) -> Bytes {
+    let Some(start) = xml.strip_suffix(b"</Error>") else { return xml };
+    [start, b"<RequestId>", request_id.as_bytes(), b"</RequestId></Error>"].concat().into()
 }
 
 /// Among an object's attributes S3 gives the ETag without quotes, which `s3s` always adds.

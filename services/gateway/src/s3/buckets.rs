@@ -3,18 +3,37 @@
 use s3s::S3Request;
 use s3s::dto::*;
 
-use super::description::{check_private, private_grants};
+use super::description::{check_private, private_grants, tag_set, tags_in};
 use super::{Answer, answer, owner};
 use crate::cors::{self, Rule};
-use crate::error::refuse;
+use crate::error::{Result, refuse};
 use crate::store::buckets::View;
 use crate::store::object::timestamp;
+use crate::store::settings::{CORS, LOCATION, TAGS};
 
-/// Signatures for any region are accepted. Clients that ask get S3's default.
+/// Signatures for any region are accepted. A bucket that was created without one has S3's default.
 const REGION: &str = "us-east-1";
+const TAGS_MAX: usize = 50;
+
+/// Clients sign with the name that they are told, and `s3s` refuses any other form.
+fn is_other_region(name: &str) -> bool {
+    (1..=63).contains(&name.len())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && name != REGION
+}
+
+/// `None` for the default.
+async fn location(view: &View, bucket: &str) -> Result<Option<String>> {
+    Ok(Some(LOCATION.get(&view.bucket(bucket).await?).await?).filter(|name| is_other_region(name)))
+}
 
 pub async fn create_bucket(view: View, request: S3Request<CreateBucketInput>) -> Answer<CreateBucketOutput> {
-    view.create_bucket(&request.input.bucket).await?;
+    let wanted = request.input.create_bucket_configuration.and_then(|wanted| wanted.location_constraint);
+    if let Some(bucket) = view.create_bucket(&request.input.bucket).await?
+        && let Some(name) = wanted.filter(|name| is_other_region(name.as_str()))
+    {
+        LOCATION.set(&bucket, &name.as_str().into()).await?;
+    }
     answer(CreateBucketOutput { location: Some(format!("/{}", request.input.bucket)) })
 }
 
@@ -24,16 +43,16 @@ pub async fn delete_bucket(view: View, request: S3Request<DeleteBucketInput>) ->
 }
 
 pub async fn head_bucket(view: View, request: S3Request<HeadBucketInput>) -> Answer<HeadBucketOutput> {
-    view.bucket(&request.input.bucket).await?;
-    answer(HeadBucketOutput { bucket_region: Some(REGION.into()), ..Default::default() })
+    let region = location(&view, &request.input.bucket).await?.unwrap_or_else(|| REGION.into());
+    answer(HeadBucketOutput { bucket_region: Some(region), ..Default::default() })
 }
 
 pub async fn get_bucket_location(
     view: View,
     request: S3Request<GetBucketLocationInput>,
 ) -> Answer<GetBucketLocationOutput> {
-    view.bucket(&request.input.bucket).await?;
-    answer(GetBucketLocationOutput::default())
+    let location_constraint = location(&view, &request.input.bucket).await?.map(Into::into);
+    answer(GetBucketLocationOutput { location_constraint })
 }
 
 pub async fn get_bucket_versioning(
@@ -56,7 +75,7 @@ pub async fn put_bucket_acl(view: View, request: S3Request<PutBucketAclInput>) -
 }
 
 pub async fn get_bucket_cors(view: View, request: S3Request<GetBucketCorsInput>) -> Answer<GetBucketCorsOutput> {
-    let rules = view.bucket(&request.input.bucket).await?.cors_rules().await?;
+    let rules = CORS.get(&view.bucket(&request.input.bucket).await?).await?;
     if rules.is_empty() {
         refuse!(NoSuchCORSConfiguration, "the bucket {:?} has no CORS rules", request.input.bucket);
     }
@@ -83,7 +102,7 @@ pub async fn put_bucket_cors(view: View, request: S3Request<PutBucketCorsInput>)
     };
     let rules: Vec<_> = request.input.cors_configuration.cors_rules.into_iter().map(convert).collect();
     cors::check(&rules)?;
-    bucket.set_cors_rules(&rules).await?;
+    CORS.set(&bucket, &rules).await?;
     answer(PutBucketCorsOutput::default())
 }
 
@@ -91,8 +110,36 @@ pub async fn delete_bucket_cors(
     view: View,
     request: S3Request<DeleteBucketCorsInput>,
 ) -> Answer<DeleteBucketCorsOutput> {
-    view.bucket(&request.input.bucket).await?.remove_cors_rules().await?;
+    CORS.remove(&view.bucket(&request.input.bucket).await?).await?;
     answer(DeleteBucketCorsOutput::default())
+}
+
+pub async fn get_bucket_tagging(
+    view: View,
+    request: S3Request<GetBucketTaggingInput>,
+) -> Answer<GetBucketTaggingOutput> {
+    let tags = TAGS.get(&view.bucket(&request.input.bucket).await?).await?;
+    if tags.is_empty() {
+        refuse!(NoSuchTagSet, "the bucket {:?} has no tags", request.input.bucket);
+    }
+    answer(GetBucketTaggingOutput { tag_set: tag_set(tags) })
+}
+
+pub async fn put_bucket_tagging(
+    view: View,
+    request: S3Request<PutBucketTaggingInput>,
+) -> Answer<PutBucketTaggingOutput> {
+    let bucket = view.bucket(&request.input.bucket).await?;
+    TAGS.set(&bucket, &tags_in(request.input.tagging, TAGS_MAX)?).await?;
+    answer(PutBucketTaggingOutput::default())
+}
+
+pub async fn delete_bucket_tagging(
+    view: View,
+    request: S3Request<DeleteBucketTaggingInput>,
+) -> Answer<DeleteBucketTaggingOutput> {
+    TAGS.remove(&view.bucket(&request.input.bucket).await?).await?;
+    answer(DeleteBucketTaggingOutput::default())
 }
 
 pub async fn list_buckets(view: View, request: S3Request<ListBucketsInput>) -> Answer<ListBucketsOutput> {

@@ -47,19 +47,29 @@ pub fn describe(sent: &HeaderMap, metadata: Option<Metadata>, tagging: Option<St
     {
         refuse!(MetadataTooLarge, "content headers and user metadata may have {METADATA_BYTES_MAX} bytes together");
     }
-    let tags = checked_tags(url::form_urlencoded::parse(tagging.unwrap_or_default().as_bytes()).into_owned())?;
+    let tags =
+        checked_tags(url::form_urlencoded::parse(tagging.unwrap_or_default().as_bytes()).into_owned(), TAGS_MAX)?;
     Ok(Record { headers, metadata, tags, ..Record::default() })
 }
 
-fn checked_tags(pairs: impl Iterator<Item = (String, String)>) -> Result<BTreeMap<String, String>> {
+pub fn tags_in(tagging: Tagging, most: usize) -> Result<BTreeMap<String, String>> {
+    let pairs = tagging.tag_set.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
+    checked_tags(pairs, most)
+}
+
+pub fn tag_set(tags: BTreeMap<String, String>) -> TagSet {
+    tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect()
+}
+
+fn checked_tags(pairs: impl Iterator<Item = (String, String)>, most: usize) -> Result<BTreeMap<String, String>> {
     let mut tags = BTreeMap::new();
     for (key, value) in pairs {
         let fits =
             (1..=TAG_KEY_CHARS_MAX).contains(&key.chars().count()) && value.chars().count() <= TAG_VALUE_CHARS_MAX;
-        if !fits || tags.insert(key, value).is_some() || tags.len() > TAGS_MAX {
+        if !fits || tags.insert(key, value).is_some() || tags.len() > most {
             refuse!(
                 InvalidTag,
-                "an object may have {TAGS_MAX} tags, with different keys of 1 to {TAG_KEY_CHARS_MAX} characters and \
+                "give at most {most} tags, with different keys of 1 to {TAG_KEY_CHARS_MAX} characters and \
                  values of up to {TAG_VALUE_CHARS_MAX}"
             );
         }
@@ -81,8 +91,7 @@ pub async fn get_object_tagging(
     request: S3Request<GetObjectTaggingInput>,
 ) -> Answer<GetObjectTaggingOutput> {
     let tags = object(&view, &request.input.bucket, &request.input.key).await?.record.tags;
-    let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
-    answer(GetObjectTaggingOutput { tag_set, version_id: None })
+    answer(GetObjectTaggingOutput { tag_set: tag_set(tags), version_id: None })
 }
 
 pub async fn put_object_tagging(
@@ -90,10 +99,7 @@ pub async fn put_object_tagging(
     request: S3Request<PutObjectTaggingInput>,
 ) -> Answer<PutObjectTaggingOutput> {
     let PutObjectTaggingInput { bucket, key, tagging, .. } = request.input;
-    let tags = checked_tags(
-        tagging.tag_set.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default())),
-    )?;
-    set_tags(&view, &bucket, &key, tags).await?;
+    set_tags(&view, &bucket, &key, tags_in(tagging, TAGS_MAX)?).await?;
     answer(PutObjectTaggingOutput::default())
 }
 
@@ -111,16 +117,16 @@ pub async fn get_object_attributes(
 ) -> Answer<GetObjectAttributesOutput> {
     let input = request.input;
     let object = object(&view, &input.bucket, &input.key).await?;
-    let Record { checksum, parts, .. } = &object.record;
+    let record = &object.record;
     let mut output = GetObjectAttributesOutput { last_modified: Some(object.modified()), ..Default::default() };
     for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {
         match name.trim() {
             "ETag" => output.e_tag = Some(object.strong_etag()),
             "ObjectSize" => output.object_size = Some(object.size() as i64),
             "StorageClass" => output.storage_class = Some(StorageClass::from_static(StorageClass::STANDARD)),
-            "ObjectParts" => output.object_parts = page_of_parts(parts, input.part_number_marker, input.max_parts),
+            "ObjectParts" => output.object_parts = page_of_parts(record, input.part_number_marker, input.max_parts),
             "Checksum" => {
-                output.checksum = checksum.clone().map(|mut known| {
+                output.checksum = record.checksum.clone().map(|mut known| {
                     let checksum_type = Some(ChecksumType::from_static(known.kind()));
                     // Here S3 leaves out the number of parts.
                     known.1.truncate(known.1.find('-').unwrap_or(known.1.len()));
@@ -137,15 +143,15 @@ pub async fn get_object_attributes(
 }
 
 /// `None` for an object whose parts are not recorded.
-fn page_of_parts(runs: &[(u16, u64)], after: Option<i32>, limit: Option<i32>) -> Option<GetObjectAttributesParts> {
+fn page_of_parts(record: &Record, after: Option<i32>, limit: Option<i32>) -> Option<GetObjectAttributesParts> {
+    let runs = &record.parts;
     let total = runs.iter().map(|(count, _)| i32::from(*count)).reduce(i32::saturating_add)?;
     let (after, limit) = (after.unwrap_or(0).max(0), limit.unwrap_or(PARTS_IN_PAGE_MAX).clamp(0, PARTS_IN_PAGE_MAX));
     let last = after.saturating_add(limit).min(total);
     let sizes = runs.iter().flat_map(|(count, size)| std::iter::repeat_n(*size as i64, usize::from(*count)));
-    let parts = (1..=last).zip(sizes).skip(after as usize).map(|(number, size)| ObjectPart {
-        part_number: Some(number),
-        size: Some(size),
-        ..Default::default()
+    let parts = (1..=last).zip(sizes).skip(after as usize).map(|(number, size)| {
+        let part = ObjectPart { part_number: Some(number), size: Some(size), ..Default::default() };
+        with_checksum!(record.checksum_of_part(number), part)
     });
     Some(GetObjectAttributesParts {
         total_parts_count: Some(total),

@@ -91,14 +91,17 @@ operations! {
     buckets::create_bucket(CreateBucketInput) -> CreateBucketOutput;
     buckets::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
     buckets::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
+    buckets::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
     buckets::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
     buckets::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput;
     buckets::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    buckets::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput;
     buckets::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
     buckets::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     buckets::list_buckets(ListBucketsInput) -> ListBucketsOutput;
     buckets::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
     buckets::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
+    buckets::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
     description::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
     description::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
     description::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;

@@ -23,6 +23,8 @@ const PARTS_MAX: i32 = 10_000;
 const PART_BYTES_MIN: u64 = 5 << 20;
 /// An object with more changes of size between its parts does not record them.
 const RUNS_MAX: usize = 32;
+/// Nor does it record longer checksums of parts, because listings read the whole record.
+const PART_CHECKSUMS_BYTES_MAX: usize = 4 << 10;
 
 pub async fn create_multipart_upload(
     view: View,
@@ -172,11 +174,17 @@ async fn complete(
     }
     let runs: Vec<_> =
         parts.chunk_by(|one, next| one.size() == next.size()).map(|run| (run.len() as u16, run[0].size())).collect();
+    let (checksum, has_runs) = (checksum_of(&parts, &upload.pending, request)?, runs.len() <= RUNS_MAX);
+    // If the object has a checksum, every part has one of its algorithm.
+    let of_parts: Vec<_> = parts.iter().filter_map(|part| Some(part.record.checksum.clone()?.1)).collect();
+    let has_checksums =
+        has_runs && checksum.is_some() && of_parts.iter().map(String::len).sum::<usize>() <= PART_CHECKSUMS_BYTES_MAX;
     let record = Record {
         etag: Some(etag_of_parts(&parts.iter().map(|part| part.etag.clone()).collect::<Vec<_>>())),
-        checksum: checksum_of(&parts, &upload.pending, request)?,
+        checksum,
         upload: Some(upload.id),
-        parts: if runs.len() <= RUNS_MAX { runs } else { Vec::new() },
+        parts: if has_runs { runs } else { Vec::new() },
+        part_checksums: if has_checksums { of_parts } else { Vec::new() },
         ..upload.record
     };
     // This is how clients change the metadata of a large object.

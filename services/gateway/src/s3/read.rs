@@ -103,12 +103,14 @@ fn prepare<T>(
     if !record.tags.is_empty() {
         put(&mut headers, "x-amz-tagging-count", record.tags.len());
     }
-    if let Some(checksum) = &record.checksum
-        && range == (0..size)
+    if let Some(whole) = &record.checksum
         && request.headers.contains_key("x-amz-checksum-mode")
+        && let Some(checksum) = part
+            .and_then(|number| record.checksum_of_part(number))
+            .or_else(|| (range == (0..size)).then(|| whole.clone()))
     {
         put(&mut headers, checksum.0.header(), &checksum.1);
-        put(&mut headers, "x-amz-checksum-type", checksum.kind());
+        put(&mut headers, "x-amz-checksum-type", whole.kind());
     }
     Ok((range, headers))
 }

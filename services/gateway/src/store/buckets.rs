@@ -9,17 +9,14 @@ use cluster::error::{ErrorKind, Failure};
 use fs_client::connect::client_failure;
 use fs_client::fs::{Named, Names, NewEntry, PageRequest};
 use fs_client::{Attr, Client, Errno, FileKind};
-use metadata::wire::op::{NewNode, XattrCondition};
+use metadata::wire::op::NewNode;
 
 use super::key::ObjectKey;
 use super::object::{Object, XATTR};
+use super::{settings, uploads};
 use crate::cors::Rule;
 use crate::error::{Error, Result, refuse};
 use crate::keys::Key;
-
-/// The extended attribute of a bucket's directory that has its CORS rules.
-const CORS_XATTR: Bytes = Bytes::from_static(b"user.s3.cors");
-const CORS_BYTES_MAX: usize = 32 << 10;
 
 /// The directories that are buckets, as absolute paths in the volume.
 #[derive(Clone, Debug)]
@@ -125,20 +122,12 @@ impl Lookup<'_> {
 
     /// None if there is no such bucket.
     pub async fn cors_rules(&self, name: &str) -> Result<Vec<Rule>> {
-        let Some(root) = self.root(name, true).await? else { return Ok(Vec::new()) };
-        if let Some(since) = self.since {
+        if let (Some(root), Some(since)) = (self.root(name, true).await?, self.since) {
             self.store.client.fs().names().catch_up_with(root.node(), since).await?;
         }
-        cors_rules(&self.store.client, &root).await
-    }
-}
-
-/// Users of mounts can write anything into the attribute. What is no list of rules allows nothing.
-async fn cors_rules(client: &Client, root: &Attr) -> Result<Vec<Rule>> {
-    match client.fs().attrs().xattr(root.node(), CORS_XATTR).await {
-        Ok(json) => Ok(serde_json::from_slice(&json).unwrap_or_default()),
-        Err(Errno::ENODATA | Errno::ENOENT | Errno::ESTALE) => Ok(Vec::new()),
-        Err(errno) => Err(errno.into()),
+        // After catching up, the name may be that of another directory.
+        let Some(root) = self.root(name, true).await? else { return Ok(Vec::new()) };
+        settings::CORS.read(&self.store.client, &root).await
     }
 }
 
@@ -252,14 +241,15 @@ impl View {
         }
     }
 
-    /// Succeeds also if the bucket exists.
-    pub async fn create_bucket(&self, name: &str) -> Result {
+    /// `None` if the bucket exists already.
+    pub async fn create_bucket(&self, name: &str) -> Result<Option<Bucket>> {
         match self.bucket(name).await {
             Err(Error::S3(error)) if *error.code() == s3s::S3ErrorCode::NoSuchBucket => {}
-            found => return found.map(drop),
+            found => return found.map(|_| None),
         }
         let parent = self.parent_to_change(name).await?;
-        self.make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()), None).await.map(drop)
+        let root = self.make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()), None).await?;
+        Ok(Some(Bucket { view: self.clone(), name: name.into(), root }))
     }
 }
 
@@ -269,26 +259,6 @@ impl Bucket {
         self.view.since = Some(Instant::now());
         *self = self.view.bucket(&self.name).await?;
         Ok(())
-    }
-
-    pub async fn cors_rules(&self) -> Result<Vec<Rule>> {
-        cors_rules(self.view.client(), &self.root).await
-    }
-
-    pub async fn set_cors_rules(&self, rules: &[Rule]) -> Result {
-        let json = serde_json::to_vec(rules).map_err(s3s::S3Error::internal_error)?;
-        if json.len() > CORS_BYTES_MAX {
-            refuse!(InvalidRequest, "a bucket's CORS rules may have {} KiB together", CORS_BYTES_MAX >> 10);
-        }
-        let attrs = self.view.client().fs().attrs();
-        Ok(attrs.set_xattr(self.root.node(), CORS_XATTR, json.into(), XattrCondition::Any).await?)
-    }
-
-    pub async fn remove_cors_rules(&self) -> Result {
-        match self.view.client().fs().attrs().remove_xattr(self.root.node(), CORS_XATTR).await {
-            Ok(()) | Err(Errno::ENODATA) => Ok(()),
-            Err(errno) => Err(errno.into()),
-        }
     }
 
     /// The root, and then the directories of a path as far as they exist.
@@ -330,8 +300,11 @@ impl Bucket {
     pub async fn delete_itself(&self) -> Result {
         let (parent, name) = (self.view.parent_to_change(&self.name).await?, Bytes::from(self.name.clone()));
         if self.walk("", Vec::new(), true, 1).await?.next().await?.is_none() {
-            self.remove_uploads(|_| true).await?;
             self.view.remove_needless_below(&self.root).await?;
+            // A deletion that is going to be refused must leave the uploads.
+            if self.view.entries(&self.root).await?.iter().all(|(name, _)| *name == uploads::DIRECTORY) {
+                self.remove_uploads(|_| true).await?;
+            }
         }
         match self.view.names().remove(parent.node(), &name, true).await {
             Err(Errno::ENOTEMPTY) => {

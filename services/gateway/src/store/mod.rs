@@ -3,7 +3,9 @@
 pub mod buckets;
 mod directories;
 pub mod key;
+pub mod memory;
 pub mod object;
+pub mod settings;
 pub mod tenants;
 pub mod uploads;
 pub mod walk;

@@ -29,6 +29,9 @@ pub struct Record {
     /// Runs of parts, each with their number and the size of one. Empty if there are too many.
     #[serde(skip_serializing_if = "is_default")]
     pub parts: Vec<(u16, u64)>,
+    /// Those of all parts, by the algorithm of `checksum`. Empty if there are too many.
+    #[serde(skip_serializing_if = "is_default")]
+    pub part_checksums: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub headers: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -65,6 +68,12 @@ impl Record {
 
     pub fn attributes(&self) -> FinalAttributes {
         FinalAttributes { stamped: Some((XATTR, self.encode())), ..FinalAttributes::default() }
+    }
+
+    /// Parts count from 1.
+    pub fn checksum_of_part(&self, number: i32) -> Option<Checksum> {
+        let value = self.part_checksums.get(usize::try_from(number).ok()?.checked_sub(1)?)?;
+        Some(Checksum(self.checksum.as_ref()?.0, value.clone()))
     }
 
     /// Without all that depends on the content.
@@ -116,7 +125,7 @@ impl Object {
 
     /// True for a directory that the gateway has made for keys that are gone, or have yet to come.
     pub fn is_needless(&self) -> bool {
-        self.is_directory() && self.record.implicit && self.attr.size == 0
+        self.is_directory() && self.record.implicit && self.attr.size == 0 && !self.attr.is_subvolume_root()
     }
 
     /// A directory is an object unless it exists only for its keys, so whoever deletes all listed keys of a tree
