@@ -120,6 +120,11 @@ class Play:
                 "put_object_tagging", Key=key, Tagging={"TagSet": [{"Key": "t", "Value": f"{self.dice.random()}"}]}
             )
 
+    def clear_target(self, source, target):
+        """On S3 a copy has only its source's tags, but moto adds them to the last that its key has had."""
+        if source != target and source in self.keys():
+            self.moto.put_object(Bucket=self.bucket, Key=target)
+
     def step_copy(self):
         source = self.old_key()
         key, options = self.dice.choice([source, self.new_key()]), {}
@@ -128,6 +133,7 @@ class Play:
             options |= {"MetadataDirective": "REPLACE", "ContentType": "text/x-copy"} | self.description()
         if self.dice.random() < 0.3:
             options |= {"TaggingDirective": "REPLACE", "Tagging": "copied=yes"}
+        self.clear_target(source, key)
         if copied := self.both("copy_object", Key=key, CopySource={"Bucket": self.bucket, "Key": source}, **options):
             # Differs: a copy keeps the ETag of an object that was uploaded in parts.
             ours, theirs = (one["CopyObjectResult"]["ETag"] for one in copied)
@@ -234,6 +240,7 @@ class Play:
         if target:
             self.make_directories(root, target)
             (root / key).rename(root / target)
+            self.clear_target(key, target)
             copied = self.moto.copy_object(
                 Bucket=self.bucket, Key=target, CopySource={"Bucket": self.bucket, "Key": key}
             )
