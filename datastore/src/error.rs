@@ -200,6 +200,12 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the object is in an archive tier, where it cannot be read.
+    #[must_use]
+    pub fn is_archived(&self) -> bool {
+        matches!(self, Error::Bucket { reason, .. } if reason.ends_with(crate::bucket::failure::ARCHIVED))
+    }
+
     /// What the caller should do about it.
     #[must_use]
     pub fn class(&self) -> ErrorClass {

@@ -152,7 +152,12 @@ impl Faults {
 /// A bucket in memory with faults in front.
 #[must_use]
 pub fn memory_bucket(name: &str) -> (Bucket, Faults) {
-    with_faults(&Bucket::from_store(&format!("memory://{name}"), Arc::new(InMemory::new()), true))
+    let traits = crate::bucket::clouds::ServerTraits {
+        checks_uploads: Some(false),
+        checks_crc: Some(false),
+        deletes_singly: false,
+    };
+    with_faults(&Bucket::from_store(&format!("memory://{name}"), Arc::new(InMemory::new()), traits))
 }
 
 /// The same bucket with faults in front.

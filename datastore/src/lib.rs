@@ -29,6 +29,7 @@ mod write;
 pub use block::{BlockTable, Part};
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
+pub use bucket::description::Description;
 pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignUpload};
 pub use bucket::link::{Direct, Link, Unreachable};
 pub use bucket::stamp::Owner;

@@ -8,13 +8,14 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key, Checksum};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as GoogleKey};
-use object_store::{BackoffConfig, ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use url::{Host, Url};
 
 use super::connect::invalid;
 use super::credentials::{self, Pairs};
 use super::failure::explain;
-use super::following::{Clients, RegionHint, RegionHintConnector};
+use super::following::Clients;
+use super::transport::{Connector, LateCredentials, Protocol, RegionHint};
 use crate::{BucketConfig, Credentials, Result};
 
 /// How long a server may take to accept a connection.
@@ -30,6 +31,20 @@ const OF_GOOGLE: [&str; 1] = ["googleapis.com"];
 const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "core.usgovcloudapi.net"];
 /// Domains of other stores that are known to verify uploads.
 const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
+/// Domains of stores that refuse a bucket's name in the path.
+const WITHOUT_PATH_STYLE: [&str; 2] = ["aliyuncs.com", "myqcloud.com"];
+
+/// What the configuration tells about a server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServerTraits {
+    /// Whether it acknowledges only what it has stored whole. `None` if that must be tried, because it is of an unknown
+    /// kind.
+    pub(crate) checks_uploads: Option<bool>,
+    /// Whether a CRC can take the place of an S3 upload's SHA-256. `None` if that must be tried.
+    pub(crate) checks_crc: Option<bool>,
+    /// Each deletion is a request.
+    pub(crate) deletes_singly: bool,
+}
 
 /// A bucket of a cloud, as configured.
 pub(crate) struct CloudBucket {
@@ -38,17 +53,26 @@ pub(crate) struct CloudBucket {
     pub(crate) shown: String,
     /// The bucket's or container's own name.
     pub(crate) name: String,
-    /// The library times out and repeats requests. For blobs, this crate does that itself.
-    pub(crate) retries: bool,
+    /// It is none of the cluster's, so the library times out and repeats requests. For blobs, this crate does that.
+    pub(crate) is_foreign: bool,
     pub(crate) region_hint: RegionHint,
 }
 
 impl CloudBucket {
-    /// Whether the server is of an unknown kind, and so might acknowledge data that it has not stored.
-    pub(crate) fn is_unknown_server(&self) -> bool {
-        let endpoint = self.config.endpoint.as_deref();
-        endpoint
-            .is_some_and(|url| ![&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS].iter().any(|of| is_of(url, of)))
+    pub(crate) fn traits(&self) -> ServerTraits {
+        let is_at = |domains: &[&str]| self.config.endpoint.as_deref().is_none_or(|url| is_of(url, domains));
+        let is_s3 = self.shown.starts_with("s3:");
+        let is_known = [&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS].into_iter().any(is_at);
+        ServerTraits {
+            checks_uploads: is_known.then_some(true),
+            checks_crc: (!is_s3 || !self.is_encrypted()).then_some(false),
+            deletes_singly: self.shown.starts_with("gs:"),
+        }
+    }
+
+    /// Without TLS, only the signed SHA-256 keeps a forger from replacing an upload.
+    fn is_encrypted(&self) -> bool {
+        !self.config.allow_http || self.config.endpoint.as_deref().is_some_and(|url| url.starts_with("https:"))
     }
 
     fn uses_environment(&self) -> bool {
@@ -89,7 +113,7 @@ impl CloudBucket {
     }
 
     fn retry(&self) -> RetryConfig {
-        if self.retries {
+        if self.is_foreign {
             RetryConfig { retry_timeout: 2 * REQUEST_TIMEOUT, ..RetryConfig::default() }
         } else {
             no_retries()
@@ -101,7 +125,7 @@ impl CloudBucket {
             .with_allow_http(self.config.allow_http)
             .with_connect_timeout(CONNECT_TIMEOUT)
             .with_pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
-        if self.retries { options.with_timeout(REQUEST_TIMEOUT) } else { options.with_timeout_disabled() }
+        if self.is_foreign { options.with_timeout(REQUEST_TIMEOUT) } else { options.with_timeout_disabled() }
     }
 }
 
@@ -144,7 +168,10 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let how = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     cloud.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
     // The server's certificate does not cover a host name made from a bucket name with dots.
-    let path_style = config.path_style.unwrap_or(endpoint.is_some() || cloud.name.contains('.'));
+    // With the name in its host, such a store has accepted the path too, as the beginning of each key.
+    let needs_path =
+        |endpoint: &str| !is_of(endpoint, &WITHOUT_PATH_STYLE) || endpoint.contains(&format!("://{}.", cloud.name));
+    let path_style = config.path_style.unwrap_or(endpoint.as_deref().map_or(cloud.name.contains('.'), needs_path));
     if let Some(endpoint) = &endpoint {
         let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
@@ -156,7 +183,9 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     // If no region is configured, the first response reports it.
     let configured = config.region.clone().or_else(|| builder.get_config_value(&S3Key::Region));
     let region = region.map(str::to_owned).or(configured).unwrap_or_else(|| "us-east-1".to_owned());
-    let connector = RegionHintConnector::new(&cloud.region_hint);
+    let (credentials, region_hint) = (LateCredentials::new(), cloud.region_hint.clone());
+    let protocol = Protocol::S3 { credentials: credentials.clone(), region: region.clone(), region_hint };
+    let connector = Connector::new(protocol, cloud.is_foreign);
     builder = builder
         .with_bucket_name(&cloud.name)
         .with_region(&region)
@@ -167,12 +196,16 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         .with_skip_signature(config.anonymous)
         .with_http_connector(connector.clone());
     let store = cloud.built(builder.clone().build())?;
-    let single = builder
-        .with_credentials(Arc::clone(store.credentials()))
-        .with_http_connector(connector.reusing())
-        .with_disable_bulk_delete(true);
-    let single = cloud.built(single.build())?;
-    Ok(Clients { store: Arc::new(store), single: Some(Arc::new(single)), region: Some(region) })
+    credentials.set(store.credentials());
+    let builder = builder.with_credentials(Arc::clone(store.credentials())).with_http_connector(connector.reusing());
+    let variant = |builder: AmazonS3Builder| Ok(Arc::new(cloud.built(builder.build())?) as Arc<dyn ObjectStore>);
+    let by_crc = builder.clone().with_unsigned_payload(true).with_checksum_algorithm(Checksum::CRC64NVME);
+    Ok(Clients {
+        single: Some(variant(builder.with_disable_bulk_delete(true))?),
+        by_crc: (!has_checksum).then(|| variant(by_crc)).transpose()?,
+        region: Some(region),
+        ..Clients::only(store)
+    })
 }
 
 pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
@@ -202,8 +235,9 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_bucket_name(&cloud.name)
         .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
-        .with_skip_signature(config.anonymous);
-    Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })
+        .with_skip_signature(config.anonymous)
+        .with_http_connector(Connector::new(Protocol::Google, cloud.is_foreign));
+    cloud.built(builder.build()).map(Clients::only)
 }
 
 pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
@@ -234,13 +268,17 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     if let Some(endpoint) = &config.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
+    let credentials = LateCredentials::new();
     builder = builder
         .with_container_name(&cloud.name)
         .with_allow_http(config.allow_http)
         .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
-        .with_skip_signature(config.anonymous);
-    Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })
+        .with_skip_signature(config.anonymous)
+        .with_http_connector(Connector::new(Protocol::Azure { credentials: credentials.clone() }, cloud.is_foreign));
+    let store = cloud.built(builder.build())?;
+    credentials.set(store.credentials());
+    Ok(Clients::only(store))
 }
 
 /// One attempt is one request: retries, deadlines and back-off are in one place, the blob store.

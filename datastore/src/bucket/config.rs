@@ -17,7 +17,8 @@ pub struct BucketConfig {
     pub endpoint: Option<String>,
     /// The cloud's name of the region, for example `eu-central-1`. Only `s3://` uses it.
     pub region: Option<String>,
-    /// Name the bucket in the path of requests and not in the host name. Default: yes with an `endpoint`, no without.
+    /// Name the bucket in the path of requests and not in the host name. Default: yes with an `endpoint` other than
+    /// Alibaba's and Tencent's, no without.
     pub path_style: Option<bool>,
     /// Allow `http://` endpoints. Default: no.
     pub allow_http: bool,
@@ -53,6 +54,12 @@ impl BucketConfig {
     #[must_use]
     pub fn new(url: impl Into<String>) -> BucketConfig {
         BucketConfig { url: url.into(), ..BucketConfig::default() }
+    }
+
+    /// Whether it is a directory, where requests cost nothing.
+    #[must_use]
+    pub fn is_folder(&self) -> bool {
+        !self.url.contains("://") || self.url.starts_with("file:")
     }
 
     /// What tells apart two buckets of the same URL: the endpoint, or else Azure's account, within which containers are

@@ -9,9 +9,10 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use url::Url;
 
-use super::clouds::{self, CloudBucket};
+use super::clouds::{self, CloudBucket, ServerTraits};
 use super::folder::FolderStore;
-use super::following::{RegionHint, ReloadingStore};
+use super::following::ReloadingStore;
+use super::transport::RegionHint;
 use crate::{Bucket, BucketConfig, Error, Result};
 
 /// See [`Bucket::configure`].
@@ -34,8 +35,8 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
         let path = url.to_file_path().map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
         return folder(config, path, &shown);
     }
-    let (store, verify_length) = cloud(config, &url, shown.clone(), false)?;
-    Ok(Bucket::from_store(&shown, store, verify_length).with_new_allowed(config.create))
+    let (store, traits) = cloud(config, &url, shown.clone(), false)?;
+    Ok(Bucket::from_store(&shown, store, traits).with_new_allowed(config.create))
 }
 
 /// The store behind a [`crate::ForeignBucket`].
@@ -59,8 +60,12 @@ fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     Ok((url, shown))
 }
 
-/// Also returns whether the server is of an unknown kind.
-fn cloud(config: &BucketConfig, url: &Url, shown: String, retries: bool) -> Result<(Arc<dyn ObjectStore>, bool)> {
+fn cloud(
+    config: &BucketConfig,
+    url: &Url,
+    shown: String,
+    is_foreign: bool,
+) -> Result<(Arc<dyn ObjectStore>, ServerTraits)> {
     let Some(host) = url.host_str().filter(|host| !host.is_empty()) else {
         return Err(invalid(&shown, "the bucket's name is missing"));
     };
@@ -86,16 +91,16 @@ fn cloud(config: &BucketConfig, url: &Url, shown: String, retries: bool) -> Resu
         config: config.clone(),
         shown: shown.clone(),
         name: host.to_owned(),
-        retries,
+        is_foreign,
         region_hint: region_hint.clone(),
     };
-    let verify_length = cloud.is_unknown_server();
+    let traits = cloud.traits();
     let file = config.credentials_file.as_deref();
     let store = ReloadingStore::new(&shown, file, region_hint, move |region| make(&cloud, region))?;
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&shown, error.to_string()))?;
     let store = if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };
-    Ok((store, verify_length))
+    Ok((store, traits))
 }
 
 fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {

@@ -38,6 +38,10 @@ const QUOTA_CODES: [&str; 3] = ["QuotaExceeded", "XMinioAdminBucketQuotaExceeded
 const THROTTLED_CODES: [&str; 5] = ["SlowDown", "ServerBusy", "RequestLimitExceeded", "Throttling", "TooManyRequests"];
 /// Error codes for objects that were moved to an archive tier and cannot be read.
 const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
+/// Ends the reason of such a failure.
+pub(crate) const ARCHIVED: &str = " (the object was moved to an archive, perhaps by a lifecycle rule: restore it)";
+/// Parts of the error codes for objects that may not be deleted yet.
+const RETAINED_CODES: [&str; 3] = ["RetentionPolicyNotMet", "BlobImmutableDueTo", "ObjectUnderActiveHold"];
 
 /// The category of a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +141,9 @@ impl Failure {
             _ if self.reason.contains("RequestTimeTooSkewed") => {
                 "set this machine's clock, which differs from the store's"
             }
+            _ if RETAINED_CODES.iter().any(|code| self.reason.contains(code)) => {
+                "remove the bucket's retention policy or hold, because GlobalFS must be able to delete objects"
+            }
             FailureKind::Denied | FailureKind::Revoked if folder => {
                 "give this user read and write permission on the directory"
             }
@@ -187,7 +194,7 @@ impl From<object_store::Error> for Failure {
         };
         let mut reason = explain(&text);
         if ARCHIVED_CODES.contains(&code) {
-            reason.push_str(" (the object was moved to an archive, perhaps by a lifecycle rule: restore it)");
+            reason.push_str(ARCHIVED);
         }
         Failure {
             throttled: THROTTLED_CODES.contains(&code) || [429, 503].contains(&status),

@@ -10,23 +10,23 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::failure::between;
+use super::transport::RegionHint;
 
 /// How often the credentials file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The header in which S3 reports a bucket's region when it refuses a request.
-const REGION_HEADER: &str = "x-amz-bucket-region";
+
+/// Marks a put that S3 is to verify by a CRC, where the connection allows that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct VerifyByCrc;
 
 /// The object store clients built from a configuration.
 #[derive(Clone)]
@@ -34,8 +34,21 @@ pub(crate) struct Clients {
     pub(crate) store: Arc<dyn ObjectStore>,
     /// As `store`, but with one request per deleted object: some servers have no bulk delete.
     pub(crate) single: Option<Arc<dyn ObjectStore>>,
+    /// As `store`, but for puts with a CRC in place of the payload's SHA-256, which takes many times as long.
+    pub(crate) by_crc: Option<Arc<dyn ObjectStore>>,
     /// The region that requests are signed for, where that matters.
     pub(crate) region: Option<String>,
+}
+
+impl Clients {
+    /// For a store with one way to do everything.
+    pub(super) fn only(store: impl ObjectStore) -> Clients {
+        Clients { store: Arc::new(store), single: None, by_crc: None, region: None }
+    }
+
+    fn for_put(&self, options: &PutOptions) -> &dyn ObjectStore {
+        self.by_crc.as_deref().filter(|_| options.extensions.get::<VerifyByCrc>().is_some()).unwrap_or(&*self.store)
+    }
 }
 
 type Listing = BoxStream<'static, Result<ObjectMeta>>;
@@ -179,9 +192,9 @@ impl fmt::Display for ReloadingStore {
 impl ObjectStore for ReloadingStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let clients = self.current();
-        match clients.store.put_opts(location, payload.clone(), options.clone()).await {
+        match clients.for_put(&options).put_opts(location, payload.clone(), options.clone()).await {
             Err(error) => match self.redirected(&clients, &error) {
-                Some(clients) => clients.store.put_opts(location, payload, options).await,
+                Some(clients) => clients.for_put(&options).put_opts(location, payload, options).await,
                 None => Err(error),
             },
             put => put,
@@ -242,84 +255,5 @@ impl ObjectStore for ReloadingStore {
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.current().store.copy_opts(from, to, options).await
-    }
-}
-
-/// The bucket's cloud region, as the server last reported it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RegionHint(Arc<Mutex<Option<String>>>);
-
-impl RegionHint {
-    fn get(&self) -> Option<String> {
-        self.0.lock().clone()
-    }
-
-    fn set(&self, region: &str) {
-        *self.0.lock() = Some(region.to_owned());
-    }
-}
-
-/// Makes HTTP clients that record the region header of failed responses.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RegionHintConnector {
-    region_hint: RegionHint,
-    last: Arc<Mutex<Option<HttpClient>>>,
-}
-
-impl RegionHintConnector {
-    pub(crate) fn new(region_hint: &RegionHint) -> RegionHintConnector {
-        RegionHintConnector { region_hint: region_hint.clone(), last: Arc::default() }
-    }
-
-    /// A connector that reuses the most recent HTTP client and its connections.
-    pub(crate) fn reusing(&self) -> ReusingConnector {
-        ReusingConnector { client: self.last.lock().clone(), otherwise: self.clone() }
-    }
-}
-
-impl HttpConnector for RegionHintConnector {
-    fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
-        let inner = ReqwestConnector::default().connect(options)?;
-        let client = HttpClient::new(RegionHintClient { inner, region_hint: self.region_hint.clone() });
-        *self.last.lock() = Some(client.clone());
-        Ok(client)
-    }
-}
-
-/// See [`RegionHintConnector::reusing`].
-#[derive(Debug)]
-pub(crate) struct ReusingConnector {
-    client: Option<HttpClient>,
-    otherwise: RegionHintConnector,
-}
-
-impl HttpConnector for ReusingConnector {
-    fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
-        self.client.clone().map_or_else(|| self.otherwise.connect(options), Ok)
-    }
-}
-
-/// Marks a request whose body is replaced after it was signed, to see whether the server notices.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct DamageInTransit;
-
-#[derive(Debug)]
-struct RegionHintClient {
-    inner: HttpClient,
-    region_hint: RegionHint,
-}
-
-#[async_trait]
-impl HttpService for RegionHintClient {
-    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        if request.extensions().get::<DamageInTransit>().is_some() {
-            *request.body_mut() = vec![b'?'; request.body().content_length()].into();
-        }
-        let response = self.inner.execute(request).await?;
-        let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
-        if let Some(region) = region.filter(|_| !response.status().is_success()) {
-            self.region_hint.set(region);
-        }
-        Ok(response)
     }
 }

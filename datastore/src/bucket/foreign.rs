@@ -1,20 +1,21 @@
 //! A bucket that is none of the cluster's, with objects of any name and size.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use object_store::path::Path;
-use object_store::{
-    Attribute, Attributes, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut,
-};
+use object_store::{Attributes, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::connect;
+use super::description::Description;
 use super::failure::explain;
+use super::{connect, odd_keys};
 use crate::BucketConfig;
 
 const REQUESTS_MAX: usize = 64;
@@ -28,6 +29,8 @@ const PARTS_AT_ONCE: usize = 4;
 pub struct ForeignBucket {
     store: Arc<dyn ObjectStore>,
     requests: Arc<Semaphore>,
+    is_azure: bool,
+    metadata_bytes_max: usize,
 }
 
 /// What a listing says about an object.
@@ -45,7 +48,7 @@ pub struct ForeignObject {
 
 impl From<ObjectMeta> for ForeignObject {
     fn from(meta: ObjectMeta) -> Self {
-        let name = meta.location.filename().unwrap_or_default().to_owned();
+        let name = name_of(&meta.location);
         ForeignObject { name, size: meta.size, modified: meta.last_modified.into(), etag: meta.e_tag }
     }
 }
@@ -53,7 +56,9 @@ impl From<ObjectMeta> for ForeignObject {
 impl ForeignBucket {
     /// Sends no request.
     pub fn open(config: &BucketConfig) -> crate::Result<ForeignBucket> {
-        Ok(ForeignBucket { store: connect::foreign(config)?, requests: Arc::new(Semaphore::new(REQUESTS_MAX)) })
+        let (requests, is_azure) = (Arc::new(Semaphore::new(REQUESTS_MAX)), config.url.starts_with("az:"));
+        let metadata_bytes_max = if config.url.starts_with("s3:") { 2 << 10 } else { 8 << 10 };
+        Ok(ForeignBucket { store: connect::foreign(config)?, requests, is_azure, metadata_bytes_max })
     }
 
     async fn send<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
@@ -61,14 +66,39 @@ impl ForeignBucket {
         request.await.map_err(to_io)
     }
 
-    /// The objects directly below a prefix, and the last components of the prefixes below it.
+    /// The objects directly below a prefix, and the last components of the prefixes below it. Any name can be among
+    /// them, but the other methods refuse an empty one, `.`, `..` and control characters.
     pub async fn list(&self, prefix: &str) -> io::Result<(Vec<ForeignObject>, Vec<String>)> {
         let prefix = path(prefix)?;
-        let listed = self.send(self.store.list_with_delimiter(Some(&prefix))).await?;
+        let mut listed = self.send(self.store.list_with_delimiter(Some(&prefix))).await?;
         // Consoles mark a folder by an object with the folder's own name.
-        let objects = listed.objects.into_iter().filter(|object| object.location != prefix).map(Into::into);
-        let prefixes = listed.common_prefixes.iter().map(|prefix| prefix.filename().unwrap_or_default().to_owned());
-        Ok((objects.collect(), prefixes.collect()))
+        listed.objects.retain(|object| object.location != prefix);
+        let mut prefixes = BTreeSet::from_iter(listed.common_prefixes.iter().map(name_of));
+        let is_marker = async |object: &ObjectMeta| {
+            let is_suspect = self.is_azure && object.size == 0;
+            is_suspect
+                && (prefixes.contains(&name_of(&object.location))
+                    || self.is_azure_marker(object.location.as_ref()).await)
+        };
+        let mut checks = Vec::new();
+        for object in &listed.objects {
+            checks.push(is_marker(object));
+        }
+        let (are_markers, mut objects) = (join_all(checks).await, Vec::new());
+        for (object, is_marker) in listed.objects.into_iter().zip(are_markers) {
+            match is_marker {
+                true => _ = prefixes.insert(name_of(&object.location)),
+                false => objects.push(object.into()),
+            }
+        }
+        Ok((objects, prefixes.into_iter().collect()))
+    }
+
+    /// Azure's tools mark a folder by an empty blob without a slash at its end. One that cannot be read fails as a file.
+    async fn is_azure_marker(&self, key: &str) -> bool {
+        self.describe(key)
+            .await
+            .is_ok_and(|found| found.metadata.get("hdi_isfolder").is_some_and(|value| value == "true"))
     }
 
     /// True if any key is below the prefix.
@@ -88,22 +118,35 @@ impl ForeignBucket {
         }
     }
 
-    /// These items of an object's user metadata, which no listing has.
-    pub async fn metadata<const N: usize>(
-        &self,
-        key: &str,
-        names: [&'static str; N],
-    ) -> io::Result<[Option<String>; N]> {
-        let options = GetOptions { head: true, ..GetOptions::default() };
-        let found = self.send(self.store.get_opts(&path(key)?, options)).await?.attributes;
-        Ok(names.map(|name| found.get(&Attribute::Metadata(name.into())).map(|value| value.to_string())))
+    /// No listing has this.
+    pub async fn describe(&self, key: &str) -> io::Result<Description> {
+        Ok(self.read(key, None, 0..0).await?.1)
     }
 
     /// Fails with [`io::ErrorKind::StaleNetworkFileHandle`] if the object no longer has this ETag.
-    pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<Bytes> {
-        let (key, options) =
-            (path(key)?, GetOptions { if_match: etag, range: Some(range.into()), ..GetOptions::default() });
-        self.send(async { self.store.get_opts(&key, options).await?.bytes().await }).await
+    pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<(Bytes, Description)> {
+        let (key, head) = (path(key)?, range.is_empty());
+        let options =
+            GetOptions { if_match: etag, head, range: (!head).then(|| range.into()), ..GetOptions::default() };
+        let read = async {
+            let found = self.store.get_opts(&key, options).await?;
+            let description = Description::from(&found.attributes);
+            Ok((if head { Bytes::new() } else { found.bytes().await? }, description))
+        };
+        self.send(read).await
+    }
+
+    /// Deletes the object that marks an otherwise empty folder, if there is one.
+    pub async fn delete_marker(&self, folder: &str) -> io::Result<()> {
+        if self.is_azure && self.is_azure_marker(folder).await {
+            return self.delete(folder).await;
+        }
+        // A bucket with versions would keep a record of each needless deletion.
+        if self.is_azure || !self.has_prefix(folder).await? {
+            Ok(())
+        } else {
+            self.delete(&odd_keys::marker_of(folder)).await
+        }
     }
 
     /// Succeeds also if there is no such object.
@@ -114,12 +157,15 @@ impl ForeignBucket {
         }
     }
 
-    /// Begins an object of about `size` bytes, with these items of user metadata.
-    pub fn upload(&self, key: &str, size: u64, metadata: Vec<(&'static str, String)>) -> io::Result<ForeignUpload> {
+    /// Begins an object of about `size` bytes.
+    pub fn upload(&self, key: &str, size: u64, mut description: Description) -> io::Result<ForeignUpload> {
+        for name in description.shrink_to(self.metadata_bytes_max) {
+            tracing::warn!(key, name, "the object's metadata exceed the store's limit, so this item is left out");
+        }
         Ok(ForeignUpload {
             bucket: self.clone(),
             key: path(key)?,
-            attributes: metadata.into_iter().map(|(name, value)| (Attribute::Metadata(name.into()), value)).collect(),
+            attributes: description.attributes(self.is_azure),
             part_bytes: PART_BYTES.max(size.div_ceil(PARTS_MAX)) as usize,
             buffer: PutPayloadMut::new(),
             multipart: None,
@@ -186,7 +232,15 @@ impl ForeignUpload {
     }
 }
 
+fn name_of(path: &Path) -> String {
+    odd_keys::revealed(path.filename().unwrap_or_default())
+}
+
 fn path(key: &str) -> io::Result<Path> {
+    // The library would drop the slash, and so address another object.
+    if key.starts_with('/') {
+        return Err(to_io(object_store::path::Error::EmptySegment { path: key.into() }.into()));
+    }
     Path::parse(key).map_err(|source| to_io(source.into()))
 }
 
@@ -197,8 +251,10 @@ fn to_io(error: object_store::Error) -> io::Error {
         Error::Precondition { .. } => io::ErrorKind::StaleNetworkFileHandle,
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => io::ErrorKind::PermissionDenied,
         Error::InvalidPath { source } => {
-            let problem =
-                format!("a key cannot be used as a path, so rename it: {:?}", source.to_string().replace('"', "'"));
+            let problem = format!(
+                "a key cannot be used as a path, so rename or exclude it: {:?}",
+                source.to_string().replace('"', "'")
+            );
             return io::Error::new(io::ErrorKind::InvalidFilename, problem);
         }
         _ => io::ErrorKind::Other,

@@ -10,40 +10,59 @@ use super::backend::Backend;
 use super::failure::{Failure, FailureKind};
 use crate::backoff::Backoff;
 use crate::store::{StoreInner, bucket_error};
-use crate::{BlobStore, Error, ListedObject, Region, Result};
+use crate::{BlobId, BlobStore, Error, ListedObject, Region, Result};
 
 /// Shards that are listed at once.
 const SHARDS_AT_ONCE: usize = 16;
 
+type Objects = BoxStream<'static, Result<ListedObject>>;
+
 impl BlobStore {
     /// The blobs in one region's bucket, or in one shard ([`crate::BlobId::shard`]), in no particular order. Transient
     /// errors are retried until the deadline; the stream ends after the first error that it yields.
-    pub fn list(&self, region: Region, shard: Option<u8>) -> BoxStream<'static, Result<ListedObject>> {
+    pub fn list(&self, region: Region, shard: Option<u8>) -> Objects {
         if !self.knows(region) {
             return stream::iter([Err(Error::NoBucket { region })]).boxed();
         }
         let shards = shard.map_or(0..=u8::MAX, |shard| shard..=shard);
         let store = self.clone();
-        let listings = shards.map(move |shard| {
-            let listing = Listing { store: store.clone(), region, shard, last: None, objects: None };
-            stream::unfold(Some(listing), async |listing: Option<Listing>| listing?.next().await).boxed()
-        });
-        let all = stream::iter(listings).flatten_unordered(SHARDS_AT_ONCE).boxed();
-        let until_error = stream::unfold(Some(all), async |all| {
-            let mut all = all?;
-            let listed = all.next().await?;
-            let rest = listed.is_ok().then_some(all);
-            Some((listed, rest))
-        });
-        until_error.boxed()
+        let listings = shards.map(move |shard| store.listing(region, Some(shard), None));
+        until_error(stream::iter(listings).flatten_unordered(SHARDS_AT_ONCE).boxed())
+    }
+
+    /// As [`BlobStore::list`], for one shard after the other, and with as few requests as can be.
+    pub fn list_from(&self, region: Region, first_shard: u8) -> Objects {
+        let Some(backend) = self.shared.backends.get(region) else { return self.list(region, None) };
+        if backend.bucket.lists_in_order() {
+            let before = (first_shard > 0).then(|| Path::from(format!("{}/{first_shard:02x}", BlobId::FOLDER)));
+            return self.listing(region, None, before);
+        }
+        let store = self.clone();
+        let listings = (first_shard..=u8::MAX).map(move |shard| store.listing(region, Some(shard), None));
+        until_error(stream::iter(listings).flatten().boxed())
+    }
+
+    fn listing(&self, region: Region, shard: Option<u8>, last: Option<Path>) -> Objects {
+        let listing = Listing { store: self.clone(), region, shard, last, objects: None };
+        stream::unfold(Some(listing), async |listing: Option<Listing>| listing?.next().await).boxed()
     }
 }
 
-/// The listing of one shard.
+fn until_error(all: Objects) -> Objects {
+    let until_error = stream::unfold(Some(all), async |all| {
+        let mut all = all?;
+        let listed = all.next().await?;
+        let rest = listed.is_ok().then_some(all);
+        Some((listed, rest))
+    });
+    until_error.boxed()
+}
+
+/// The listing of one shard, or of all.
 struct Listing {
     store: BlobStore,
     region: Region,
-    shard: u8,
+    shard: Option<u8>,
     /// The last path yielded; a retry resumes after it.
     last: Option<Path>,
     objects: Option<BoxStream<'static, Result<(Path, ListedObject), Failure>>>,
@@ -89,7 +108,7 @@ impl Listing {
                 return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
             }
             backend.bucket.verify().await?;
-            self.objects = Some(backend.bucket.list_behind(Some(self.shard), self.last.clone()));
+            self.objects = Some(backend.bucket.list_behind(self.shard, self.last.clone()));
         }
         match &mut self.objects {
             Some(objects) => objects.next().await.transpose(),

@@ -2,10 +2,11 @@
 
 pub(crate) mod backend;
 pub(crate) mod breaker;
-mod clouds;
+pub(crate) mod clouds;
 pub(crate) mod config;
 pub(crate) mod connect;
 mod credentials;
+pub(crate) mod description;
 pub(crate) mod failure;
 mod folder;
 mod following;
@@ -16,9 +17,11 @@ pub(crate) mod link;
 mod listing;
 mod named;
 mod objects;
+mod odd_keys;
 #[cfg(test)]
 mod s3_tests;
 pub(crate) mod stamp;
+mod transport;
 
 use std::fmt;
 use std::path::Path as FilePath;
@@ -32,9 +35,11 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::backoff::Backoff;
+use crate::bucket::clouds::ServerTraits;
 use crate::bucket::failure::{Failure, FailureKind, ignore_missing};
 use crate::bucket::hedge::Hedges;
 use crate::bucket::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
@@ -49,7 +54,9 @@ const CHECK_ATTEMPTS_MAX: u32 = 3;
 /// Blobs listed to infer the owner of a bucket without a stamp.
 const OWNER_SAMPLE_LEN: usize = 200;
 /// Concurrent deletions where the store has no bulk delete.
-const DELETIONS_AT_ONCE: usize = 32;
+pub(crate) const DELETIONS_AT_ONCE: usize = 32;
+/// Objects in one bulk delete. Azure takes no more.
+const BULK_DELETIONS: usize = 256;
 /// Concurrent puts into a folder, whose disk has other work too.
 const FOLDER_PUTS_MAX: usize = 8;
 /// A folder with less free space may be filled by the uploads that are under way.
@@ -62,9 +69,6 @@ pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// The path, if the bucket is a folder.
     folder: Option<Arc<FilePath>>,
-    /// Check the stored length after a put, because the server is of an unknown kind. Not needed for a folder, which
-    /// this process flushes itself.
-    verify_length: bool,
     /// The configuration allows a bucket that has never been used (`create = true`).
     may_be_new: bool,
     ownership: Option<Arc<Ownership>>,
@@ -85,6 +89,10 @@ struct Capabilities {
     lacks_conditional_put: AtomicBool,
     /// The server refuses a body that does not match its request's checksum, so a put needs no second request.
     checks_uploads: OnceLock<bool>,
+    /// See [`ServerTraits::checks_crc`].
+    checks_crc: OnceLock<bool>,
+    /// The object of a check that has not been deleted. No further one is written until it is.
+    undeleted_probe: Mutex<Option<Path>>,
     /// The server has answered a ranged get with the whole object.
     ignores_ranges: AtomicBool,
     hedges: Hedges,
@@ -138,20 +146,29 @@ impl Bucket {
         Bucket { ownership: Some(Arc::new(ownership)), ..self }
     }
 
-    pub(crate) fn from_store(url: &str, store: Arc<dyn ObjectStore>, verify_length: bool) -> Bucket {
+    pub(crate) fn from_store(url: &str, store: Arc<dyn ObjectStore>, traits: ServerTraits) -> Bucket {
+        let [checks_uploads, checks_crc] =
+            [traits.checks_uploads, traits.checks_crc].map(|known| known.map(OnceLock::from).unwrap_or_default());
+        let deletes_singly = traits.deletes_singly.into();
         Bucket {
             url: url.into(),
             store,
             folder: None,
-            verify_length,
             may_be_new: false,
             ownership: None,
-            capabilities: Arc::default(),
+            capabilities: Arc::new(Capabilities {
+                checks_uploads,
+                checks_crc,
+                deletes_singly,
+                ..Capabilities::default()
+            }),
         }
     }
 
     pub(crate) fn from_folder(url: &str, store: Arc<dyn ObjectStore>, folder: &FilePath) -> Bucket {
-        Bucket { folder: Some(folder.into()), ..Bucket::from_store(url, store, false) }
+        // This process flushes the files itself.
+        let traits = ServerTraits { checks_uploads: Some(true), checks_crc: Some(false), deletes_singly: false };
+        Bucket { folder: Some(folder.into()), ..Bucket::from_store(url, store, traits) }
     }
 
     pub(crate) fn with_new_allowed(self, may_be_new: bool) -> Bucket {
@@ -190,6 +207,7 @@ impl Bucket {
         Box::pin(async move {
             // Check the owner before writing anything.
             let is_marked = self.is_marked().await?;
+            self.delete_probe().await?;
             let id: u128 = rand::random();
             let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
             let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
@@ -209,6 +227,7 @@ impl Bucket {
                 self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
                 return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
             }
+            *self.capabilities.undeleted_probe.lock() = Some(path.clone());
             let read = self
                 .check_step("read from it", async || {
                     let read = self.read(&path, content.len() as u64, CHECK_STEP_TIMEOUT).await?;
@@ -219,8 +238,7 @@ impl Bucket {
                     }
                 })
                 .await;
-            let deleted = self.check_step("delete from it", async || self.delete_one(&path).await).await;
-            read.and(deleted)?;
+            read.and(self.delete_probe().await)?;
             self.test_upload_checksums(&path, &content).await;
             self.note_put();
             self.note_read();
@@ -238,6 +256,13 @@ impl Bucket {
             }
             Ok(warnings.iter().map(|warning| format!("bucket {} {warning}", self.url)).collect())
         })
+    }
+
+    async fn delete_probe(&self) -> Result<()> {
+        let Some(path) = self.capabilities.undeleted_probe.lock().clone() else { return Ok(()) };
+        self.check_step("delete from it", async || self.delete_one(&path).await).await?;
+        self.capabilities.undeleted_probe.lock().take_if(|undeleted| *undeleted == path);
+        Ok(())
     }
 
     /// The bucket's stamp, if it has one. No two buckets get the same.
@@ -506,16 +531,23 @@ impl Bucket {
         self.store.delete(path).await.or_else(ignore_missing)
     }
 
+    /// The objects that [`Bucket::delete_all`] deletes in the time of one request.
+    pub(crate) fn deletions_at_once(&self) -> usize {
+        if self.capabilities.deletes_singly.load(Ordering::Relaxed) { DELETIONS_AT_ONCE } else { BULK_DELETIONS }
+    }
+
     /// Deletes many objects in as few requests as the store allows. `Ok` when none of them exists any more.
-    pub(crate) async fn delete_all(&self, paths: Vec<Path>) -> Result<(), Failure> {
+    pub(crate) async fn delete_all(&self, mut paths: Vec<Path>) -> Result<(), Failure> {
         if self.capabilities.deletes_singly.load(Ordering::Relaxed) {
             return self.delete_each(paths).await;
         }
         match self.delete_together(paths.clone()).await {
             Err(failure) if failure.unsupported => {
+                // Noted after a few, because all may take longer than the caller waits.
+                let later = paths.split_off(paths.len().min(DELETIONS_AT_ONCE));
                 self.delete_each(paths).await?;
                 self.capabilities.deletes_singly.store(true, Ordering::Relaxed);
-                Ok(())
+                self.delete_each(later).await
             }
             deleted => deleted,
         }

@@ -15,8 +15,6 @@ use crate::{BlobStore, Owner, Result};
 
 /// No named object is longer.
 const NAMED_BYTES_MAX: u64 = 64 << 20;
-/// Objects that are deleted by one attempt.
-const DELETED_AT_ONCE: usize = 256;
 
 impl BlobStore {
     /// Whether any bucket has an object below a folder. Fails if only one that does not answer may have it.
@@ -75,7 +73,7 @@ impl Bucket {
 
     /// Deletes objects. The bucket must have its owner's stamp.
     pub async fn delete_named(&self, names: &[String]) -> Result<()> {
-        for some in names.chunks(DELETED_AT_ONCE) {
+        for some in names.chunks(self.deletions_at_once()) {
             let delete = async || {
                 self.confirm().await?;
                 self.delete_all(some.iter().map(|name| Path::from(name.as_str())).collect()).await

@@ -8,14 +8,14 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt, PutMode, PutOptions,
-    PutResult,
+    Attribute, GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt, PutMode, PutOptions, PutResult,
 };
 use tokio::time::timeout;
 
 use super::failure::{Failure, FailureKind, is_not_implemented, is_range_ignored, may_be_checksum_mismatch};
-use super::following::DamageInTransit;
-use super::{Bucket, CHECK_STEP_TIMEOUT};
+use super::following::VerifyByCrc;
+use super::transport::DamageInTransit;
+use super::{Bucket, CHECK_STEP_TIMEOUT, Capabilities};
 use crate::block::{TABLE_ATTRIBUTE, has_blocks};
 use crate::{BlobRef, BlockTable};
 
@@ -28,7 +28,7 @@ impl Bucket {
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
     pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
         if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
-            let options = put_options(PutMode::Create, &data);
+            let options = self.put_options(PutMode::Create, &data);
             let put = || self.store.put_opts(path, data.clone().into(), options.clone());
             let put = match self.folder {
                 Some(_) => put().await,
@@ -55,31 +55,56 @@ impl Bucket {
 
     /// Puts an object over whatever is there.
     pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
-        let options = put_options(PutMode::Overwrite, &data);
+        let options = self.put_options(PutMode::Overwrite, &data);
         let put = self.store.put_opts(path, data.into(), options).await.map_err(Failure::of_put)?;
         self.note_version(&put);
         Ok(())
     }
 
-    /// Finds out whether an S3 server compares bodies with their signed checksums: repeats a put that has just
-    /// succeeded, with a damaged body. Its object was deleted meanwhile.
-    pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) {
-        if !self.verify_length || !self.url.starts_with("s3:") || self.capabilities.checks_uploads.get().is_some() {
-            return;
+    fn put_options(&self, mode: PutMode, data: &[u8]) -> PutOptions {
+        let mut options = PutOptions::from(mode);
+        if has_blocks(data.len()) {
+            options
+                .attributes
+                .insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
         }
-        let is_conditional = !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed);
-        let mut options = PutOptions::from(if is_conditional { PutMode::Create } else { PutMode::Overwrite });
-        options.extensions.insert(DamageInTransit);
-        for _ in 0..REFUSALS_MIN {
-            let put = self.store.put_opts(path, content.clone().into(), options.clone());
-            let put = timeout(CHECK_STEP_TIMEOUT, put).await;
-            if !matches!(&put, Ok(Err(error)) if may_be_checksum_mismatch(error)) {
-                let _ = self.capabilities.checks_uploads.set(false);
-                let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
-                return;
+        if self.capabilities.checks_crc.get() == Some(&true) {
+            options.extensions.insert(VerifyByCrc);
+        }
+        options
+    }
+
+    /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded. Its
+    /// object was deleted meanwhile.
+    pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) {
+        let Capabilities { checks_crc, checks_uploads, lacks_conditional_put, .. } = &*self.capabilities;
+        let mode = if lacks_conditional_put.load(Ordering::Relaxed) { PutMode::Overwrite } else { PutMode::Create };
+        let put = async |options| {
+            timeout(CHECK_STEP_TIMEOUT, self.store.put_opts(path, content.clone().into(), options)).await
+        };
+        let refuses_damage = async |mut options: PutOptions| {
+            options.extensions.insert(DamageInTransit);
+            for _ in 0..REFUSALS_MIN {
+                if !matches!(&put(options.clone()).await, Ok(Err(error)) if may_be_checksum_mismatch(error)) {
+                    let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
+                    return false;
+                }
+            }
+            true
+        };
+        if checks_crc.get().is_none() {
+            let mut options = PutOptions::from(mode.clone());
+            options.extensions.insert(VerifyByCrc);
+            // A server that does not know the CRC may refuse every such put.
+            let is_checked = refuses_damage(options.clone()).await && matches!(put(options).await, Ok(Ok(_)));
+            let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
+            if *checks_crc.get_or_init(|| is_checked) {
+                let _ = checks_uploads.set(true);
             }
         }
-        let _ = self.capabilities.checks_uploads.set(true);
+        if checks_uploads.get().is_none() {
+            let _ = checks_uploads.set(refuses_damage(mode.into()).await);
+        }
     }
 
     /// Google numbers every object, whether it keeps old ones or not; S3 calls the only version of an object `null`.
@@ -91,7 +116,7 @@ impl Bucket {
 
     /// Whether the length of the object just put is right, where that is worth a request.
     pub(crate) async fn verify_put(&self, path: &Path, len_bytes: u64) -> Result<(), Failure> {
-        if !self.verify_length || self.capabilities.checks_uploads.get() == Some(&true) {
+        if self.capabilities.checks_uploads.get() == Some(&true) {
             return Ok(());
         }
         let stored = self.store.head(path).await.map_err(Failure::of_put)?.size;
@@ -154,14 +179,6 @@ impl Bucket {
         };
         Ok(Some((table, receive(found, range.len() as u64, stall_timeout).await?)))
     }
-}
-
-fn put_options(mode: PutMode, data: &[u8]) -> PutOptions {
-    let mut attributes = Attributes::new();
-    if has_blocks(data.len()) {
-        attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
-    }
-    PutOptions { mode, attributes, ..PutOptions::default() }
 }
 
 /// The body of a response, which must be `len_bytes` long.

@@ -4,11 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use async_trait::async_trait;
 use futures::StreamExt;
+use object_store::memory::InMemory;
 use proptest::prelude::*;
 
 use super::*;
+use crate::bucket::clouds::ServerTraits;
 use crate::cache::CacheConfig;
-use crate::faulty::{Fault, Faults, Operation, memory_bucket};
+use crate::faulty::{Fault, Faults, Operation, memory_bucket, with_faults};
 use crate::testing::blob;
 use crate::{BucketAttempt, Direct, ListedObject, Unreachable};
 
@@ -441,6 +443,34 @@ async fn put_into_a_faulty_bucket_ends_by_the_deadline() {
         assert_eq!(error.class(), expected, "{fault:?}: {error}");
         assert!(error.to_string().contains("memory://us"), "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_bucket_without_bulk_deletes_gets_through_all_and_a_dead_one_is_given_up() {
+    let traits = ServerTraits { checks_uploads: Some(true), checks_crc: Some(false), deletes_singly: true };
+    let (bucket, faults) = with_faults(&Bucket::from_store("gs://slow", Arc::new(InMemory::new()), traits));
+    let store = BlobStore::new(US, [(US, bucket)], None, Arc::new(Direct), limits()).unwrap();
+    let ids: Vec<BlobId> = (0..700).map(|sequence| blob(0, sequence, 1).0.id).collect();
+    faults.always(Operation::Delete, Some(Fault::Delay(Duration::from_secs(2))));
+    assert!(store.delete(&ids).await.is_empty());
+    assert_eq!(faults.requests(Operation::Delete), 700);
+    faults.always(Operation::Delete, Some(Fault::Hang));
+    let began = tokio::time::Instant::now();
+    assert_eq!(store.delete(&ids).await.len(), 700);
+    assert!(began.elapsed() < 2 * limits().deadline);
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_from_a_shard_is_one_request() {
+    let world = World::new();
+    let blobs: Vec<_> = (0..100).map(|sequence| blob(0, sequence, 1)).collect();
+    for (blob, data) in &blobs {
+        world.place(US, blob, data).await;
+    }
+    let first = blobs[0].0.id.shard();
+    let later = blobs.iter().filter(|(blob, _)| blob.id.shard() >= first).count();
+    assert_eq!(world.store(US).list_from(US, first).map(Result::unwrap).count().await, later);
+    assert_eq!(world.faults[0].requests(Operation::List), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
+use futures::{StreamExt, stream};
 use object_store::path::Path;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
+use crate::bucket::DELETIONS_AT_ONCE;
 use crate::bucket::backend::Backend;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{StoreInner, bucket_error};
-use crate::{BlobId, BlobStore, Error, Result};
+use crate::{BlobId, BlobStore, Error, ErrorClass, Result};
 
-/// Deletions in one request.
-const DELETE_BATCH: usize = 1000;
 /// How often a deletion is tried; the collector comes back anyway.
 const DELETE_ATTEMPTS_MAX: u32 = 3;
 
@@ -40,12 +40,9 @@ impl BlobStore {
                     tracing::debug!("the cache was not cleaned: the runtime is shutting down");
                 }
             }
-            for backend in backends {
-                for batch in ids.chunks(DELETE_BATCH) {
-                    for (id, error) in self.shared.delete_batch(backend, batch).await {
-                        failed.entry(id).or_insert(error);
-                    }
-                }
+            let of_buckets = join_all(backends.iter().map(|backend| self.shared.delete_from(backend, ids))).await;
+            for (id, error) in of_buckets.into_iter().flatten() {
+                failed.entry(id).or_insert(error);
             }
             failed.into_iter().collect()
         })
@@ -53,6 +50,22 @@ impl BlobStore {
 }
 
 impl StoreInner {
+    /// Each batch has its own deadline, so a slow bucket gets through all. Returns those that failed.
+    async fn delete_from(&self, backend: &Backend, mut ids: &[BlobId]) -> Vec<(BlobId, Error)> {
+        let mut failed = Vec::new();
+        while !ids.is_empty() {
+            let batch;
+            (batch, ids) = ids.split_at(ids.len().min(backend.bucket.deletions_at_once()));
+            let left = self.delete_batch(backend, batch).await;
+            // A bucket that is down would take the whole deadline again for each batch.
+            if left.len() == batch.len() && left.iter().all(|(_, error)| error.class() == ErrorClass::Retry) {
+                failed.extend(std::mem::take(&mut ids).iter().map(|id| (*id, left[0].1.clone())));
+            }
+            failed.extend(left);
+        }
+        failed
+    }
+
     /// Deletes a batch at once, or one by one when that does not work. Returns those that failed.
     async fn delete_batch(&self, backend: &Backend, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
         if backend.bucket.is_bare() {
@@ -73,14 +86,13 @@ impl StoreInner {
         if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
             return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
-        let mut failed = Vec::new();
-        for (id, path) in ids.iter().zip(&paths) {
-            let one = || backend.bucket.delete_one(path);
-            if let Err(failure) = self.try_to_delete(backend, deadline, one).await {
-                failed.push((*id, bucket_error(backend, "delete", failure)));
-            }
-        }
-        failed
+        let one = |id: BlobId| async move {
+            let path = Path::from(id.object_path());
+            let failure = self.try_to_delete(backend, deadline, || backend.bucket.delete_one(&path)).await.err()?;
+            Some((id, bucket_error(backend, "delete", failure)))
+        };
+        let each = stream::iter(ids.to_vec()).map(one).buffer_unordered(DELETIONS_AT_ONCE);
+        each.filter_map(std::future::ready).collect().await
     }
 
     async fn try_to_delete<F: Future<Output = Result<(), Failure>>>(

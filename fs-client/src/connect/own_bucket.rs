@@ -150,7 +150,7 @@ fn describe(bucket: &BucketConfig) -> String {
 /// The bucket's error, if it may pass without a change of the configuration.
 fn outage<'a>(cluster: &Cluster, region: &config::Region, failure: &'a Failure) -> Option<&'a datastore::Error> {
     let error: &datastore::Error = failure.error.downcast_ref()?;
-    let is_folder = !region.bucket.url.contains("://") || region.bucket.url.starts_with("file:");
+    let is_folder = region.bucket.is_folder();
     // Its disk is not mounted, unless the path is wrong.
     let is_absent = matches!(error, datastore::Error::Config { .. } | datastore::Error::Absent { .. });
     (error.class() == ErrorClass::Retry || is_folder && is_absent && overridden(cluster, region).is_none())

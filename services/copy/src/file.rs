@@ -7,9 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::compare::{self, Need};
 use crate::state::{Action, FirstName, State, split};
-use crate::tree::{Dir, Entry, Identity, Kind, Opened, Writer, descend};
-
-const PIECE_BYTES: u64 = 4 << 20;
+use crate::tree::{Dir, Entry, Identity, Kind, Opened, PIECE_BYTES, Writer, descend};
 
 pub struct FileCopy {
     pub from: Dir,
@@ -137,8 +135,8 @@ impl FileCopy {
         let mut entry = self.entry.clone();
         for _ in 0..2 {
             let copied = async {
-                let mut source = self.from.open(&entry).await?;
-                let mut writer = into.create(name, &source.entry, std::mem::take(&mut source.xattrs)).await?;
+                let source = self.from.open(&entry).await?;
+                let mut writer = into.create(name, &source).await?;
                 let copied = pour(state, &source, &mut *writer).await;
                 if copied.is_err() {
                     writer.abort().await;

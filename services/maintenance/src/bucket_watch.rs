@@ -1,18 +1,20 @@
 //! A node probes its region's bucket, so that `globalfs status` can report when mounts cannot use it.
 
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
-use datastore::Bucket;
+use datastore::{Bucket, BucketConfig};
 use partition_replica::BucketStatus;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-/// Time between probes. A probe is three small requests: about ten cents a month at cloud prices.
+/// Time between probes.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// Time between the probes that also write to a cloud's bucket, which costs ten times as much as a read.
+const WRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// Time between probes while the bucket fails.
 const INTERVAL_BROKEN: Duration = Duration::from_secs(5);
 /// A slower bucket is of no use to mounts either.
@@ -32,11 +34,11 @@ pub fn watch(present: watch::Receiver<Cluster>, node: &Node, runtime: &Runtime) 
 }
 
 async fn probe_forever(mut region: Region, present: &watch::Receiver<Cluster>, sender: &SyncSender<BucketStatus>) {
-    let mut known = None;
+    let (mut known, mut prober) = (None, Prober::default());
     loop {
         // Its bucket or its access may have changed.
         region = present.borrow().region(&region.name).cloned().unwrap_or(region);
-        let status = probe(&region).await;
+        let status = prober.probe(&region).await;
         if status.problem != known {
             match &status.problem {
                 Some(problem) => tracing::warn!(
@@ -56,15 +58,38 @@ async fn probe_forever(mut region: Region, present: &watch::Receiver<Cluster>, s
     }
 }
 
-async fn probe(region: &Region) -> BucketStatus {
-    let check = async {
-        let bucket = Bucket::configure(&region.bucket)?;
-        if region.is_read_only() { bucket.check_readable().await } else { bucket.check().await }
-    };
-    let problem = match tokio::time::timeout(PROBE_TIMEOUT, check).await {
-        Ok(Ok(())) => None,
-        Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("bucket {}: no answer within {PROBE_TIMEOUT:?}", region.bucket.url)),
-    };
-    BucketStatus { region: region.name.clone(), problem }
+#[derive(Default)]
+struct Prober {
+    /// A cloud's client is kept, with its connection and its token.
+    kept: Option<(BucketConfig, Bucket)>,
+    /// When it last passed the whole check, unless it has failed since.
+    passed: Option<Instant>,
+}
+
+impl Prober {
+    async fn check(&mut self, region: &Region) -> datastore::Result<()> {
+        let (bucket, passed) =
+            match self.kept.clone().filter(|(config, _)| *config == region.bucket && !config.is_folder()) {
+                Some((_, bucket)) => (bucket, self.passed.take()),
+                None => (Bucket::configure(&region.bucket)?, None),
+            };
+        (self.kept, self.passed) = (Some((region.bucket.clone(), bucket.clone())), None);
+        if region.is_read_only() {
+            return bucket.check_readable().await;
+        }
+        if passed.is_some_and(|at| at.elapsed() < WRITE_INTERVAL) && bucket.check_readable().await.is_ok() {
+            self.passed = passed;
+            return Ok(());
+        }
+        bucket.check().await.map(|()| self.passed = Some(Instant::now()))
+    }
+
+    async fn probe(&mut self, region: &Region) -> BucketStatus {
+        let problem = match tokio::time::timeout(PROBE_TIMEOUT, self.check(region)).await {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!("bucket {}: no answer within {PROBE_TIMEOUT:?}", region.bucket.url)),
+        };
+        BucketStatus { region: region.name.clone(), problem }
+    }
 }

@@ -69,6 +69,9 @@ pub struct Findings {
     pub lost: u64,
     /// There with wrong bytes; requested again.
     pub damaged: u64,
+    /// In an archive tier, and so unreadable. Only a scrub that reads contents finds them.
+    #[serde(default)]
+    pub archived: u64,
     /// No file refers to them, and they are older than `timeouts.stray`.
     pub unknown: u64,
     /// Files refer to them, and no policy wants them in this bucket.
@@ -77,7 +80,7 @@ pub struct Findings {
     pub trimmed: u64,
     /// Objects among the blobs that are not named like one.
     pub foreign: u64,
-    /// The first lost, damaged and unknown ones.
+    /// The first lost, damaged, archived and unknown ones.
     pub named: Vec<Finding>,
 }
 
@@ -86,7 +89,7 @@ pub struct Findings {
 pub struct Finding {
     /// The object's name.
     pub blob: String,
-    /// `lost`, `damaged` or `unknown`.
+    /// `lost`, `damaged`, `archived` or `unknown`.
     pub kind: String,
     /// Filled in only for people.
     pub files: Vec<String>,
@@ -206,12 +209,18 @@ impl Scrub<'_> {
     }
 
     async fn repair(&self, suspects: &[StoredBlob], listed: &Listing, findings: &mut Findings) -> Result {
-        let verify = |blob: StoredBlob| async move {
-            self.store.verify(&blob_ref(blob), self.bucket()).await.map(|is_sound| (!is_sound).then_some(blob))
-        };
-        let verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
-        let bad: Vec<Option<StoredBlob>> = verified.try_collect().await.or_kind(ErrorKind::Unavailable)?;
-        let bad: Vec<StoredBlob> = bad.into_iter().flatten().collect();
+        let verify = |blob: StoredBlob| async move { (blob, self.store.verify(&blob_ref(blob), self.bucket()).await) };
+        let mut verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
+        let mut bad = Vec::new();
+        while let Some((blob, is_sound)) = verified.next().await {
+            match is_sound {
+                Err(error) if error.is_archived() => {
+                    findings.archived += 1;
+                    findings.name(blob.id, "archived");
+                }
+                is_sound => bad.extend((!is_sound.or_kind(ErrorKind::Unavailable)?).then_some(blob)),
+            }
+        }
         let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
         let counts = |places: &Places| self.expects(places);
         for group in &self.cluster.groups {

@@ -4,6 +4,7 @@ use admin::data::scrub::{self, Plan, Scrubbed};
 use admin::operator::Operator;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
 use fs_client::connect::ClientOptions;
 use indicatif::HumanBytes;
 use maintenance::scrub::{Finding, Findings, SHARDS};
@@ -57,7 +58,10 @@ pub async fn run(
     });
     match stopped.collect::<Vec<_>>().join("; ") {
         stopped if !stopped.is_empty() => Err(Failure::new(ErrorKind::Incomplete, stopped)),
-        _ if all.iter().any(|one| one.findings.lost + one.findings.damaged + one.findings.unknown > 0) => {
+        _ if all
+            .iter()
+            .any(|one| one.findings.lost + one.findings.damaged + one.findings.archived + one.findings.unknown > 0) =>
+        {
             Ok(Exit::Problems)
         }
         _ => Ok(Exit::Done),
@@ -80,12 +84,18 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
         say!(
             "{}: {kind} blob {blob}{}",
             region.name,
-            files.first().map_or_else(String::new, |file| format!(" of {file}"))
+            files.first().map_or_else(String::new, |file| format!(" of {}", plain(file)))
         );
     }
     let any = |count: fn(&Findings) -> u64| all.iter().any(|one| count(&one.findings) > 0);
     if any(|found| found.lost + found.damaged) {
         say!("lost and damaged blobs are copied again from other buckets: see `globalfs data status --wait`");
+    }
+    if any(|found| found.archived) {
+        let count: u64 = all.iter().map(|one| one.findings.archived).sum();
+        say!(
+            "{count} blobs are in an archive tier, where they cannot be read: restore them, and remove the lifecycle rule"
+        );
     }
     if any(|found| found.unknown) {
         say!("no file refers to unknown blobs: `globalfs fsck --online --repair --yes` deletes those written here");

@@ -9,6 +9,9 @@ use crate::wire::types::{Attr, Dirent, NodeRef};
 /// A page of [`SortedEntry`] ends when its xattrs have reached this size.
 pub const PAGE_XATTR_BYTES: usize = 512 << 10;
 
+/// The stamped xattr with what S3 knows of a file beyond its attributes, as JSON.
+pub const OBJECT_XATTR: Bytes = Bytes::from_static(b"user.s3.object");
+
 /// The most that [`stamp`] adds to a value.
 pub(crate) const STAMP_BYTES_MAX: usize = 55;
 

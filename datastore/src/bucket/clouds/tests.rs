@@ -10,7 +10,7 @@ const CHILD: &str = "GLOBALFS_TEST_ENDPOINT_CHILD";
 
 fn cloud_bucket(config: BucketConfig) -> CloudBucket {
     CloudBucket {
-        retries: false,
+        is_foreign: false,
         config,
         shown: "s3://data/eu".to_owned(),
         name: "data".to_owned(),
@@ -47,9 +47,30 @@ fn domain_does_not_match_a_mere_suffix() {
     assert!(!is_of("https://notamazonaws.com", &OF_AMAZON));
     assert!(!is_of("https://amazonaws.com.example.org", &OF_AMAZON));
     assert!(!is_of("nonsense", &OF_AMAZON));
-    assert!(cloud_bucket(at("s3://data", "http://127.0.0.1:9000")).is_unknown_server());
-    assert!(!cloud_bucket(at("s3://data", "https://s3.us-west-004.backblazeb2.com")).is_unknown_server());
-    assert!(!cloud_bucket(BucketConfig::new("s3://data")).is_unknown_server());
+    assert!(cloud_bucket(at("s3://data", "http://127.0.0.1:9000")).traits().checks_uploads.is_none());
+    assert!(cloud_bucket(at("s3://data", "https://s3.us-west-004.backblazeb2.com")).traits().checks_uploads.is_some());
+    assert!(cloud_bucket(BucketConfig::new("s3://data")).traits().checks_uploads.is_some());
+}
+
+#[test]
+fn crc_is_tried_only_with_tls() {
+    let checks_crc = |config| cloud_bucket(config).traits().checks_crc;
+    assert_eq!(checks_crc(BucketConfig::new("s3://data")), None);
+    assert_eq!(checks_crc(at("s3://data", "https://s3.us-west-004.backblazeb2.com")), None);
+    assert_eq!(checks_crc(at("s3://data", "http://s3.amazonaws.com")), Some(false));
+}
+
+#[test]
+fn stores_without_path_style_get_the_bucket_in_the_host() {
+    crate::install_tls_provider();
+    let has_path = |endpoint| {
+        let config = BucketConfig { anonymous: true, ..at("s3://data", endpoint) };
+        let store = format!("{:?}", s3(&cloud_bucket(config), None).unwrap().store);
+        assert!(store.contains("https://data.oss.aliyuncs.com"), "{store}");
+        store.contains("aliyuncs.com/data")
+    };
+    assert!(!has_path("https://oss.aliyuncs.com"));
+    assert!(has_path("https://data.oss.aliyuncs.com"), "its keys begin with the bucket's name");
 }
 
 #[test]

@@ -3,13 +3,17 @@
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use datastore::{ForeignBucket, ForeignObject, ForeignUpload};
+use datastore::{Description, ForeignBucket, ForeignObject, ForeignUpload};
+use tokio::time::{Instant, sleep_until};
 
-use super::{Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, Reader, Writer, Xattrs, dense};
+use super::{
+    Dir, Directory, Entry, Kind, NS_PER_SECOND, Opened, Owner, PIECE_BYTES, Reader, TYPE, Writer, Xattrs, dense,
+    type_by_name,
+};
 
 const READS_AT_ONCE: usize = 6;
 const ZEROS_BYTES: u64 = 1 << 20;
@@ -17,6 +21,8 @@ const ZEROS_BYTES: u64 = 1 << 20;
 const TIME: &str = "mtime";
 /// The item that tells which version of its source an object has. Azure allows no hyphen here.
 const VERSION: &str = "sourceversion";
+/// By a clock that is so far off, an object may be of the present second.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
 
 struct Prefix {
     bucket: ForeignBucket,
@@ -39,8 +45,10 @@ fn file(object: ForeignObject) -> Entry {
     // In whole seconds, because only listings have fractions.
     let modified =
         object.modified.duration_since(UNIX_EPOCH).map_or(0, |time| i128::from(time.as_secs()) * NS_PER_SECOND);
+    let is_new = !object.modified.elapsed().is_ok_and(|age| age > CLOCK_ERROR_MAX);
+    let settles = is_new.then(|| Instant::now() + Duration::from_secs(1));
     let (name, etag) = (object.name.into(), object.etag.map(Into::into));
-    Entry { name, kind: Kind::File, size: object.size, modified, changed: modified, etag, ..Entry::default() }
+    Entry { name, kind: Kind::File, size: object.size, modified, changed: modified, etag, settles, ..Entry::default() }
 }
 
 fn folder(name: impl Into<Bytes>) -> Entry {
@@ -79,22 +87,40 @@ impl Directory for Prefix {
     }
 
     async fn open(&self, entry: &Entry) -> Result<Opened> {
-        let reader = Object { bucket: self.bucket.clone(), key: self.key(&entry.name)?, etag: entry.etag.clone() };
-        Ok(Opened { entry: entry.clone(), xattrs: Xattrs::new(), data: dense(entry.size), reader: Box::new(reader) })
+        // The next run could not tell a later version of the same second and size from this one.
+        if let Some(settles) = entry.settles {
+            sleep_until(settles).await;
+        }
+        let (key, etag) = (self.key(&entry.name)?, entry.etag.clone());
+        let (start, mut description) =
+            self.bucket.read(&key, etag.clone().map(Into::into), 0..entry.size.min(PIECE_BYTES)).await?;
+        description.metadata.remove(VERSION);
+        let reader = Box::new(Object { bucket: self.bucket.clone(), key, etag, start });
+        Ok(Opened { entry: entry.clone(), xattrs: Xattrs::new(), description, data: dense(entry.size), reader })
     }
 
     async fn make_directory(&self, name: &Bytes, _: Option<Owner>) -> Result<Entry> {
         Ok(folder(name.clone()))
     }
 
-    async fn create(&self, name: &Bytes, original: &Entry, _: Xattrs) -> Result<Box<dyn Writer>> {
-        let metadata = vec![(TIME, time_of(original)), (VERSION, version_of(original))];
-        let upload = self.bucket.upload(&self.key(name)?, original.size, metadata)?;
+    async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>> {
+        let (original, mut description) = (&source.entry, source.description.clone());
+        let Description { headers, metadata } = &mut description;
+        if let Some(known) = type_by_name(name) {
+            headers.entry(TYPE.into()).or_insert(known.into());
+        }
+        // An object's own time is only that of its upload.
+        if original.etag.is_none() || !metadata.contains_key(TIME) {
+            metadata.insert(TIME.into(), time_of(original));
+        }
+        metadata.insert(VERSION.into(), version_of(original));
+        let upload = self.bucket.upload(&self.key(name)?, original.size, description)?;
         Ok(Box::new(NewObject { upload, len: 0, size: original.size }))
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
-        if entry.is_directory() { Ok(()) } else { self.bucket.delete(&self.key(&entry.name)?).await }
+        let key = self.key(&entry.name)?;
+        if entry.is_directory() { self.bucket.delete_marker(&key).await } else { self.bucket.delete(&key).await }
     }
 
     /// An object has the time of its upload.
@@ -105,9 +131,12 @@ impl Directory for Prefix {
     /// A later upload may be of an older snapshot, or of another file that had the name. In doubt, the file is copied.
     async fn is_of_version(&self, copy: &Entry, original: &Entry) -> bool {
         let Ok(key) = self.key(&copy.name) else { return false };
-        let Ok([time, version]) = self.bucket.metadata(&key, [TIME, VERSION]).await else { return false };
+        let Ok(Description { metadata, .. }) = self.bucket.describe(&key).await else { return false };
+        let has_time = metadata.get(TIME) == Some(&time_of(original));
         // Earlier releases recorded only the time.
-        time == Some(time_of(original)) && version.is_none_or(|version| version == version_of(original))
+        metadata
+            .get(VERSION)
+            .map_or(has_time, |version| *version == version_of(original) && (has_time || original.etag.is_some()))
     }
 }
 
@@ -115,12 +144,17 @@ struct Object {
     bucket: ForeignBucket,
     key: String,
     etag: Option<Box<str>>,
+    /// The first piece, which has come with the description.
+    start: Bytes,
 }
 
 #[async_trait]
 impl Reader for Object {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let bytes = self.bucket.read(&self.key, self.etag.clone().map(Into::into), range.clone()).await?;
+        let bytes = match range == (0..self.start.len() as u64) {
+            true => self.start.clone(),
+            false => self.bucket.read(&self.key, self.etag.clone().map(Into::into), range.clone()).await?.0,
+        };
         if bytes.len() as u64 == range.end - range.start {
             Ok(bytes)
         } else {

@@ -237,7 +237,7 @@ impl Directory for Local {
                 true => Box::new(source.read_now(0..entry.size)?),
                 false => Box::new(Arc::new(source)),
             };
-            Ok(Opened { entry, xattrs, data, reader })
+            Ok(Opened { entry, xattrs, description: Default::default(), data, reader })
         };
         self.with(&listed.name, open).await
     }
@@ -258,8 +258,8 @@ impl Directory for Local {
         self.with(name, make).await
     }
 
-    async fn create(&self, name: &Bytes, original: &Entry, xattrs: Xattrs) -> Result<Box<dyn Writer>> {
-        let original = original.clone();
+    async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>> {
+        let (original, xattrs) = (source.entry.clone(), source.xattrs.clone());
         let create = move |dir: &Local, name| {
             let (temporary, mode) = (dir.temporary(), if original.owner.is_some() { 0o600 } else { 0o666 });
             let file = dir.open_at(&temporary.name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?;

@@ -13,12 +13,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use datastore::Description;
 use fs_client::Attr;
+use tokio::time::Instant;
 
 /// Begins the name of a file that is about to be renamed. The next run removes those that a killed one has left.
 pub const TEMPORARY_PREFIX: &str = ".globalfs-copy-";
 pub const CAPABILITIES: &[u8] = b"security.capability";
 pub const SET_ID_BITS: u16 = 0o6000;
+/// Files are read in pieces of this size.
+pub const PIECE_BYTES: u64 = 4 << 20;
+const TYPE: &str = "content-type";
 const NS_PER_SECOND: i128 = 1_000_000_000;
 
 pub type Dir = Arc<dyn Directory>;
@@ -61,6 +66,8 @@ pub struct Entry {
     attr: Option<Box<Attr>>,
     /// In a bucket.
     etag: Option<Box<str>>,
+    /// For an object that is so new that another version may still get the same time: when that is over.
+    settles: Option<Instant>,
 }
 
 impl Entry {
@@ -78,6 +85,8 @@ pub struct Opened {
     /// May be newer than the listing's.
     pub entry: Entry,
     pub xattrs: Xattrs,
+    /// If it is an object, also of the gateway.
+    pub description: Description,
     /// All but its holes.
     pub data: Vec<Range<u64>>,
     pub reader: Box<dyn Reader>,
@@ -92,8 +101,8 @@ pub trait Directory: Any + Send + Sync {
     async fn open(&self, entry: &Entry) -> Result<Opened>;
     /// The owner can write to it, whatever the mode.
     async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry>;
-    /// Begins a file that will have the size and attributes of `original`.
-    async fn create(&self, name: &Bytes, original: &Entry, xattrs: Xattrs) -> Result<Box<dyn Writer>>;
+    /// Begins a file that will have the size and attributes of `source`.
+    async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>>;
     /// Removes a file or an empty directory.
     async fn remove(&self, entry: &Entry) -> Result<()>;
 
@@ -193,6 +202,11 @@ pub async fn descend(top: &Dir, path: &[u8]) -> Result<Dir> {
 
 pub fn value_of<'a>(xattrs: &'a Xattrs, name: &[u8]) -> Option<&'a Bytes> {
     xattrs.iter().find(|(found, _)| found == name).map(|(_, value)| value)
+}
+
+/// The gateway gives a file the same.
+fn type_by_name(name: &[u8]) -> Option<&'static str> {
+    mime_guess::from_path(&*String::from_utf8_lossy(name)).first_raw()
 }
 
 fn temporary_name() -> Bytes {

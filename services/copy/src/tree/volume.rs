@@ -8,17 +8,21 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use datastore::Description;
 use fs_client::fs::{CreateOutcome, Named, Names, NewEntry, PageRequest, SharedRange, Unpublished};
 use fs_client::{Attr, Client, Condition, Errno, FileKind};
 use metadata::wire::acl;
 use metadata::wire::op::{NewNode, RenameMode, SetAttr, SetTime, XattrCondition};
-use metadata::wire::publish::FinalAttributes;
+use metadata::wire::publish::{FinalAttributes, OBJECT_XATTR, Stamp, unstamp};
 use rustix::process::{getegid, geteuid};
 
 use super::{
-    CAPABILITIES, Dir, Directory, Entry, Kind, Opened, Owner, Reader, Writer, Xattrs, access_list, dense,
-    portable_names, temporary_name, value_of,
+    CAPABILITIES, Dir, Directory, Entry, Kind, Opened, Owner, Reader, TYPE, Writer, Xattrs, access_list, dense,
+    portable_names, temporary_name, type_by_name, value_of,
 };
+
+/// What stores answer for an object that was given no type.
+const NO_TYPE: [&str; 2] = ["binary/octet-stream", "application/octet-stream"];
 
 #[derive(Clone)]
 struct Volume {
@@ -49,6 +53,7 @@ fn entry(name: Bytes, attr: Attr) -> Entry {
         shared: (kind == Kind::File && attr.nlink > 1).then_some((0, attr.ino.0)),
         attr: Some(Box::new(attr)),
         etag: None,
+        settles: None,
     }
 }
 
@@ -153,12 +158,12 @@ impl Directory for Volume {
 
     async fn open(&self, entry: &Entry) -> Result<Opened> {
         let reader = Box::new(self.client.reader_of(attr_of(entry)?).await?);
-        Ok(Opened {
-            entry: entry.clone(),
-            xattrs: self.xattrs(entry).await?,
-            data: self.data_of(reader.attr()).await?,
-            reader,
-        })
+        let (xattrs, attr) = (self.xattrs(entry).await?, reader.attr());
+        let stored = Attr { ino: self.client.stored_number(attr.ino), ..attr.clone() };
+        let record = value_of(&xattrs, &OBJECT_XATTR).and_then(|value| unstamp(&stored, value));
+        let record = record.filter(|(stamp, _)| *stamp != Stamp::Outdated);
+        let description = record.and_then(|(_, json)| serde_json::from_slice(json).ok()).unwrap_or_default();
+        Ok(Opened { entry: entry.clone(), xattrs, description, data: self.data_of(attr).await?, reader })
     }
 
     async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry> {
@@ -172,7 +177,8 @@ impl Directory for Volume {
         }
     }
 
-    async fn create(&self, name: &Bytes, original: &Entry, mut xattrs: Xattrs) -> Result<Box<dyn Writer>> {
+    async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>> {
+        let (original, mut xattrs) = (&source.entry, source.xattrs.clone());
         // The file would keep what it inherits from a default ACL of the directory.
         if let Some(owner) = original.owner.filter(|_| self.dir.xattrs > 0 && value_of(&xattrs, acl::ACCESS).is_none())
         {
@@ -180,7 +186,14 @@ impl Directory for Volume {
         }
         let file = self.client.fs().writes().unpublished(self.dir.node(), new_entry(NewNode::File, original.owner))?;
         let set = SetAttr { size: Some(original.size), ..attributes(original) };
-        let attributes = FinalAttributes { set, xattrs, stamped: None };
+        // Most objects then need no xattr.
+        let is_implied = |given: &str| type_by_name(name).map_or(NO_TYPE.contains(&given), |known| known == given);
+        let mut description = source.description.clone();
+        description.headers.retain(|header, value| header != TYPE || !is_implied(value));
+        // A file of the volume brings its description among the xattrs.
+        let is_described = original.attr.is_none() && description != Description::default();
+        let record = is_described.then(|| serde_json::to_vec(&description)).transpose()?;
+        let attributes = FinalAttributes { set, xattrs, stamped: record.map(|json| (OBJECT_XATTR, json.into())) };
         Ok(Box::new(NewFile { file, dir: self.dir.clone(), name: name.clone(), attributes }))
     }
 

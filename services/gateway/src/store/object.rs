@@ -6,13 +6,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use fs_client::fs::Named;
 use fs_client::{Attr, Client, FileKind};
-use metadata::wire::publish::{FinalAttributes, Stamp, unstamp};
+use metadata::wire::publish::{FinalAttributes, OBJECT_XATTR, Stamp, unstamp};
 use s3s::dto::{ETag, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::checksum::{Algorithm, Checksum};
 
-pub const XATTR: Bytes = Bytes::from_static(b"user.s3.object");
+pub const XATTR: Bytes = OBJECT_XATTR;
 const MD5_OF_NOTHING: &str = "d41d8cd98f00b204e9800998ecf8427e";
 
 /// The value of [`XATTR`], as JSON behind a stamp. Users of mounts can write anything there.

@@ -24,8 +24,11 @@ use super::{Deleter, STATUS_TIMEOUT};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;
-/// The pause between passes is `timeouts.stray` divided by this. A pass costs at least one request per shard.
+/// The shortest pause between passes is `timeouts.stray` divided by this.
 const PASSES_PER_STRAY_AGE: u32 = 60;
+/// Each thousand blobs cost a request, so the pause is once more as long for so many of them, up to [`PAUSES_MAX`].
+const BLOBS_PER_PAUSE: u64 = 10_000;
+const PAUSES_MAX: u64 = 15;
 /// The longest pause before the first pass, and between two checks of whose turn it is during a pass.
 const TURN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -89,7 +92,8 @@ impl Sweep {
             if super::pause(cluster).is_none() {
                 join_all(cluster.regions.iter().filter(has_own_bucket).map(pass)).await;
             }
-            sleep(pause).await;
+            let blobs = self.census.borrow().complete_buckets().iter().map(|bucket| bucket.blobs).max().unwrap_or(0);
+            sleep(pause * PAUSES_MAX.min(1 + blobs / BLOBS_PER_PAUSE) as u32).await;
         }
     }
 
@@ -98,22 +102,60 @@ impl Sweep {
         let is_own = region.name == self.node.region;
         let position = self.data.join(if is_own { "sweep".into() } else { format!("sweep-{}", region.number) });
         let first = fs::read_to_string(&position).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        let mut checked: Option<Instant> = None;
-        for shard in first..=u8::MAX {
-            if checked.is_none_or(|checked| checked.elapsed() >= TURN_INTERVAL) {
-                if !self.has_turn(cluster, region).await? {
-                    self.census.send_modify(|census| _ = census.0.remove(&region.name));
-                    return Ok(());
-                }
-                checked = Some(Instant::now());
+        let has_turn = async || {
+            let has_turn = self.has_turn(cluster, region).await?;
+            if !has_turn {
+                self.census.send_modify(|census| _ = census.0.remove(&region.name));
             }
-            let store = self.deleter.store(cluster, cluster.watch_wan()?)?;
-            let found = self.sweep_shard(&store, Region(region.number), shard).await?;
-            self.census.send_modify(|census| _ = census.0.entry(region.name.clone()).or_default().insert(shard, found));
-            if let Err(error) = fs::write(&position, shard.wrapping_add(1).to_string()) {
+            Result::Ok(has_turn)
+        };
+        if !has_turn().await? {
+            return Ok(());
+        }
+        let (store, bucket) = (self.deleter.store(cluster, cluster.watch_wan()?)?, Region(region.number));
+        // Not by position, because some stores list in no order.
+        let mut totals: BTreeMap<u8, (u64, u64)> = (first..=u8::MAX).map(|shard| (shard, (0, 0))).collect();
+        let finish = |totals: &BTreeMap<u8, (u64, u64)>, last: u8| {
+            let done = totals.range(..=last).map(|(shard, found)| (*shard, *found));
+            self.census.send_modify(|census| census.0.entry(region.name.clone()).or_default().extend(done));
+            if let Err(error) = fs::write(&position, last.wrapping_add(1).to_string()) {
                 tracing::warn!(%error, path = %position.display(), "cannot save the sweep's position; check the disk");
             }
+        };
+        let (mut listing, mut checked) = (store.list_from(bucket, first), Instant::now());
+        let (mut old, mut shard, mut looked_at) = (Vec::new(), first, 0_u32);
+        while let Some(listed) = listing.next().await {
+            match listed.or_kind(ErrorKind::Other)? {
+                ListedObject::Blob { id, modified, len_bytes } => {
+                    // A decision asks every group, so it waits for a full batch.
+                    if old.len() == BATCH as usize {
+                        self.delete(&store, bucket, std::mem::take(&mut old)).await?;
+                    }
+                    if id.shard() > shard && old.is_empty() {
+                        shard = id.shard();
+                        finish(&totals, shard - 1);
+                    }
+                    totals
+                        .entry(id.shard())
+                        .and_modify(|(blobs, bytes)| (*blobs, *bytes) = (*blobs + 1, *bytes + len_bytes));
+                    old.extend(self.is_old(modified).then(|| blob_id(id)));
+                }
+                ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
+            }
+            looked_at = looked_at.wrapping_add(1);
+            if looked_at.is_multiple_of(BATCH) {
+                sleep(Duration::from_secs(1) * BATCH / self.rate).await;
+            }
+            if checked.elapsed() >= TURN_INTERVAL {
+                if !has_turn().await? {
+                    return Ok(());
+                }
+                checked = Instant::now();
+            }
         }
+        self.delete(&store, bucket, old).await?;
+        finish(&totals, u8::MAX);
+        sleep(Duration::from_secs(1) * (looked_at % BATCH) / self.rate).await;
         Ok(())
     }
 
@@ -131,32 +173,6 @@ impl Sweep {
             tracing::debug!(%error, "cannot close the sweep's client");
         }
         Ok(has_turn)
-    }
-
-    /// Returns the blobs that it has listed, and their bytes.
-    async fn sweep_shard(&self, store: &BlobStore, region: Region, shard: u8) -> Result<(u64, u64)> {
-        let mut listing = store.list(region, Some(shard));
-        let (mut old, mut looked_at, mut blobs, mut bytes) = (Vec::new(), 0_u32, 0, 0);
-        while let Some(listed) = listing.next().await {
-            looked_at += 1;
-            match listed.or_kind(ErrorKind::Other)? {
-                ListedObject::Blob { id, modified, len_bytes } => {
-                    (blobs, bytes) = (blobs + 1, bytes + len_bytes);
-                    old.extend(self.is_old(modified).then(|| blob_id(id)));
-                }
-                ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
-            }
-            if old.len() == BATCH as usize {
-                self.delete(store, region, std::mem::take(&mut old)).await?;
-            }
-            if looked_at.is_multiple_of(BATCH) {
-                sleep(Duration::from_secs(1) * BATCH / self.rate).await;
-            }
-        }
-        self.delete(store, region, old).await?;
-        // Even an empty shard costs one request.
-        sleep(Duration::from_secs(1) * (looked_at % BATCH).max(1) / self.rate).await;
-        Ok((blobs, bytes))
     }
 
     fn is_old(&self, modified: SystemTime) -> bool {

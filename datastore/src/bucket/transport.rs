@@ -1,0 +1,216 @@
+//! The HTTP client below `object_store`. It adds to requests and responses what that library has no option for.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use async_trait::async_trait;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+use futures::TryStreamExt;
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION};
+use http::{HeaderValue, Method};
+use http_body_util::BodyExt;
+use md5::{Digest as _, Md5};
+use object_store::aws::{AwsAuthorizer, AwsCredential};
+use object_store::azure::{AzureAuthorizer, AzureCredential};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+use object_store::{ClientOptions, CredentialProvider};
+use parking_lot::Mutex;
+
+use super::odd_keys;
+
+/// The header in which S3 reports a bucket's region when it refuses a request.
+const REGION_HEADER: &str = "x-amz-bucket-region";
+
+/// The bucket's cloud region, as the server last reported it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegionHint(Arc<Mutex<Option<String>>>);
+
+impl RegionHint {
+    pub(super) fn get(&self) -> Option<String> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn set(&self, region: &str) {
+        *self.0.lock() = Some(region.to_owned());
+    }
+}
+
+/// Marks a request whose body is replaced after it was signed, to see whether the server notices.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DamageInTransit;
+
+/// The credentials of a client, known once it is built. Weak, because they use this transport to fetch tokens.
+#[derive(Debug)]
+pub(super) struct LateCredentials<T>(OnceLock<Weak<dyn CredentialProvider<Credential = T>>>);
+
+impl<T> LateCredentials<T> {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(LateCredentials(OnceLock::new()))
+    }
+
+    pub(super) fn set(&self, provider: &Arc<dyn CredentialProvider<Credential = T>>) {
+        self.0.get_or_init(|| Arc::downgrade(provider));
+    }
+
+    async fn get(&self) -> Result<Arc<T>, HttpError> {
+        let gone = || failure(std::io::Error::other("the credentials were replaced during the request"));
+        self.0.get().and_then(Weak::upgrade).ok_or_else(gone)?.get_credential().await.map_err(failure)
+    }
+}
+
+/// The kind of server, with what it takes to sign a changed request again.
+#[derive(Clone, Debug)]
+pub(super) enum Protocol {
+    S3 { credentials: Arc<LateCredentials<AwsCredential>>, region: String, region_hint: RegionHint },
+    Google,
+    Azure { credentials: Arc<LateCredentials<AzureCredential>> },
+}
+
+/// Makes the HTTP clients of one bucket.
+#[derive(Clone, Debug)]
+pub(super) struct Connector {
+    protocol: Protocol,
+    /// The bucket may have any key: see [`odd_keys`].
+    is_foreign: bool,
+    last: Arc<Mutex<Option<HttpClient>>>,
+    reuses_last: bool,
+}
+
+impl Connector {
+    pub(super) fn new(protocol: Protocol, is_foreign: bool) -> Connector {
+        Connector { protocol, is_foreign, last: Arc::default(), reuses_last: false }
+    }
+
+    /// A connector that reuses the most recent HTTP client and its connections.
+    pub(super) fn reusing(&self) -> Connector {
+        Connector { reuses_last: true, ..self.clone() }
+    }
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let mut last = self.last.lock();
+        if let Some(client) = last.as_ref().filter(|_| self.reuses_last) {
+            return Ok(client.clone());
+        }
+        let inner = ReqwestConnector::default().connect(options)?;
+        let transport =
+            Transport { inner, protocol: self.protocol.clone(), is_foreign: self.is_foreign, needs_md5: false.into() };
+        Ok(last.insert(HttpClient::new(transport)).clone())
+    }
+}
+
+#[derive(Debug)]
+struct Transport {
+    inner: HttpClient,
+    protocol: Protocol,
+    is_foreign: bool,
+    /// The server does not know Azure's CRC, as Azurite does not.
+    needs_md5: AtomicBool,
+}
+
+#[async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let tries_crc = matches!(self.protocol, Protocol::Azure { .. }) && !self.needs_md5.load(Ordering::Relaxed);
+        if tries_crc && request.method() == Method::PUT {
+            let response = self.send(request.clone()).await?;
+            let code = response.headers().get("x-ms-error-code");
+            if !code.is_some_and(|code| code == "FeatureNotSupported" || code == "UnsupportedHeader") {
+                return Ok(response);
+            }
+            self.needs_md5.store(true, Ordering::Relaxed);
+        }
+        self.send(request).await
+    }
+}
+
+impl Transport {
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if self.add_checksum(&mut request).await? || (self.is_foreign && odd_keys::address_marker(&mut request)) {
+            self.sign_again(&mut request).await?;
+        }
+        if request.extensions().get::<DamageInTransit>().is_some() {
+            *request.body_mut() = vec![b'?'; request.body().content_length()].into();
+        }
+        let is_listing = self.is_foreign && odd_keys::is_listing(&request);
+        let is_download = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().query().is_none();
+        if self.is_foreign && matches!(self.protocol, Protocol::Google) && is_download {
+            // Otherwise Google unpacks an object whose encoding is gzip, and ignores ranges.
+            request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        let response = self.inner.execute(request).await?;
+        if response.status().is_success() {
+            return if is_listing { odd_keys::disguise(response).await } else { Ok(response) };
+        }
+        let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
+        if let (Protocol::S3 { region_hint, .. }, Some(region)) = (&self.protocol, region) {
+            region_hint.set(region);
+        }
+        Ok(response)
+    }
+
+    /// Google and Azure verify an upload only against a checksum that it brings. True if one was added.
+    async fn add_checksum(&self, request: &mut HttpRequest) -> Result<bool, HttpError> {
+        let is_block_list = request.uri().query().is_some_and(|query| query.contains("comp=blocklist"));
+        if request.method() != Method::PUT || request.body().content_length() == 0 || is_block_list {
+            return Ok(false);
+        }
+        let (name, value) = match self.protocol {
+            Protocol::S3 { .. } => return Ok(false),
+            Protocol::Google => {
+                let crc = crc_of(request, CrcAlgorithm::Crc32Iscsi).await? as u32;
+                ("x-goog-hash", format!("crc32c={}", BASE64_STANDARD.encode(crc.to_be_bytes())))
+            }
+            Protocol::Azure { .. } if self.needs_md5.load(Ordering::Relaxed) => {
+                let digest = pieces_of(request).await?.iter().fold(Md5::new(), Md5::chain_update);
+                ("content-md5", BASE64_STANDARD.encode(digest.finalize()))
+            }
+            Protocol::Azure { .. } => {
+                let crc = crc_of(request, CrcAlgorithm::Crc64Nvme).await?;
+                ("x-ms-content-crc64", BASE64_STANDARD.encode(crc.to_le_bytes()))
+            }
+        };
+        request.headers_mut().insert(name, HeaderValue::try_from(value).map_err(failure)?);
+        Ok(true)
+    }
+
+    /// Tokens need no such step, because they do not depend on the request.
+    async fn sign_again(&self, request: &mut HttpRequest) -> Result<(), HttpError> {
+        let signature = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let account = signature.strip_prefix("SharedKey ").and_then(|rest| Some(rest.split_once(':')?.0.to_owned()));
+        match (&self.protocol, account) {
+            (Protocol::S3 { credentials, region, .. }, _) if !signature.is_empty() => {
+                let credential = credentials.get().await?;
+                request.headers_mut().remove(AUTHORIZATION);
+                AwsAuthorizer::new(&credential, "s3", region).try_authorize(request, None).map_err(failure)
+            }
+            (Protocol::Azure { credentials }, Some(account)) => {
+                let credential = credentials.get().await?;
+                request.headers_mut().remove(AUTHORIZATION);
+                AzureAuthorizer::new(&credential, &account).try_authorize(request).map_err(failure)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn pieces_of(request: &HttpRequest) -> Result<Vec<Bytes>, HttpError> {
+    request.body().clone().into_data_stream().try_collect().await
+}
+
+async fn crc_of(request: &HttpRequest, algorithm: CrcAlgorithm) -> Result<u64, HttpError> {
+    let mut digest = Digest::new(algorithm);
+    pieces_of(request).await?.iter().for_each(|piece| Digest::update(&mut digest, piece));
+    Ok(Digest::finalize(&digest))
+}
+
+/// A request that was not sent can be repeated.
+fn failure(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
+    HttpError::new(HttpErrorKind::Request, error)
+}
