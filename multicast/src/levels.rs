@@ -79,3 +79,5 @@ pub const PAST_REFERENCES_LEVEL: Level = Level(6);
 pub const LOST_NUMBERS_LEVEL: Level = Level(6);
 /// The calendar is dropped after history was switched off.
 pub const OLD_CALENDAR_LEVEL: Level = Level(6);
+/// Groups report since when they are idle, so that the backup can rest.
+pub const QUIET_LEVEL: Level = Level(6);

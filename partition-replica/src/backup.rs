@@ -34,6 +34,10 @@ pub struct LogPosition {
     pub applied: LogIndex,
     /// The latest moment that the state has closed.
     pub closed: Moment,
+    /// No executed command has a later one.
+    pub moment: Moment,
+    /// A command of several groups is under way.
+    pub has_unfinished: bool,
     /// The digest of its namespace.
     pub digest: u128,
     /// See [`multicast::Membership::times_forced`].
@@ -50,6 +54,8 @@ impl LogPosition {
         Some(LogPosition {
             applied: order.applied(),
             closed: order.closed_moment(),
+            moment: order.moment(),
+            has_unfinished: order.executed_through() < order.applied(),
             digest: metadata::rows::store::stored_digest(state).ok()?,
             times_forced: order.membership().map_or(0, |members| members.times_forced()),
             voters: core.membership().voters().map(|voter| voter.replica).collect(),

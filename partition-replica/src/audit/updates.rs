@@ -134,7 +134,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::Ledger { label, change: LedgerChange::SetQuota(quota) } => {
             ("quota", json!({ "subvolume": label, "quota": quota }))
         }
-        FsOp::Catalog(CatalogChange::BackedUp { .. }) => return None,
+        FsOp::Catalog(CatalogChange::BackedUp { .. } | CatalogChange::Quiet { .. }) => return None,
         FsOp::Catalog(change) => ("history", json!(change)),
         FsOp::Access(change) => match &**change {
             AccessChange::Join { tenant, name, .. } => ("join", json!({ "tenant": tenant, "machine": name })),

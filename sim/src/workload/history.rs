@@ -1,9 +1,11 @@
 //! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
 
+use metadata::wire::backup::Quiet;
 use metadata::wire::history::{CatalogChange, HistoryStatus};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use multicast::Moment;
 use multicast::ids::GroupId;
 use multicast::levels::HISTORY_LEVEL;
 
@@ -66,6 +68,8 @@ impl Application {
         for &group in groups.iter().filter(|_| self.chance(850)) {
             if self.context.read(group, ReadOp::Names { ino: self.some_dir().ino, moment }, false).await.is_ok() {
                 self.change(CatalogChange::BackedUp { group, moment, groups: groups.clone() }).await;
+                let span = Quiet { since: if self.chance(500) { moment } else { Moment::ZERO }, until: moment };
+                self.change(CatalogChange::Quiet { group, span, groups: groups.clone() }).await;
             }
         }
     }

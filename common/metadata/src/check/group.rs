@@ -265,6 +265,7 @@ impl GroupRows {
             _ if key == keys::retention() => drop(rows::decode::<Retention>(key, value)?),
             _ if key == keys::catalog() => _ = rows::decode::<Catalog>(key, value)?,
             _ if key == keys::backup() => drop(rows::decode::<crate::wire::backup::Backup>(key, value)?),
+            _ if key == keys::activity() => drop(rows::decode::<crate::wire::backup::Activity>(key, value)?),
             _ if key == keys::index() => drop(rows::decode::<history::index::Index>(key, value)?),
             keys::NAME => _ = keys::fields_of_name(key)?,
             keys::TOUCHES => drop(history::index::decode_touches(key, value)?),

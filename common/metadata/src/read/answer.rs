@@ -82,6 +82,7 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Subvolume(label) => Ok(ReadAnswer::Subvolume(Box::new(subvolume::status(store, *label)?))),
         ReadOp::Accounts { from } => Ok(ReadAnswer::Accounts(subvolume::accounts(store, *from)?)),
         ReadOp::Backup => Ok(ReadAnswer::Backup(crate::rows::backup::status(store)?.map(Box::new))),
+        ReadOp::Activity => Ok(ReadAnswer::Activity(Box::new(crate::rows::backup::activity(store)?))),
         ReadOp::Touched { from, to, position } => history::index::touched(store, (*from, *to), position)?
             .map(|page| ReadAnswer::Touched(Box::new(page)))
             .map_err(refused),

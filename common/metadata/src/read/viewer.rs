@@ -100,6 +100,7 @@ impl TenantReader<'_> {
             | ReadOp::Layout { .. }
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
+            | ReadOp::Activity
             | ReadOp::Access { .. } => Ok(FORBIDDEN),
         }
     }

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::rows::store::{BatchStore, Overlay, Store, StoreMut};
 use crate::rows::{self, history, keys};
 use crate::wire::access::Access;
-use crate::wire::backup::Backup;
+use crate::wire::backup::{Activity, Backup};
 use crate::wire::history::{Retention, SNAPSHOTS_MAX, Snapshot};
 use crate::wire::types::TimeNs;
 use crate::wire::values::Topology;
@@ -22,6 +22,11 @@ use crate::wire::values::Topology;
 /// Reads the progress of the backup.
 pub fn status(store: &dyn Store) -> Result<Option<Backup>, Error> {
     rows::read(store, &keys::backup())
+}
+
+/// Reads since when the groups are idle.
+pub fn activity(store: &dyn Store) -> Result<Activity, Error> {
+    Ok(rows::read(store, &keys::activity())?.unwrap_or_default())
 }
 
 /// For how many seconds the backup has been on without a first restorable state, or else that state's age at `now`.

@@ -51,6 +51,7 @@
 //! | 2e | ledger | label | [`Ledger`](crate::wire::subvolume::Ledger); in the global group only |
 //! | 2f | correction | | [`Correction`](crate::rows::Correction); present while timestamps are far ahead |
 //! | 30 | backup | | [`Backup`](crate::wire::backup::Backup); in the global group only |
+//! | 30 01 | activity | | [`Activity`](crate::wire::backup::Activity); likewise |
 //! | 31 | index | | [`Index`](crate::rows::history::index::Index) |
 //! | 32 | name | ino, the complement of the entry's stamp, directory, cookie | |
 //! | 33 | touches | moment, log index | [`Touched`](crate::wire::history::Touched) items, one after the other |
@@ -301,6 +302,10 @@ pub(crate) fn correction() -> Vec<u8> {
 
 pub(crate) fn backup() -> Vec<u8> {
     vec![0x30]
+}
+
+pub(crate) fn activity() -> Vec<u8> {
+    vec![0x30, 0x01]
 }
 
 pub(crate) fn access() -> Vec<u8> {

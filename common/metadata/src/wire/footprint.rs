@@ -286,6 +286,7 @@ impl ReadOp {
             | ReadOp::Subvolume(_)
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
+            | ReadOp::Activity
             | ReadOp::Touched { .. }
             | ReadOp::Names { .. }
             | ReadOp::Resolve(_)

@@ -184,6 +184,15 @@ pub enum CatalogChange {
         /// All groups of the cluster.
         groups: Vec<GroupId>,
     },
+    /// A group has been idle. Requires level 6.
+    Quiet {
+        /// The group.
+        group: GroupId,
+        /// For how long.
+        span: crate::wire::backup::Quiet,
+        /// All groups of the cluster.
+        groups: Vec<GroupId>,
+    },
 }
 
 /// A way to name a moment.

@@ -241,6 +241,7 @@ impl ReadOp {
             | ReadOp::Subvolume(_)
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
+            | ReadOp::Activity
             | ReadOp::Touched { .. }
             | ReadOp::Names { .. }
             | ReadOp::Resolve(_)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, NAMELESS_LEVEL,
-    NEXT_ERA_LEVEL, PUBLISH_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
+    NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -569,6 +569,7 @@ impl FsOp {
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
+            FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,
             FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
             FsOp::Create { node: NewNode::Subvolume { .. }, .. }
             | FsOp::Ledger { .. }

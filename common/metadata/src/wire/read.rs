@@ -7,7 +7,7 @@ use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::access::Access;
-use crate::wire::backup::Backup;
+use crate::wire::backup::{Activity, Backup};
 use crate::wire::codec;
 use crate::wire::compaction::Layout;
 use crate::wire::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
@@ -181,6 +181,8 @@ pub enum ReadOp {
         /// The version that the client has.
         known: u64,
     },
+    /// Since when the groups are idle, from the global group. Requires level 6.
+    Activity,
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -310,6 +312,8 @@ pub enum ReadAnswer {
     },
     /// To `Access`; `None` if the client has this very version.
     Access(Option<Box<Access>>),
+    /// To `Activity`.
+    Activity(Box<Activity>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -347,6 +351,7 @@ impl ReadAnswer {
             | ReadAnswer::Subvolume(_)
             | ReadAnswer::Accounts(_)
             | ReadAnswer::Backup(_)
+            | ReadAnswer::Activity(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -394,6 +399,7 @@ impl ReadAnswer {
             | ReadAnswer::Subvolume(_)
             | ReadAnswer::Accounts(_)
             | ReadAnswer::Backup(_)
+            | ReadAnswer::Activity(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

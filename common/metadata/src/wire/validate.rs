@@ -125,7 +125,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Catalog(CatalogChange::Snapshot { name, .. }) if !is_snapshot_name(name) => Err(Errno::Invalid),
-        FsOp::Catalog(CatalogChange::BackedUp { group, groups, .. }) => {
+        FsOp::Catalog(CatalogChange::BackedUp { group, groups, .. } | CatalogChange::Quiet { group, groups, .. }) => {
             let fits = groups.is_sorted_by(|a, b| a < b) && groups.contains(group) && groups.contains(&GroupId::GLOBAL);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }

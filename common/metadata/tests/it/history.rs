@@ -8,6 +8,7 @@ use metadata::execute::restore;
 use metadata::rows::backup::Target;
 use metadata::rows::history::AsOf;
 use metadata::rows::store::{Store, StoreMut};
+use metadata::wire::backup::Quiet;
 use metadata::wire::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot, Touched};
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
@@ -504,6 +505,33 @@ fn backup_holds_the_window_and_deleted_snapshots_until_all_groups_have_passed_th
     assert!(report(&mut cluster, 1).1);
     let states = cluster.stores.iter().map(|(group, store)| (*group, (store, point))).collect();
     assert_eq!(Target::choose(&states), Ok(None));
+}
+
+#[test]
+fn backup_of_idle_groups_stays_young_until_one_has_a_change_that_it_lacks() {
+    let mut cluster = with_history(2, 2);
+    change(&mut cluster, CatalogChange::SetBackup(true)).unwrap();
+    beat_after(&mut cluster, 1);
+    let (point, groups) = (cluster.moment.previous(), cluster.groups());
+    for &group in &groups {
+        change(&mut cluster, CatalogChange::BackedUp { group, moment: point, groups: groups.clone() }).unwrap();
+    }
+    let mut report = |changes: &[Moment]| {
+        (0..3).for_each(|_| beat_after(&mut cluster, 1));
+        for (&group, &since) in groups.iter().zip(changes) {
+            let span = Quiet { since, until: cluster.moment.previous() };
+            change(&mut cluster, CatalogChange::Quiet { group, span, groups: groups.clone() }).unwrap();
+        }
+        let backup = metadata::rows::backup::status(&cluster.stores[&ROOT.home]).unwrap().unwrap();
+        assert_eq!(backup.point, point, "the window ends at what the buckets have");
+        backup.time.unwrap()
+    };
+    let first = report(&[]);
+    assert_eq!(report(&[point]), first, "nothing is known of the other group");
+    let later = report(&[point, point]);
+    assert!(later > first);
+    report(&[point, point.next()]);
+    assert_eq!(report(&[point, point.next()]), report(&[point, point]));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use metadata::wire::access::{
     Access, AccessChange, Denial, Grant, Introduction, KeyVersion, Owners, PathStep, Right, Secret, Tenant, Token,
     Voucher,
 };
-use metadata::wire::backup::Backup;
+use metadata::wire::backup::{Activity, Backup, Quiet};
 use metadata::wire::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
@@ -649,6 +649,14 @@ fn purge_formats() -> Vec<Bytes> {
     [requests, replies].concat()
 }
 
+fn activity_formats() -> Vec<Bytes> {
+    let (group, span) = (GroupId(1), Quiet { since: Moment(3), until: Moment(300) });
+    let answer = ReadAnswer::Activity(Box::new(Activity { groups: [(group, span)].into(), backed_up: span }));
+    let op = FsOp::Catalog(CatalogChange::Quiet { group, span, groups: vec![GroupId(0), group] });
+    let [read, answer] = [postcard::to_allocvec(&ReadOp::Activity), postcard::to_allocvec(&answer)];
+    vec![encode_op(&op), read.unwrap().into(), answer.unwrap().into()]
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -755,6 +763,9 @@ fn golden() -> String {
     }
     for bytes in purge_formats() {
         writeln!(text, "purge {}", hex(&bytes)).unwrap();
+    }
+    for bytes in activity_formats() {
+        writeln!(text, "activity {}", hex(&bytes)).unwrap();
     }
     text
 }

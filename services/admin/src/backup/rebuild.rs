@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
 
 use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Region, place_of};
@@ -102,6 +103,8 @@ pub(super) struct Rebuilt {
     /// The lost cluster's access document, if it had one.
     pub access: Option<Access>,
     pub sources: Sources,
+    /// For how long the lost cluster's writers may be resting, if it still runs.
+    pub pause: Duration,
     pub states: BTreeMap<GroupId, ScratchState>,
     /// Dropped last.
     _scratch: (Scratch, TempDir),
@@ -168,8 +171,9 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     groups.check_logs(&sources, &mut findings.losses)?;
     let Choice { mut target, uneven_ends, common } = groups.choose(plan.is_one_moment, &mut findings.losses)?;
     let time = groups.time(target.moment);
-    let time_of = |found: &Replayed| format_time(groups.time(target.moment.min(found.order.moment())).0);
-    let mut times: BTreeMap<GroupId, String> = replayed.iter().map(|(id, found)| (*id, time_of(found))).collect();
+    let time_of = |id: &GroupId| Some((*id, format_time(groups.time(target.moment.min(groups.end(*id)?.last)).0)));
+    let mut times: BTreeMap<GroupId, String> = replayed.keys().filter_map(time_of).collect();
+    let pause = groups.pause(SystemTime::now());
     if let Some(moment) = common {
         findings.common_snapshot = target.keep(&mut global, COMMON_SNAPSHOT, moment).map_err(scratch_failure)?;
     }
@@ -194,7 +198,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     }
     check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
     let _scratch = (scratch, folder);
-    Ok(Rebuilt { findings, target, lost, cluster, topology, configuration, access, sources, states, _scratch })
+    Ok(Rebuilt { findings, target, lost, cluster, topology, configuration, access, sources, pause, states, _scratch })
 }
 
 /// The buckets that the new cluster gets, each with its first region.

@@ -6,7 +6,7 @@ use std::pin::pin;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Counter;
 use futures::{StreamExt, TryStreamExt, stream};
-use maintenance::backup::archive::Segment;
+use maintenance::backup::archive::{Rest, Segment};
 use maintenance::backup::names::{self, Lineage, Name};
 use metadata::rows::store::stored_digest;
 use multicast::ids::GroupId;
@@ -25,6 +25,8 @@ pub(super) struct Replayed {
     pub lineage: Lineage,
     pub checkpoint: u64,
     pub order: OrderState,
+    /// From its last segment.
+    pub rest: Option<Rest>,
 }
 
 /// Fills `state`. `None` if the group has no checkpoint. Objects that were passed over are added to `damage`.
@@ -49,7 +51,7 @@ pub(super) async fn group(
                 continue;
             }
         };
-        let checkpoint = order.applied().0;
+        let (checkpoint, mut rest) = (order.applied().0, None);
         'fetch: loop {
             let fetch = async |(name, source): (Name, usize)| {
                 ((name, source), sources.listed[source].archive.segment(name).await)
@@ -58,6 +60,7 @@ pub(super) async fn group(
             let mut segments = pin!(stream::iter(cover).map(fetch).buffered(SEGMENTS_AT_ONCE));
             while let Some((object, segment)) = segments.next().await {
                 let is_read = segment.is_ok();
+                rest = segment.as_ref().map(|segment| segment.rest).ok().or(rest);
                 if let Err(failure) = segment.and_then(|segment| apply(object.0, &segment, state, &mut order, counter))
                 {
                     note(failure, damage)?;
@@ -66,7 +69,12 @@ pub(super) async fn group(
                     if is_read { continue 'load } else { continue 'fetch }
                 }
             }
-            return Ok(Some(Replayed { lineage: manifest.lineage, checkpoint, order }));
+            // The checkpoint may have been written just after the last segment.
+            let covered = objects.iter().filter(|(name, _)| name.entries().is_some_and(|(_, last)| last <= checkpoint));
+            if let Some(&(name, source)) = covered.max_by_key(|(name, _)| name.entries()).filter(|_| rest.is_none()) {
+                rest = sources.listed[source].archive.segment(name).await.ok().map(|segment| segment.rest);
+            }
+            return Ok(Some(Replayed { lineage: manifest.lineage, checkpoint, order, rest }));
         }
     }
     first_failure.map_or(Ok(None), Err)

@@ -77,7 +77,10 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
     let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
-    if sources.are_written(&rebuilt.lost).await {
+    if !rebuilt.pause.is_zero() {
+        progress.step(format!("waiting {} s to see whether the cluster is only idle", rebuilt.pause.as_secs()));
+    }
+    if sources.are_written(&rebuilt.lost, rebuilt.pause).await {
         return Err(still_running("new objects of its backup keep arriving"));
     }
     let (number, new_tls) = (topology.restored.unwrap_or_default(), file.tls.with_extension("unfinished"));

@@ -8,13 +8,13 @@ use cluster::config::{Cluster, Place, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{Bucket, BucketConfig, Keyring};
 use futures::future::join_all;
-use maintenance::backup::SEGMENT_INTERVAL;
 use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure};
 use maintenance::backup::names::{self, Name};
+use maintenance::backup::{REST_MAX, SEGMENT_INTERVAL};
 use multicast::ids::GroupId;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// A cluster that still runs writes a segment within this time.
+/// A cluster that still runs writes a segment within this time, unless it rests.
 const QUIET_TIME: Duration = SEGMENT_INTERVAL.saturating_mul(2);
 
 /// One bucket that could be listed.
@@ -181,7 +181,7 @@ impl Sources {
 
     /// Whether a cluster still writes to these buckets. Where only some are copies, the others may belong to a cluster
     /// that writes its backup to the originals.
-    pub async fn are_written(&self, cluster: &Cluster) -> bool {
+    pub async fn are_written(&self, cluster: &Cluster, pause: Duration) -> bool {
         let is_genuine = |source: &Source| matches!(source.record, Ok(Some(_))) && source.original(cluster).is_none();
         let originals = self.listed.iter().filter(|_| self.listed.iter().any(is_genuine));
         let grows = async |config: &BucketConfig, before: &BTreeSet<Name>| {
@@ -189,11 +189,11 @@ impl Sources {
         };
         let of_original = async |config: BucketConfig| {
             let Ok(before) = list_objects(&config).await else { return false };
-            sleep(QUIET_TIME).await;
+            sleep(QUIET_TIME + if config.is_folder() { Duration::ZERO } else { REST_MAX }).await;
             grows(&config, &before).await
         };
         let of_listed = async |source: &Source| {
-            sleep_until(self.listed_at + QUIET_TIME).await;
+            sleep_until(self.listed_at + QUIET_TIME + pause).await;
             grows(&source.config, &source.names).await
         };
         let (here, there) = futures::join!(

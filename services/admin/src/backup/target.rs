@@ -1,6 +1,7 @@
 //! Chooses the moment of a restore, and names all that the groups' backups lack or lose by it.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -15,6 +16,9 @@ use partition_replica::backup::ScratchState;
 
 use super::replay::{Replayed, scratch_failure};
 use super::sources::Sources;
+
+/// The clouds refuse the requests of a machine whose clock is further off.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// The groups, as far as their backups go.
 pub(super) struct Groups<'a> {
@@ -45,6 +49,20 @@ impl Groups<'_> {
         backup::seconds_between(&self.states[&GroupId::GLOBAL], from, to).unwrap_or(u64::MAX)
     }
 
+    /// Where a group's backup ends, if it has one, with the time for which it is known to have been idle.
+    pub fn end(&self, group: GroupId) -> Option<End> {
+        let (order, spans) = (&self.replayed.get(&group)?.order, self.replayed.values().filter_map(|found| found.rest));
+        Some(End { closed: order.closed_moment(), last: order.moment() }.extended(spans.map(|rest| rest.span)))
+    }
+
+    /// For how long the cluster, if it still runs, may write no segment.
+    pub fn pause(&self, now: SystemTime) -> Duration {
+        let newest = self.replayed.values().map(|found| found.order.moment()).max().unwrap_or_default();
+        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(self.time(newest).0.unsigned_abs()));
+        let longest = self.replayed.values().filter_map(|found| Some(found.rest?.pause_s)).max();
+        Duration::from_secs(longest.filter(|_| age.unwrap_or_default() < CLOCK_ERROR_MAX).unwrap_or(0))
+    }
+
     /// Names the logs that should go further than they do, and those that nodes on old disks have left behind.
     pub fn check_logs(&self, sources: &Sources, losses: &mut Vec<String>) -> Result {
         let reported =
@@ -54,7 +72,8 @@ impl Groups<'_> {
             let has_gap = sources.end_of(*id).is_some_and(|end| end > (*lineage, order.applied().0));
             // Only the global group knows of objects that are missing at the end. It may have heard of a running
             // cluster's last one while the buckets were being listed.
-            let allowed = order.closed_moment().after_seconds(2 * SEGMENT_INTERVAL.as_secs());
+            let allowed =
+                self.end(*id).map_or(Moment::ZERO, |end| end.closed).after_seconds(2 * SEGMENT_INTERVAL.as_secs());
             if has_gap || reported.get(id).is_some_and(|moment| *moment > allowed) {
                 losses.push(format!(
                     "the log of group {name} breaks off after entry {}: an object is missing or damaged, or a new \
@@ -73,8 +92,7 @@ impl Groups<'_> {
 
     /// Chooses the latest moment. Unless `is_one_moment`, a group whose backup ends early holds no other back.
     pub fn choose(&self, is_one_moment: bool, losses: &mut Vec<String>) -> Result<Choice> {
-        let end = |found: &Replayed| End { closed: found.order.closed_moment(), last: found.order.moment() };
-        let ends: BTreeMap<GroupId, End> = self.replayed.iter().map(|(id, found)| (*id, end(found))).collect();
+        let ends: BTreeMap<GroupId, End> = self.replayed.keys().filter_map(|id| Some((*id, self.end(*id)?))).collect();
         let mut fates = match is_one_moment {
             true => ends.keys().map(|id| (*id, Fate::Whole)).collect(),
             false => recovery_point::fates(&ends, |from, to| self.seconds(from, to)),

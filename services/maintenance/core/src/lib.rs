@@ -5,12 +5,13 @@
 //! to add a first reference to a blob, and are then queried twice. When a blob is due is decided earlier, by
 //! `replica::garbage`.
 //!
-//! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone, and
-//! [`recovery_point`] what a restore keeps of them.
+//! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone,
+//! [`rest`] when none need be written, and [`recovery_point`] what a restore keeps of them.
 
 pub mod backup;
 mod decision;
 pub mod fork;
 pub mod recovery_point;
+pub mod rest;
 
 pub use decision::{Answer, ClusterView, Decision, Request, Step, Verdict};

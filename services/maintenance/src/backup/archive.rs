@@ -13,10 +13,11 @@ use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use maintenance_core::backup::{self, Content, Lineage, Name};
+use metadata::wire::backup::Quiet;
 use multicast::ids::GroupId;
 use partition_replica::backup::{Rows, Sink};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 const VERSION: u8 = 1;
@@ -34,6 +35,23 @@ pub struct Segment {
     pub records: Vec<Bytes>,
     /// The digest of the namespace after the last one, where the writer knew it.
     pub digest: Option<u128>,
+    /// Release 6f4ab90 wrote none.
+    #[serde(deserialize_with = "if_present")]
+    pub rest: Rest,
+}
+
+/// What a writer says about [resting](maintenance_core::rest).
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Rest {
+    /// The latest span in which the cluster was idle.
+    pub span: Quiet,
+    /// The next segment may take so many seconds; zero if it follows as usual.
+    pub pause_s: u64,
+}
+
+/// The object is authenticated, so a field at its end can only be absent, not damaged.
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Rest, D::Error> {
+    Ok(Rest::deserialize(deserializer).unwrap_or_default())
 }
 
 #[derive(Debug, Serialize, Deserialize)]

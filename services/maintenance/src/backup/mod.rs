@@ -3,6 +3,7 @@
 //!
 //! `metadata::rows::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
 
+pub(crate) mod activity;
 pub mod archive;
 pub mod records;
 mod writer;
@@ -23,10 +24,11 @@ use partition_replica::status::BackupStatus;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
+use activity::News;
 use archive::Archive;
 pub use maintenance_core::{backup as names, recovery_point};
-pub use writer::SEGMENT_INTERVAL;
-use writer::{Siblings, Writer};
+pub use writer::{REST_MAX, SEGMENT_INTERVAL};
+use writer::{Siblings, State, Writer};
 
 /// How often the node looks for groups that it has begun to lead.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +36,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// A writer's task, which ends when this is dropped.
 struct Running {
     settings: (BucketConfig, Keyring, String),
-    problem: watch::Receiver<Option<String>>,
+    state: watch::Receiver<State>,
     task: JoinHandle<()>,
 }
 
@@ -42,6 +44,15 @@ impl Drop for Running {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// The task that [watches](activity) a group for changes, and what it hears.
+#[derive(Default)]
+struct Watcher {
+    news: watch::Sender<News>,
+    /// All writers of the group are current.
+    is_current: watch::Sender<bool>,
+    task: JoinSet<()>,
 }
 
 /// Backs up the groups in `led` for ever, while the topology says so.
@@ -52,6 +63,7 @@ pub async fn run(
     status: watch::Sender<BackupStatus>,
 ) {
     let mut running: BTreeMap<(GroupId, String), Running> = BTreeMap::new();
+    let mut watchers: BTreeMap<GroupId, Watcher> = BTreeMap::new();
     let (siblings, mut recorder) = (Siblings::default(), JoinSet::new());
     loop {
         let (key_file, key) = (present.borrow().key_file(), present.borrow().backup_key.clone());
@@ -66,27 +78,45 @@ pub async fn run(
             }
             (Some(key), Ok(keys)) => {
                 let (cluster, groups) = (present.borrow().clone(), led.borrow().clone());
+                let has_cloud = cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder());
                 for group in groups {
+                    let Watcher { news, is_current, task } = watchers.entry(group.id).or_default();
+                    task.try_join_next();
+                    if has_cloud && task.is_empty() {
+                        task.spawn(activity::watch(
+                            group.clone(),
+                            client.clone(),
+                            present.clone(),
+                            is_current.subscribe(),
+                            news.clone(),
+                        ));
+                    }
+                    let mut are_current = true;
                     for region in targets(&cluster, &group).await {
                         let place = (group.id, region.name.clone());
                         let settings = (region.bucket.clone(), keys.clone(), key.clone());
                         let kept =
                             previous.remove(&place).filter(|one| one.settings == settings && !one.task.is_finished());
-                        let writer =
-                            kept.map_or_else(|| start(&client, &present, &group, region, settings, &siblings), Ok);
+                        let writer = kept.map_or_else(
+                            || start(&client, &present, &group, region, settings, &siblings, news.subscribe()),
+                            Ok,
+                        );
                         let problem = writer
                             .as_ref()
-                            .map_or_else(|failure| Some(failure.message()), |one| one.problem.borrow().clone());
+                            .map_or_else(|failure| Some(failure.message()), |one| one.state.borrow().problem.clone());
                         let name = cluster.group_name(group.id);
                         problems.extend(
                             problem.map(|why| format!("group {name}, in the bucket of {}: {why}", region.name)),
                         );
+                        are_current &= writer.as_ref().is_ok_and(|one| one.state.borrow().is_current);
                         running.extend(writer.ok().map(|writer| (place, writer)));
                     }
+                    is_current.send_replace(are_current);
                 }
             }
         }
         drop(previous);
+        watchers.retain(|id, _| running.keys().any(|(group, _)| group == id));
         if running.keys().all(|(group, _)| *group != GroupId::GLOBAL) {
             recorder = JoinSet::new();
         } else if recorder.is_empty() {
@@ -125,12 +155,21 @@ fn start(
     region: &Region,
     settings: (BucketConfig, Keyring, String),
     siblings: &Siblings,
+    news: watch::Receiver<News>,
 ) -> Result<Running> {
     let (bucket, keys, key) = &settings;
     let owner = present.borrow().owner_of_bucket(region)?;
     let bucket = Bucket::configure(bucket).map_err(|error| Failure::new(ErrorKind::Config, error))?.owned_by(owner);
     let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
-    let (sender, problem) = watch::channel(None);
-    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone(), siblings);
-    Ok(Running { settings, problem, task: tokio::spawn(writer.run(sender)) })
+    let (sender, state) = watch::channel(State::default());
+    let writer = Writer::new(
+        group.clone(),
+        archive,
+        client.clone(),
+        present.clone(),
+        siblings,
+        news,
+        !region.bucket.is_folder(),
+    );
+    Ok(Running { settings, state, task: tokio::spawn(writer.run(sender)) })
 }

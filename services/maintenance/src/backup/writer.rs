@@ -11,6 +11,7 @@ use fs_client::Client;
 use fs_client::connect::client_failure;
 use maintenance_core::backup::{self, Chain, Content, Lineage, Name};
 use maintenance_core::fork::{Comparison, Listing};
+use maintenance_core::recovery_point::End;
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
 use multicast::ids::{GroupId, LogIndex};
@@ -22,16 +23,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::archive::{Archive, Segment, blocking};
+use super::activity::News;
+use super::archive::{Archive, Rest, Segment, blocking};
 
 /// The time between two segments. With the second of a moment and an upload, a restore loses less than 10 s.
 pub const SEGMENT_INTERVAL: Duration = Duration::from_secs(4);
-/// The pause after a failure, and while the first checkpoint is awaited.
+/// An idle cluster's writers rest for one and a half times `timeouts.lag`, but no longer than this: the replicas must
+/// still have the entries.
+pub const REST_MAX: Duration = Duration::from_secs(120);
+/// The pause after a failure, while the first checkpoint is awaited, and between two looks at the news during a rest.
 const SHORT_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a failed checkpoint, each of which reads the whole state.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 /// How often the log is looked at again for entries that are about to reach the disk.
-const DISK_POLL: Duration = Duration::from_millis(10);
+pub(super) const DISK_POLL: Duration = Duration::from_millis(10);
 /// A longer log is split into several segments.
 const SEGMENT_BYTES: usize = 4 << 20;
 /// The bucket is listed again after so many times `timeouts.lag`, in case it has lost objects.
@@ -71,6 +76,14 @@ impl Siblings {
     }
 }
 
+/// How a writer's last round has ended.
+#[derive(Clone, Default)]
+pub(super) struct State {
+    /// The bucket can be restored to the group's present state.
+    pub is_current: bool,
+    pub problem: Option<String>,
+}
+
 pub(super) struct Writer {
     group: LedGroup,
     archive: Archive,
@@ -88,6 +101,11 @@ pub(super) struct Writer {
     /// The report or deletion under way, for which no segment waits.
     report: JoinSet<()>,
     cleanup: JoinSet<()>,
+    news: watch::Receiver<News>,
+    /// Requests to the bucket cost money.
+    may_rest: bool,
+    /// When the last segment has announced a rest, and the change that it follows.
+    rest: Option<(Instant, Moment)>,
 }
 
 impl Writer {
@@ -97,6 +115,8 @@ impl Writer {
         client: Client,
         present: watch::Receiver<Cluster>,
         siblings: &Siblings,
+        news: watch::Receiver<News>,
+        may_rest: bool,
     ) -> Writer {
         Writer {
             standing: siblings.join(group.id),
@@ -111,23 +131,27 @@ impl Writer {
             checkpoint_failure: None,
             report: JoinSet::new(),
             cleanup: JoinSet::new(),
+            news,
+            may_rest,
+            rest: None,
         }
     }
 
     /// Runs until the replica ends.
-    pub(super) async fn run(mut self, problem: watch::Sender<Option<String>>) {
+    pub(super) async fn run(mut self, state: watch::Sender<State>) {
         while let Some(position) = self.group.position().await {
             let began = Instant::now();
             let written = self.write(&position).await;
             let is_settled =
                 written.as_ref().map_or_else(|failure| failure.kind == ErrorKind::Conflict, |whole| *whole);
-            let pause = if is_settled { SEGMENT_INTERVAL } else { SHORT_PAUSE };
+            let pause = if is_settled && self.rest.is_none() { SEGMENT_INTERVAL } else { SHORT_PAUSE };
+            let is_current = matches!(written, Ok(true));
             let of_checkpoint = self.checkpoint_failure.as_ref().map(|(_, why)| why.clone());
             let found = written.err().map(|failure| failure.message()).or(of_checkpoint);
-            if let Some(why) = found.as_ref().filter(|_| problem.borrow().is_none()) {
+            if let Some(why) = found.as_ref().filter(|_| state.borrow().problem.is_none()) {
                 tracing::warn!(group = %self.group.id, problem = why, "the backup is falling behind; will retry");
             }
-            problem.send_replace(found);
+            state.send_replace(State { is_current, problem: found });
             sleep_until(began + pause).await;
         }
     }
@@ -144,15 +168,26 @@ impl Writer {
         if self.siblings.has(self.group.id, Standing::Forked) {
             return Err(forked());
         }
+        let is_whole = |this: &Self| this.chain.is_some_and(|(_, chain)| chain.checkpoint_bytes.is_some());
+        let (news, pause) = (self.news.borrow().clone(), REST_MAX.min(self.present.borrow().timeouts.lag * 3 / 2));
+        let (span, rests) =
+            (news.activity.backed_up, self.may_rest && is_whole(self) && news.may_rest(position.closed));
+        if rests
+            && self.rest.is_some_and(|(at, since)| since == span.since && at.elapsed() < pause.max(SEGMENT_INTERVAL))
+        {
+            self.renew_checkpoint();
+            return Ok(true);
+        }
+        self.rest = None;
         // A bucket that is full gets room from the deletions after a checkpoint, so that is looked after in any case.
-        let extended = self.extend(position).await;
+        let extended = self.extend(position, Rest { span, pause_s: if rests { pause.as_secs() + 1 } else { 0 } }).await;
         self.renew_checkpoint();
         extended?;
-        let is_whole = self.chain.is_some_and(|(_, chain)| chain.checkpoint_bytes.is_some());
-        if is_whole {
+        if is_whole(self) {
+            self.rest = rests.then(|| (Instant::now(), span.since));
             self.report(position.closed);
         }
-        Ok(is_whole)
+        Ok(is_whole(self))
     }
 
     /// Finds out where the bucket's log ends. False if that must be tried again, because the replica is behind.
@@ -208,8 +243,8 @@ impl Writer {
             return Ok((index > self.client.clock().index(self.group.id).0).then_some(Comparison::Beyond));
         }
         let Some(name) = segment else { return Ok(Some(Comparison::Same)) };
-        let stored = match self.archive.segment(name).await {
-            Ok(stored) => stored.records,
+        let (stored, span) = match self.archive.segment(name).await {
+            Ok(stored) => (stored.records, stored.rest.span),
             Err(failure) if failure.kind == ErrorKind::Unavailable => return Err(failure),
             Err(failure) => return Err(Failure { kind: ErrorKind::Damaged, ..failure }),
         };
@@ -222,9 +257,11 @@ impl Writer {
                     _ => None,
                 };
                 let reported = super::progress(&self.client).await?.unwrap_or_default().groups;
+                let closed = reported.get(&self.group.id).copied().unwrap_or_default();
                 Comparison::Trimmed {
                     stored: stored.iter().rev().find_map(beat).unwrap_or_default(),
-                    reported: reported.get(&self.group.id).copied().unwrap_or_default(),
+                    // One report is missing for minutes if the writer has rested before it.
+                    reported: End { closed, last: closed }.extended([span]).closed,
                 }
             }
         }))
@@ -247,10 +284,11 @@ impl Writer {
 
     /// A checkpoint under way is of no use to another chain.
     fn begin(&mut self, lineage: Lineage, chain: Chain) {
+        self.rest.take_if(|_| self.chain.is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end)));
         (self.chain, self.checkpoint) = (Some((lineage, chain)), JoinSet::new());
     }
 
-    async fn extend(&mut self, position: &LogPosition) -> Result {
+    async fn extend(&mut self, position: &LogPosition, rest: Rest) -> Result {
         while let Some((lineage, mut chain)) = self.chain.filter(|(_, chain)| chain.end < position.applied.0) {
             let first = chain.end + 1;
             let Some(records) = self.records(first, position, SEGMENT_BYTES).await? else {
@@ -259,7 +297,7 @@ impl Writer {
                 break;
             };
             let last = chain.end + records.len() as u64;
-            let segment = Segment { records, digest: (last == position.applied.0).then_some(position.digest) };
+            let segment = Segment { records, digest: (last == position.applied.0).then_some(position.digest), rest };
             let name = Name { group: self.group.id, lineage, content: Content::Segment { first, last } };
             chain.extend(last, self.archive.put(name.to_string(), segment).await?);
             self.chain = Some((lineage, chain));

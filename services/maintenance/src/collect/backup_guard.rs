@@ -65,7 +65,8 @@ impl BackupGuard {
         }
         let (deadline, mut present) = (Instant::now() + PATIENCE, None);
         while let Some(progress) = backup::progress(client).await? {
-            if progress.point >= *present.get_or_insert_with(|| client.clock().moment()) {
+            let unchanged_until = backup::activity::fetch(client).await?.unwrap_or_default().backed_up.until;
+            if progress.point.max(unchanged_until) >= *present.get_or_insert_with(|| client.clock().moment()) {
                 *self.own_advances.lock() = Some(Instant::now());
                 break;
             }

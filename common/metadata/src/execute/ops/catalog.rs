@@ -37,7 +37,10 @@ impl Namespace<'_> {
                 Some(snapshot) => self.drop_snapshot(&snapshot)?,
                 None => return refuse(Errno::NotFound),
             },
-            CatalogChange::SetBackup(false) => self.remove(&keys::backup())?,
+            CatalogChange::SetBackup(false) => {
+                self.remove(&keys::backup())?;
+                self.forget_activity()?;
+            }
             _ if !retention.is_on => return refuse(Errno::StaleHandle),
             CatalogChange::Complete if catalog.is_complete => {}
             CatalogChange::Complete => {
@@ -56,6 +59,17 @@ impl Namespace<'_> {
                 *known = (*moment).max(*known);
                 self.advance_backup(backup, groups, &catalog, retention.horizon)?;
             }
+            CatalogChange::Quiet { group, span, groups } => {
+                let Some(mut backup) = backup::status(self.store)? else { return refuse(Errno::StaleHandle) };
+                let mut activity = backup::activity(self.store)?;
+                activity.note(*group, *span, groups, backup.point);
+                self.put(keys::activity(), rows::encode(&activity))?;
+                if backup.time.is_some() && activity.backed_up.until > backup.point {
+                    backup.time = history::time_of(self.store, &catalog, activity.backed_up.until)?;
+                    self.put(keys::backup(), rows::encode(&backup))?;
+                }
+                return Ok(Done::Nothing);
+            }
             CatalogChange::SetSchedule(schedule) => catalog.schedule = *schedule,
             CatalogChange::Snapshot { name, moment, time, lifetime_s } => {
                 let expires = lifetime_s.map(|seconds| catalog.beats + u64::from(seconds));
@@ -70,6 +84,10 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    pub(super) fn forget_activity(&mut self) -> Result<(), Error> {
+        if self.store.get(&keys::activity())?.is_some() { self.remove(&keys::activity()) } else { Ok(()) }
+    }
+
     fn advance_backup(
         &mut self,
         mut backup: Backup,
@@ -81,7 +99,8 @@ impl Namespace<'_> {
         let point = groups.iter().map(|group| backup.groups.get(group).copied().unwrap_or_default()).min();
         if let Some(point) = point.filter(|point| *point > backup.point.max(horizon)) {
             backup.point = point;
-            backup.time = history::time_of(self.store, catalog, point)?;
+            let unchanged_until = backup::activity(self.store)?.backed_up.until;
+            backup.time = history::time_of(self.store, catalog, point.max(unchanged_until))?;
             backup.beats = history::beats_through(self.store, catalog, point)?;
             backup.deleted.retain(|(_, deleted)| *deleted > point);
         }

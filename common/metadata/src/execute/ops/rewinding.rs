@@ -219,6 +219,7 @@ impl Namespace<'_> {
                 self.remove(&keys::snapshot(&name))?;
             }
         }
+        self.forget_activity()?;
         if backup::status(self.store)?.is_some() {
             let time = history::time_of(self.store, &catalog, target.moment)?;
             self.put(keys::backup(), rows::encode(&Backup { point: target.moment, time, beats, ..Backup::default() }))?;

@@ -1,0 +1,118 @@
+//! Tells the global group since when a group is idle, and its writers whether all are: see [`maintenance_core::rest`].
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::Client;
+use fs_client::connect::client_failure;
+use maintenance_core::recovery_point::LOSS_MAX_S;
+use maintenance_core::rest;
+use metadata::rows::history;
+use metadata::wire::backup::{Activity, Quiet};
+use metadata::wire::history::CatalogChange;
+use metadata::wire::op::FsOp;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use multicast::ids::GroupId;
+use multicast::levels::QUIET_LEVEL;
+use multicast::{Moment, Record};
+use partition_replica::backup::LogPosition;
+use partition_replica::{LedGroup, Records};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::archive::blocking;
+use super::writer::{DISK_POLL, SEGMENT_INTERVAL};
+
+/// The time between two reports while writers may be resting. It delays the backup of the next change.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// An idle group logs far less between two reports.
+const IDLE_BYTES_MAX: usize = 1 << 20;
+
+/// What the global group has last answered.
+#[derive(Clone, Default)]
+pub(super) struct News {
+    pub activity: Activity,
+    /// When its quiet span last grew.
+    advanced: Option<Instant>,
+}
+
+impl News {
+    /// A group that is cut off, or whose reports fail, may have changes of which nobody hears.
+    pub fn may_rest(&self, closed: Moment) -> bool {
+        self.advanced.is_some_and(|at| at.elapsed() < SEGMENT_INTERVAL) && rest::may_rest(&self.activity, closed)
+    }
+}
+
+/// What the global group knows; nothing before its upgrade.
+pub(crate) async fn fetch(client: &Client) -> Result<Option<Activity>> {
+    if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < QUIET_LEVEL {
+        return Ok(None);
+    }
+    match client.query(GroupId::GLOBAL, ReadOp::Activity).await.map_err(client_failure)? {
+        Ok(ReadAnswer::Activity(activity)) => Ok(Some(*activity)),
+        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
+    }
+}
+
+/// Runs until the replica ends. A group does not count as idle while a writer fails or has found a fork, because the
+/// backup's age must then grow, and the sweep pause.
+pub(super) async fn watch(
+    group: LedGroup,
+    client: Client,
+    present: watch::Receiver<Cluster>,
+    is_current: watch::Receiver<bool>,
+    news: watch::Sender<News>,
+) {
+    let (mut before, mut since, mut is_understood) = (None::<(LogPosition, _)>, Moment::ZERO, false);
+    while let Some(position) = group.position().await {
+        let began = Instant::now();
+        // Beats take the scheduled snapshots.
+        let snapshots = group.read(|store| history::retention(store)).map(|retention| retention.snapshots);
+        let is_idle = match &before {
+            Some((before, kept)) if *kept == snapshots => is_idle_between(&group, before, &position).await,
+            _ => false,
+        };
+        if !is_idle || !*is_current.borrow() {
+            // The snapshots were read after the position.
+            since = group.position().await.map_or(position.moment, |later| later.moment);
+        }
+        if is_understood {
+            let groups = present.borrow().groups.iter().map(|group| group.id).collect();
+            let change =
+                CatalogChange::Quiet { group: group.id, span: Quiet { since, until: position.closed }, groups };
+            is_understood = matches!(client.update(FsOp::Catalog(change)).await, Ok(Ok(_)));
+            if is_understood && let Ok(Some(activity)) = fetch(&client).await {
+                let known = news.borrow().clone();
+                let has_grown = activity.backed_up.until > known.activity.backed_up.until;
+                news.send_replace(News { activity, advanced: has_grown.then_some(began).or(known.advanced) });
+            }
+        } else {
+            is_understood = matches!(fetch(&client).await, Ok(Some(_)));
+        }
+        let is_busy = news.borrow().activity.last_change().after_seconds(LOSS_MAX_S / 2) > position.moment;
+        before = Some((position, snapshots));
+        sleep_until(began + if is_busy || !is_understood { SEGMENT_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+/// In doubt it is not.
+async fn is_idle_between(group: &LedGroup, before: &LogPosition, now: &LogPosition) -> bool {
+    if before.has_unfinished || now.has_unfinished || before.times_forced != now.times_forced {
+        return false;
+    }
+    let (first, deadline) = (before.applied.next(), Instant::now() + INTERVAL);
+    while first <= now.applied && Instant::now() < deadline {
+        let (group, through) = (group.clone(), now.clone());
+        match blocking(move || Ok(group.records(first, &through, IDLE_BYTES_MAX))).await {
+            Ok(Ok(Records::NotYet)) => sleep(DISK_POLL).await,
+            Ok(Ok(Records::Some(records))) => {
+                let is_idle = |bytes: &Bytes| Record::decode(bytes).is_ok_and(|record| !rest::is_change(&record));
+                return first.0 + records.len() as u64 > now.applied.0 && records.iter().all(is_idle);
+            }
+            _ => return false,
+        }
+    }
+    before.applied == now.applied
+}
