@@ -1,6 +1,7 @@
 //! Resolves the path argument of a command.
 
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,16 +31,27 @@ pub struct Target {
     pub path: String,
     /// The point of the mount, if the path is in one.
     pub mount: Option<PathBuf>,
-    /// The argument ends in a slash.
-    is_directory: bool,
+    /// The path in the volume byte by byte, with a slash at its end if the argument has one.
+    pub as_meant: PathBuf,
     seen_in_mount: bool,
 }
 
 impl Target {
     /// A path in a mount, whose links are followed as by the kernel, or with a configuration given a path in the volume.
     pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
+        let target = Target::find_any(globals, path)?;
+        match target.as_meant.to_str() {
+            Some(_) => Ok(target),
+            None => Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("{:?} is not UTF-8: name a directory above it", target.as_meant),
+            )),
+        }
+    }
+
+    /// As [`Target::find`], also for a path that is not UTF-8. Then only `as_meant` is exact.
+    pub fn find_any(globals: &Globals, path: &Path) -> Result<Target> {
         let real = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
-        let is_directory = paths::names_directory(path);
         if let Some(entry) = mounts::holding_resolved(&real)? {
             let (region, config) = entry.origin().ok_or_else(|| {
                 Failure::new(ErrorKind::Config, "the mount that holds this path does not record its configuration file")
@@ -59,29 +71,29 @@ impl Target {
             }
             let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
             let seen_in_mount = real.symlink_metadata().is_ok();
-            let path = mounts::volume_path(&entry, &real)?;
+            let inside = mounts::any_volume_path(&entry, &real)?;
             return Ok(Target {
                 cluster,
                 region: Some(region),
-                path,
+                path: inside.to_string_lossy().into(),
                 mount: Some(entry.point),
-                is_directory,
+                as_meant: if paths::names_directory(path) { inside.join("") } else { inside },
                 seen_in_mount,
             });
         }
-        let text = path.to_str().filter(|text| text.starts_with('/'));
-        let Some(text) = text else {
+        if !path.is_absolute() {
             let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
-        };
+        }
         let (cluster, region) = find::current(globals)?;
-        Ok(Target { cluster, region, path: text.into(), mount: None, is_directory, seen_in_mount: false })
-    }
-
-    /// The path in the volume, with a slash at its end if the argument has one.
-    pub fn path_as_meant(&self) -> String {
-        let slash = if self.is_directory && !paths::names_directory(&self.path) { "/" } else { "" };
-        format!("{}{slash}", self.path)
+        Ok(Target {
+            cluster,
+            region,
+            path: path.to_string_lossy().into(),
+            mount: None,
+            as_meant: path.into(),
+            seen_in_mount: false,
+        })
     }
 
     /// If the mount shows the path, waits up to [`CATCH_UP`] until this client sees it too.
@@ -90,7 +102,7 @@ impl Target {
             return;
         }
         let until = Instant::now() + CATCH_UP;
-        while let Err(Error::Posix(Errno::ENOENT)) = client.stat(&self.path).await {
+        while let Err(Error::Posix(Errno::ENOENT)) = client.stat_bytes(self.as_meant.as_os_str().as_bytes()).await {
             if Instant::now() >= until {
                 return;
             }

@@ -6,12 +6,13 @@ use admin::history::clone::{self, Existing, Plan, Report};
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::bookmark::parse_time;
+use fs_client::connect::refuse_tenant;
 use indicatif::HumanBytes;
 use metadata::wire::history::Bookmark;
 use serde_json::json;
 
 use super::history::Common;
-use super::subvolume::run_at;
+use super::subvolume::run_on;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::progress::Consent;
@@ -91,15 +92,16 @@ fn copy(
     as_subvolume: bool,
     verb: &str,
 ) -> Result<Exit> {
-    let (from, to) = (Target::find(globals, source)?, Target::find(globals, target)?);
+    let (from, to) = (Target::find_any(globals, source)?, Target::find_any(globals, target)?);
     if from.cluster.file != to.cluster.file {
         let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
     let existing = if options.replace { Existing::Replace } else { Existing::Refuse };
-    let plan = Plan { source: &from.path_as_meant(), state, target: &to.path_as_meant(), existing, as_subvolume };
-    run_at(globals, &options.common, target, async |client, cluster, _| {
+    let plan = Plan { source: &from.as_meant, state, target: &to.as_meant, existing, as_subvolume };
+    run_on(&options.common, &to, async |client, cluster, _| {
+        refuse_tenant(cluster)?;
         let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;
         let Report { files, directories, bytes, .. } = report;
         Ok((json!(report), format!("{verb} {files} files in {directories} directories, {}\n", HumanBytes(bytes))))

@@ -168,10 +168,18 @@ pub fn run_as_anybody_at(
     path: &Path,
     work: impl AsyncFnOnce(&Client, &Cluster, &str) -> Result<(Value, String)>,
 ) -> Result<Exit> {
-    let target = Target::find(globals, path)?;
+    run_on(common, &Target::find(globals, path)?, work)
+}
+
+/// As [`run_as_anybody_at`], for a path that has been resolved.
+pub fn run_on(
+    common: &Common,
+    target: &Target,
+    work: impl AsyncFnOnce(&Client, &Cluster, &str) -> Result<(Value, String)>,
+) -> Result<Exit> {
     let mount = target.mount.clone();
     let token = mount.as_deref().map(commit_mount).transpose()?.flatten();
-    common.with_target(&target, async |client, cluster| {
+    common.with_target(target, async |client, cluster| {
         let is_caught_up = match &token {
             Some(token) => matches!(tokio::time::timeout(CATCH_UP, client.await_token(token)).await, Ok(Ok(()))),
             None => false,

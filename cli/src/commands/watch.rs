@@ -54,7 +54,7 @@ pub fn run(globals: &Globals, args: &WatchArgs) -> Result<Exit> {
         let mut signals = process::signals()?;
         target.await_seen(client).await;
         if let Ok(found) = client.stat(&target.path).await {
-            admin::history::clone::check_slash(&target.path_as_meant(), &found)?;
+            admin::history::clone::check_slash(&target.as_meant, &found)?;
         }
         // Printing a batch and saving its cursor do not yield, so no signal comes between them.
         tokio::select! {

@@ -1,8 +1,15 @@
 //! Makes names and URLs safe to show.
 
+use std::path::Path;
+
 /// A name that somebody else has chosen, with control characters escaped so that a terminal does not obey them.
 pub fn plain(text: &str) -> String {
     text.chars().map(|one| if one.is_control() { one.escape_default().to_string() } else { one.to_string() }).collect()
+}
+
+/// As [`plain`], for a path that need not be UTF-8.
+pub fn plain_path(path: &Path) -> String {
+    plain(&path.to_string_lossy())
 }
 
 /// A path as one line that `printf %b` turns back into its bytes.

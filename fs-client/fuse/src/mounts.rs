@@ -1,7 +1,7 @@
 //! Reads the mount table, sends requests to the processes of GlobalFS mounts, and unmounts them.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -255,6 +255,12 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
 /// The path of something inside a mount, as the volume names it (`/eu/photos`). `path` is absolute, and no link
 /// in it is followed.
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
+    let inside = any_volume_path(entry, path)?;
+    Ok(inside.to_str().with_context(|| format!("{inside:?} is not UTF-8"))?.into())
+}
+
+/// As [`volume_path`], also for one that is not UTF-8.
+pub fn any_volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<PathBuf> {
     let top = match entry.is_partial.then(|| entry.ask(Control::Top, TOP_TIMEOUT)) {
         None => "/".into(),
         Some(Ok(top)) => PathBuf::from(OsString::from_vec(top)),
@@ -269,8 +275,7 @@ pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
         .chain(entry.root.iter().skip(1))
         .chain(path.strip_prefix(&entry.point).unwrap_or(Path::new("")))
         .collect();
-    let inside = inside.to_str().with_context(|| format!("{:?} is not UTF-8", inside.as_os_str().as_bytes()))?;
-    Ok(inside.into())
+    Ok(inside)
 }
 
 #[cfg(test)]

@@ -134,18 +134,21 @@ impl Client {
         Ok(Feed { client: self.clone(), path: names, cursor, span_seconds: SPAN_SECONDS })
     }
 
-    /// The net changes of a path between two moments; `ESTALE` unless both are kept. Calls `progress` for each read.
+    /// The net changes of a path between two moments that are known `without` some groups; `ESTALE` unless both are
+    /// kept. Calls `progress` for each read.
     #[doc(hidden)]
     pub async fn changes(
         &self,
-        path: &str,
+        path: &[u8],
         (from, to): (Moment, Moment),
+        without: &[GroupId],
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Change>> {
-        self.compare(&names_of(path.as_bytes())?, from, to, progress).await
+        let (source, path) = (Reader { client: self, without, progress }, names_of(path)?);
+        once_indexed(|| changes::between(&source, &path, from, to)).await
     }
 
-    /// As [`Client::changes`], for all removals at or below a path that are known `without` some groups.
+    /// As [`Client::changes`], for all removals at or below a path.
     #[doc(hidden)]
     pub async fn removals(
         &self,

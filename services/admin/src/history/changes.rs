@@ -5,15 +5,16 @@ use std::collections::btree_map::Entry;
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
-use cluster::progress::Progress;
+use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use fs_client::connect::{client_failure, path_failure};
-use fs_client::{Bytes, Change, Client, Errno, Error, FileKind, GroupId, Removal};
+use fs_client::{Bytes, Change, ChangeKind, Client, Errno, Error, FileKind, GroupId, Removal};
 use metadata::wire::history::Bookmark;
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::Moment;
 
+use super::past::Past;
 use super::{of_group, snapshots};
 
 /// Removals below a directory count as part of its own if no longer pause lies between them.
@@ -38,7 +39,7 @@ pub async fn diff(
         return Err(Failure::new(ErrorKind::InvalidInput, "the first state is the later one: swap the two"));
     }
     let counter = progress.count("reads");
-    match client.changes(path, (from, to), &|| counter.advance(1)).await {
+    match client.changes(path.as_bytes(), (from, to), &[], &|| counter.advance(1)).await {
         Err(Error::Posix(Errno::ESTALE)) => {
             Err(Failure::new(ErrorKind::Conflict, "one of the states is no longer kept: see `globalfs snapshot list`"))
         }
@@ -119,7 +120,9 @@ pub async fn trash(
             };
             timed.push((second, removal));
         }
-        return Ok((fold(timed), silent));
+        let is_continued =
+            async |dir: &Bytes, seconds| has_only_lost_names(client, dir, seconds, &without, &counter).await;
+        return Ok((fold(timed, is_continued).await?, silent));
     }
     Err(Failure::new(ErrorKind::TimedOut, "the window slides faster than its trash can be read: shorten --since"))
 }
@@ -143,13 +146,72 @@ async fn second_before(client: &Client, moment: Moment) -> Result<u32> {
     Ok(first)
 }
 
-/// Makes one entry of each `rm -r`. The removals are the newest first, and a directory goes after its entries.
-fn fold(removals: Vec<(u32, Removal)>) -> Vec<Trashed> {
+/// True if the earlier of two states of a directory has all that the later one has.
+async fn has_only_lost_names(
+    client: &Client,
+    dir: &Bytes,
+    (earlier, later): (u32, u32),
+    without: &[GroupId],
+    counter: &Counter,
+) -> Result<bool> {
+    let moments = (resolve(client, Bookmark::Second(earlier)).await?, resolve(client, Bookmark::Second(later)).await?);
+    let (Ok(from), Ok(to)) = moments else { return Ok(false) };
+    let dir = [b"/", &dir[..]].concat();
+    let compared = async {
+        for change in client.changes(&dir, (from, to), without, &|| counter.advance(1)).await? {
+            let is_removal = match (change.kind, change.file_kind) {
+                (ChangeKind::Removed, _) => true,
+                // A removal changes its directory's time.
+                (ChangeKind::Attributes, FileKind::Directory) => {
+                    let path = [&dir[..], b"/", &change.path].concat();
+                    !without.is_empty() || settings(client, &path, from).await? == settings(client, &path, to).await?
+                }
+                _ => false,
+            };
+            if !is_removal {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    match compared.await {
+        Err(Error::Posix(Errno::ESTALE)) => Ok(false),
+        compared => compared.map_err(client_failure),
+    }
+}
+
+/// A directory's mode, owner and extended attributes.
+async fn settings(client: &Client, path: &[u8], moment: Moment) -> fs_client::Result<impl PartialEq> {
+    let past = Past { client, moment };
+    let Some(dir) = past.find(path).await? else { return Ok(None) };
+    let mut xattrs = BTreeMap::new();
+    for name in past.xattr_names(&dir).await? {
+        xattrs.insert(name.clone(), past.xattr(&dir, name).await?);
+    }
+    Ok(Some((dir.mode, dir.uid, dir.gid, xattrs)))
+}
+
+/// Makes one entry of each `rm -r`. The removals are the newest first, and a directory goes after its entries. Its entry
+/// reaches back to an earlier second only if `is_continued` from that one to its own: else it would lack later work.
+async fn fold(
+    removals: Vec<(u32, Removal)>,
+    is_continued: impl AsyncFn(&Bytes, (u32, u32)) -> Result<bool>,
+) -> Result<Vec<Trashed>> {
     let (mut all, mut dirs) = (Vec::<Trashed>::new(), BTreeMap::<Bytes, usize>::new());
     for (second, Removal { path, file_kind, bytes, .. }) in removals {
-        let ancestors = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(end, _)| &path[..end]);
-        let mut removed = ancestors.filter_map(|ancestor| dirs.get(ancestor).copied());
-        match removed.find(|at| all[*at].second.saturating_sub(second) <= PAUSE_SECONDS_MAX) {
+        let mut whole = None;
+        for ancestor in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(end, _)| &path[..end]) {
+            let Some(&at) = dirs.get(ancestor) else { continue };
+            let dir = &all[at];
+            if second >= dir.second
+                || (dir.second - second <= PAUSE_SECONDS_MAX && is_continued(&dir.path, (second, dir.second)).await?)
+            {
+                whole = Some(at);
+                break;
+            }
+            dirs.remove(ancestor);
+        }
+        match whole {
             Some(at) => {
                 let dir = &mut all[at];
                 (dir.second, dir.entries, dir.bytes) = (second, dir.entries + 1, dir.bytes.saturating_add(bytes));
@@ -162,22 +224,28 @@ fn fold(removals: Vec<(u32, Removal)>) -> Vec<Trashed> {
             }
         }
     }
-    all
+    Ok(all)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn tree_is_one_entry_with_the_time_before_its_first_removal() {
+    #[tokio::test]
+    async fn tree_is_one_entry_with_the_time_before_its_first_removal() {
         let removal = |(second, path): (u32, &'static str)| {
             let file_kind = if path.ends_with(".txt") { FileKind::File } else { FileKind::Directory };
             (second, Removal { moment: Moment::ZERO, path: path.into(), file_kind, bytes: path.len() as u64 })
         };
         let removals = [(100, "a"), (100, "ab.txt"), (95, "a/b"), (86, "a/b/c.txt"), (60, "a/earlier.txt")];
-        let folded = fold(removals.map(removal).into());
-        let brief: Vec<_> = folded.iter().map(|one| (&one.path[..], one.second, one.entries, one.bytes)).collect();
-        assert_eq!(brief, [(&b"a"[..], 86, 3, 13), (b"ab.txt", 100, 1, 6), (b"a/earlier.txt", 60, 1, 13)]);
+        let brief = async |written: u32| {
+            let is_continued = async |_: &Bytes, (from, to)| Ok(!(from..to).contains(&written));
+            let folded = fold(removals.map(removal).into(), is_continued).await.unwrap_or_default();
+            Vec::from_iter(
+                folded.iter().map(|one| format!("{:?} {} {} {}", one.path, one.second, one.entries, one.bytes)),
+            )
+        };
+        assert_eq!(brief(0).await, [r#"b"a" 86 3 13"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/earlier.txt" 60 1 13"#]);
+        assert_eq!(brief(90).await[..3], [r#"b"a" 95 2 4"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/b/c.txt" 86 1 9"#]);
     }
 }

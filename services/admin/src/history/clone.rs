@@ -6,14 +6,16 @@
 //! commands apart.
 
 mod checks;
+mod parents;
 
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use cluster::text::plain;
+use cluster::text::plain_path;
 use cluster::units::ByteSize;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
@@ -42,11 +44,11 @@ const LOCK_PAUSE: Duration = Duration::from_millis(500);
 /// What to copy, and where to. A path that ends in a slash means a directory.
 pub struct Plan<'a> {
     /// A path in the volume, as it was in that state.
-    pub source: &'a str,
+    pub source: &'a Path,
     /// The state; `None` is the present.
     pub state: Option<Bookmark>,
-    /// The path of the copy. Its directory must exist.
-    pub target: &'a str,
+    /// The path of the copy. Its directory must exist, unless this is the source's path too.
+    pub target: &'a Path,
     /// What becomes of an existing target.
     pub existing: Existing,
     /// The copy becomes a subvolume, even if its source is none.
@@ -79,6 +81,29 @@ pub struct Report {
 
 /// Makes the copy. Until it is complete, the target is unchanged.
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
+    let mut tried = None;
+    while plan.source == plan.target
+        && plan.state.is_some()
+        && !plan.as_subvolume
+        && let Some((top, way)) = parents::first_missing(client, plan.target).await
+    {
+        let whole = Plan { source: top, target: top, state: plan.state.clone(), existing: Existing::Refuse, ..*plan };
+        match run_along(client, cluster, &whole, &way, progress).await {
+            // Another command may have brought that directory back meanwhile.
+            Err(failure) if failure.kind == ErrorKind::Conflict && tried.replace(top) != Some(top) => {}
+            done => return done,
+        }
+    }
+    run_along(client, cluster, plan, &[], progress).await
+}
+
+async fn run_along(
+    client: &Client,
+    cluster: &Cluster,
+    plan: &Plan<'_>,
+    way: &[Bytes],
+    progress: &Progress,
+) -> Result<Report> {
     let (dir, name) = subvolume::split(client, plan.target).await?;
     if plan.as_subvolume {
         subvolume::obstacle(client, plan.target).await?.map_or(Ok(()), Err)?;
@@ -88,6 +113,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         client,
         cluster,
         plan,
+        way,
         progress,
         dir: dir.node(),
         is_in_subvolume: dir.label().is_subvolume(),
@@ -97,7 +123,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if !job.lock(Some(LockKind::Write)).await? {
         progress.notice(format!(
             "waiting for another command that writes {}; if that was killed, until its session has expired",
-            plain(plan.target)
+            plain_path(plan.target)
         ));
         while !job.lock(Some(LockKind::Write)).await? {
             tokio::time::sleep(LOCK_PAUSE).await;
@@ -116,6 +142,8 @@ struct Job<'a> {
     client: &'a Client,
     cluster: &'a Cluster,
     plan: &'a Plan<'a>,
+    /// See [`TreeCopy::along`].
+    way: &'a [Bytes],
     progress: &'a Progress,
     /// The target's directory.
     dir: NodeRef,
@@ -145,7 +173,10 @@ impl Job<'_> {
             Some(Bookmark::Second(second)) => self.pin(Some(*second)).await?,
             None => {
                 // A wrong path must not switch history on.
-                client.stat(plan.source).await.map_err(|error| path_failure(plan.source, error))?;
+                client
+                    .stat_bytes(plan.source.as_os_str().as_bytes())
+                    .await
+                    .map_err(|error| path_failure(&plain_path(plan.source), error))?;
                 self.pin(None).await?
             }
         };
@@ -159,7 +190,7 @@ impl Job<'_> {
         for region in totals.removed_regions.iter().filter_map(|number| self.cluster.numbered_region(*number)) {
             self.progress.warn(format!(
                 "the data policies in {} lack region {}, which was removed: check them with `globalfs explain`",
-                plain(self.plan.target),
+                plain_path(self.plan.target),
                 region.name
             ));
         }
@@ -181,7 +212,7 @@ impl Job<'_> {
         match self.client.update(op).await.map_err(client_failure)? {
             Ok(_) => Ok(true),
             Err(OpError::LockHeld { .. }) => Ok(false),
-            Err(error) => Err(path_failure(self.plan.target, Errno::from(&error).into())),
+            Err(error) => Err(path_failure(&plain_path(self.plan.target), Errno::from(&error).into())),
         }
     }
 
@@ -189,7 +220,7 @@ impl Job<'_> {
         match self.client.fs().names().lookup(dir, name).await {
             Ok(attr) => Ok(Some(Attr::clone(&attr))),
             Err(Errno::ENOENT) => Ok(None),
-            Err(errno) => Err(path_failure(self.plan.target, errno.into())),
+            Err(errno) => Err(path_failure(&plain_path(self.plan.target), errno.into())),
         }
     }
 
@@ -211,8 +242,7 @@ impl Job<'_> {
 
     /// Also returns the name of the snapshot that has `old`.
     async fn copy(&self, past: Past<'_>, old: Option<&Attr>) -> Result<(Totals, Option<String>)> {
-        let source = past.find(self.plan.source).await.map_err(|error| self.failure(error))?;
-        let source = self.check_kinds(source, old)?;
+        let source = self.find_source(past, old).await?;
         let replaced = match old {
             Some(old) => self.survey(past, &source, old).await?,
             None => {
@@ -248,7 +278,7 @@ impl Job<'_> {
                 None => Subvolumes::AsInSource,
             };
             let workshop = make_workshop(client, dir, &self.workshop()).await?;
-            let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries"));
+            let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries")).along(self.way);
             tree.copy(source, workshop, subvolumes, replaced.top()).await?;
             Ok((workshop, tree.into_totals()))
         };
@@ -274,7 +304,7 @@ impl Job<'_> {
         let build = async |room| {
             self.remove_workshop().await?;
             if in_place::raise_quotas(client, sites, make_workshop(client, self.dir, name).await?, room).await? {
-                let target = plain(self.plan.target);
+                let target = plain_path(self.plan.target);
                 self.progress.notice(format!(
                     "quotas at or below {target} are raised until this command, or its repetition, ends"
                 ));
@@ -300,7 +330,7 @@ impl Job<'_> {
             };
             exchanged.await.map_err(|error| {
                 let Failure { kind, error } = self.failure(error);
-                let problem = format!("{} may be partly replaced, so repeat the command", plain(self.plan.target));
+                let problem = format!("{} may be partly replaced, so repeat the command", plain_path(self.plan.target));
                 Failure { kind, error: error.context(problem) }
             })?;
         }
@@ -322,7 +352,7 @@ impl Job<'_> {
         if self.plan.existing != Existing::Replace {
             return Ok(None);
         }
-        let (target, files, bytes) = (plain(self.plan.target), replaced.files, ByteSize(replaced.bytes));
+        let (target, files, bytes) = (plain_path(self.plan.target), replaced.files, ByteSize(replaced.bytes));
         let kept = undo::keep(self.client, self.cluster, self.progress).await?;
         match &kept {
             Some(name) => self.progress.notice(format!(
@@ -345,7 +375,7 @@ impl Job<'_> {
                 let new = self.lookup(self.dir, &self.name).await?.filter(Attr::is_subvolume_root);
                 heirs.extend(new.filter(|new| new.ino != old.ino).map(|new| (old.label(), new.label())));
             }
-            if Path::new(plan.source) == Path::new(plan.target) {
+            if plan.source == plan.target {
                 heirs.extend(&totals.subvolumes);
             }
             if heirs.is_empty() { Ok(()) } else { tenant::heirs::pass_rights(client, cluster, &heirs, progress).await }
@@ -353,14 +383,14 @@ impl Job<'_> {
         if let Err(failure) = passed.await {
             progress.warn(format!(
                 "tenants may lack their rights in {}, so check `globalfs tenant list`: {}",
-                plain(plan.target),
+                plain_path(plan.target),
                 failure.message()
             ));
         }
     }
 
     fn failure(&self, error: fs_client::Error) -> Failure {
-        let target = plain(self.plan.target);
+        let target = plain_path(self.plan.target);
         let problem = match error {
             fs_client::Error::Posix(Errno::EEXIST) => return exists(self.plan.target),
             fs_client::Error::Posix(Errno::ESTALE) => {
@@ -373,7 +403,7 @@ impl Job<'_> {
             fs_client::Error::Posix(Errno::EDQUOT) => {
                 format!("the subvolume of {target} has no room for the copy: delete files, or use `globalfs quota set`")
             }
-            error => return path_failure(self.plan.target, error),
+            error => return path_failure(&plain_path(self.plan.target), error),
         };
         Failure::new(ErrorKind::Conflict, problem)
     }
@@ -392,7 +422,7 @@ impl Job<'_> {
             progress.warn(format!(
                 "cannot remove .globalfs-{name} beside {} ({error}): remove it by hand, and check the quotas with \
                  `globalfs subvolume list`",
-                plain(plan.target)
+                plain_path(plan.target)
             ));
         }
     }
@@ -411,7 +441,7 @@ impl Job<'_> {
     async fn clear(&self, sites: &[Site<'_>]) {
         let counter = self.progress.count("old entries");
         if let Err(error) = in_place::clear(self.client, sites, &self.workshop(), &counter).await {
-            let (name, target) = (self.snapshot(), plain(self.plan.target));
+            let (name, target) = (self.snapshot(), plain_path(self.plan.target));
             self.progress
                 .warn(format!("cannot remove .globalfs-{name} at or below {target} ({error}): remove it by hand"));
         }
@@ -422,8 +452,8 @@ fn is_unavailable<T>(copied: &Result<T>) -> bool {
     copied.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Unavailable)
 }
 
-fn exists(path: &str) -> Failure {
-    Failure::new(ErrorKind::Conflict, format!("{} exists: choose another name, or add --replace", plain(path)))
+fn exists(path: &Path) -> Failure {
+    Failure::new(ErrorKind::Conflict, format!("{} exists: choose another name, or add --replace", plain_path(path)))
 }
 
 async fn moment_of(client: &Client, name: &str) -> Result<Moment> {

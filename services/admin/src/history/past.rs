@@ -15,10 +15,10 @@ pub(super) struct Past<'a> {
 
 impl Past<'_> {
     /// What had this path.
-    pub(super) async fn find(self, path: &str) -> Result<Option<Attr>> {
+    pub(super) async fn find(self, path: &[u8]) -> Result<Option<Attr>> {
         let mut node = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
-        for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
-            let Some(next) = self.lookup(node, &Bytes::copy_from_slice(name.as_bytes())).await? else {
+        for name in path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
+            let Some(next) = self.lookup(node, &Bytes::copy_from_slice(name)).await? else {
                 return Ok(None);
             };
             node = next;

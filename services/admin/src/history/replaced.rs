@@ -6,6 +6,9 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
 use cluster::config::Cluster;
 use cluster::text::escaped;
 use fs_client::fs::{Named, PageRequest};
@@ -30,7 +33,7 @@ pub(super) struct Replaced {
     /// If nothing is there, the policy of the target's directory.
     inherited: InodePolicy,
     /// The target's path.
-    path: String,
+    path: PathBuf,
     /// Names of all kinds but directories.
     pub files: u64,
     pub bytes: u64,
@@ -90,8 +93,8 @@ impl Replaced {
     }
 
     /// Walks the tree at `path`.
-    pub(super) async fn survey(client: &Client, path: &str, top: Attr) -> Result<Replaced> {
-        let mut tree = Replaced { path: path.trim_end_matches('/').into(), ..Replaced::default() };
+    pub(super) async fn survey(client: &Client, path: &Path, top: Attr) -> Result<Replaced> {
+        let mut tree = Replaced { path: path.components().collect(), ..Replaced::default() };
         let (began, mut next) = (Instant::now(), 0);
         client.fs().names().catch_up_with(top.node(), began).await?;
         let policy = client.fs().writes().inode_policy(top.node()).await?;
@@ -125,7 +128,7 @@ impl Replaced {
     }
 
     /// Notes that a mount shows the directory with this path in the volume.
-    pub(super) fn note_mount(&mut self, path: &std::path::Path) {
+    pub(super) fn note_mount(&mut self, path: &Path) {
         let Ok(way) = path.strip_prefix(&self.path) else { return };
         let names = way.iter().map(|name| Bytes::copy_from_slice(name.as_encoded_bytes()));
         let Spot { index, is_exact, .. } = names.fold(self.top(), |spot, name| spot.below(&name));
@@ -240,8 +243,9 @@ impl Replaced {
 
     fn path_of(&self, node: &Node) -> String {
         let way = std::iter::successors(Some(node), |node| node.parent.map(|parent| &self.nodes[parent]));
-        let mut names: Vec<&[u8]> =
-            way.map(|node| if node.parent.is_some() { &node.name[..] } else { self.path.as_bytes() }).collect();
+        let mut names: Vec<&[u8]> = way
+            .map(|node| if node.parent.is_some() { &node.name[..] } else { self.path.as_os_str().as_bytes() })
+            .collect();
         names.reverse();
         escaped(&names.join(&b'/'))
     }

@@ -30,6 +30,7 @@ use crate::subvolume::{quota, remove_tree, take_label};
 const ENTRIES_AT_ONCE: usize = 256;
 /// Pages of listings that are worked on together.
 const PAGES_AT_ONCE: usize = 16;
+const SET_ID_BITS: u16 = 0o6000;
 /// The name of the copy inside a workshop.
 pub(super) static COPY: Bytes = Bytes::from_static(b"copy");
 
@@ -46,6 +47,8 @@ pub(super) struct TreeCopy<'a> {
     benches: RefCell<HashMap<(NodeRef, GroupId), Shared>>,
     /// The new subvolumes. They get their quotas last, because a source may be over its own.
     quotas: RefCell<Vec<(Label, Quota)>>,
+    /// The names that lead from the source to the only entry that is wanted; none if all are.
+    way: &'a [Bytes],
 }
 
 /// What was copied.
@@ -91,6 +94,8 @@ struct Directory<'a> {
     source: Attr,
     copy: Destination,
     spot: Spot<'a>,
+    /// The directories above it, up to the source.
+    depth: usize,
 }
 
 /// Makes the directory in which a copy is built. Only root can enter it, and it passes on no ACL.
@@ -104,7 +109,11 @@ pub(super) async fn make_workshop(client: &Client, parent: NodeRef, name: &Bytes
 
 /// Makes an inode that only root can use.
 pub(super) async fn create(client: &Client, parent: NodeRef, name: &Bytes, node: NewNode) -> Result<NodeRef> {
-    let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
+    create_with(client, parent, name, node, 0).await
+}
+
+async fn create_with(client: &Client, parent: NodeRef, name: &Bytes, node: NewNode, bits: u16) -> Result<NodeRef> {
+    let entry = NewEntry { node, mode: 0o700 | bits, umask: 0, uid: 0, gid: 0 };
     match client.fs().names().create(parent, name, &entry).await? {
         CreateOutcome::New(attr) => Ok(attr.node()),
         CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
@@ -114,7 +123,12 @@ pub(super) async fn create(client: &Client, parent: NodeRef, name: &Bytes, node:
 impl<'a> TreeCopy<'a> {
     pub(super) fn new(past: Past<'a>, cluster: &'a Cluster, counter: Counter) -> Self {
         let (totals, linked, benches, quotas) = Default::default();
-        TreeCopy { client: past.client, cluster, past, counter, totals, linked, benches, quotas }
+        TreeCopy { client: past.client, cluster, past, counter, totals, linked, benches, quotas, way: &[] }
+    }
+
+    /// Leaves out all that is neither on this way from the source nor below its end.
+    pub(super) fn along(self, way: &'a [Bytes]) -> Self {
+        TreeCopy { way, ..self }
     }
 
     pub(super) fn counter(&self) -> &Counter {
@@ -177,6 +191,15 @@ impl<'a> TreeCopy<'a> {
         dir: Directory<'a>,
         after: u64,
     ) -> Result<(Option<(Directory<'a>, u64)>, Vec<Directory<'a>>)> {
+        let deeper = |below: Directory<'a>| Directory { depth: dir.depth + 1, ..below };
+        if let Some(name) = self.way.get(dir.depth) {
+            let dirent = self.past.lookup(dir.source.node(), name).await?.ok_or(Errno::ENOENT)?;
+            let entry = ListEntry { cookie: 0, name: name.clone(), dirent, attr: None };
+            return Ok((
+                None,
+                Vec::from_iter(self.copy_entry(dir.copy, entry, dir.spot.below(name)).await?.map(deeper)),
+            ));
+        }
         let op = ReadOp::ReadDir { dir: dir.source.ino, after, limit: ENTRIES_MAX as u32, plus: true };
         let ReadAnswer::Entries { entries, end } = self.past.read(dir.source.home, op).await? else {
             return Err(Errno::EIO.into());
@@ -187,7 +210,8 @@ impl<'a> TreeCopy<'a> {
             entries.filter(|(spot, entry)| !spot.stays() && !entry.name.starts_with(WORKSHOP_PREFIX.as_bytes()));
         let copies = futures::stream::iter(entries).map(|(spot, entry)| self.copy_entry(dir.copy, entry, spot));
         let below: Vec<_> = copies.buffer_unordered(ENTRIES_AT_ONCE).try_collect().await?;
-        Ok((last.map(|last| (dir, last)), below.into_iter().flatten().collect()))
+        let below = below.into_iter().flatten().map(deeper).collect();
+        Ok((last.map(|last| (dir, last)), below))
     }
 
     /// Copies one entry into a directory. Returns it if it is a directory.
@@ -205,7 +229,7 @@ impl<'a> TreeCopy<'a> {
         if source.kind == FileKind::Directory {
             self.totals.borrow_mut().directories += 1;
             let copy = self.copy_directory(&source, into, &name).await?;
-            return Ok(Some(Directory { source, copy, spot }));
+            return Ok(Some(Directory { source, copy, spot, depth: 0 }));
         }
         if source.label().is_encrypted() != into.label.is_encrypted() {
             return Err(Errno::EXDEV.into());
@@ -271,7 +295,8 @@ impl<'a> TreeCopy<'a> {
         {
             return self.copy_xattrs(source, copy, spot).await.map(|()| copy);
         }
-        let copy = create(self.client, parent, name, NewNode::File).await?;
+        // No mode keeps a tenant from writing, but set-id bits do.
+        let copy = create_with(self.client, parent, name, NewNode::File, source.mode & SET_ID_BITS).await?;
         loop {
             if !self.write(copy, changes.clone(), source.size).await? {
                 let (inline, shared) = changes.into_iter().partition(|change| matches!(change, Change::Inline { .. }));

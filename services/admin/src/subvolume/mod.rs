@@ -6,10 +6,13 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::{Counter, Progress};
-use cluster::text::plain;
+use cluster::text::{plain, plain_path};
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::fs::{CreateOutcome, NewEntry};
@@ -76,13 +79,15 @@ impl Listed {
 }
 
 /// The directory of a path's last name, and that name.
-pub(crate) async fn split(client: &Client, path: &str) -> Result<(Attr, Bytes)> {
-    let split = path.trim_end_matches('/').rsplit_once('/');
-    let Some((dir, name)) = split.filter(|(_, name)| !matches!(*name, "." | "..")) else {
+pub(crate) async fn split(client: &Client, path: impl AsRef<Path>) -> Result<(Attr, Bytes)> {
+    let mut names = path.as_ref().as_os_str().as_bytes().rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty());
+    let (Some(dir), Some(name)) = (path.as_ref().parent(), names.next().filter(|name| !matches!(*name, b"." | b"..")))
+    else {
         return Err(Failure::new(ErrorKind::InvalidInput, "the root cannot be replaced: name an entry below it"));
     };
-    let dir = format!("{dir}/");
-    Ok((client.stat(&dir).await.map_err(|error| path_failure(&dir, error))?, Bytes::copy_from_slice(name.as_bytes())))
+    let dir = dir.join("");
+    let found = client.stat_bytes(dir.as_os_str().as_bytes()).await;
+    Ok((found.map_err(|error| path_failure(&plain_path(&dir), error))?, Bytes::copy_from_slice(name)))
 }
 
 /// The root of the subvolume at `path`.
@@ -97,11 +102,12 @@ pub(crate) async fn find(client: &Client, path: &str) -> Result<Attr> {
 }
 
 /// Why no subvolume can be made at `path`, if so.
-pub async fn obstacle(client: &Client, path: &str) -> Result<Option<Failure>> {
+pub async fn obstacle(client: &Client, path: impl AsRef<Path>) -> Result<Option<Failure>> {
+    let path = path.as_ref();
     let (parent, _) = split(client, path).await?;
     if parent.label().is_subvolume() {
         let problem =
-            format!("{} is inside a subvolume, and subvolumes do not nest: choose a path outside", plain(path));
+            format!("{} is inside a subvolume, and subvolumes do not nest: choose a path outside", plain_path(path));
         return Ok(Some(Failure::new(ErrorKind::InvalidInput, problem)));
     }
     for group in [GroupId::GLOBAL, parent.home, parent.placement] {

@@ -223,7 +223,8 @@ impl Volumes {
         let target = &format!("{id}.globalfs-new");
         let copied = self.with_client(async |client, cluster| {
             let as_subvolume = subvolume::obstacle(client, target).await?.is_none();
-            let plan = clone::Plan { source: &source, state, target, existing: clone::Existing::Discard, as_subvolume };
+            let existing = clone::Existing::Discard;
+            let plan = clone::Plan { source: source.as_ref(), state, target: target.as_ref(), existing, as_subvolume };
             clone::run(client, cluster, &plan, &Progress::default()).await?;
             set_quota(client, cluster, target, size).await
         });
