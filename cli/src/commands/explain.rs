@@ -6,6 +6,7 @@ use admin::explain::Report;
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
+use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions};
@@ -58,7 +59,7 @@ fn as_text(report: &Report<'_>) -> String {
         regions if regions.is_empty() => regions,
         regions => format!("; followed in {regions}"),
     };
-    let mut text = format!("{}  {}{followers}\n\n", bold(report.path), report.lives());
+    let mut text = format!("{}  {}{followers}\n\n", bold(&plain(report.path)), report.lives());
     let regions = report.cluster.region_names();
     let heading: Vec<String> = regions.iter().map(|region| format!("from {region}")).collect();
     let mut costs = Table::with_heading(["action", "groups"].map(String::from).into_iter().chain(heading).collect());

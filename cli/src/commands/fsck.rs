@@ -3,6 +3,7 @@
 use admin::fsck::{self, Plan, Problem, Repair, Report};
 use clap::Args;
 use cluster::error::Result;
+use cluster::text::plain;
 use cluster::units::{ByteSize, TimeSpan};
 use daemons::node;
 
@@ -130,6 +131,6 @@ fn say_some(heading: &str, problems: &[Problem]) {
 
 fn line(problem: &Problem) -> String {
     let group = problem.group.as_ref().map(|group| format!("group {group}: ")).unwrap_or_default();
-    let path = problem.path.as_ref().map(|path| format!(": {}", bold(path))).unwrap_or_default();
-    format!("  {group}{}{path}", problem.what)
+    let path = problem.path.as_ref().map(|path| format!(": {}", bold(&plain(path)))).unwrap_or_default();
+    format!("  {group}{}{path}", plain(&problem.what))
 }

@@ -165,6 +165,9 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
     let target = target.map_or_else(|| Target::find(globals, Path::new("/")), Ok)?;
     fs_client::connect::refuse_tenant(&target.cluster)?;
     common.with_target(&target, async |client, cluster| {
+        for warning in tenant::warnings(client, &change).await {
+            tell!("globalfs: {warning}");
+        }
         let (name, verb, changed) = match action {
             Action::Create { name, .. } => (
                 name,

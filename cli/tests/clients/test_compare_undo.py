@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 import stat
+import subprocess
 import time
 from datetime import UTC, datetime
 
@@ -11,7 +12,19 @@ import pytest
 from machines import run
 from seeds import seeds
 
-NAMES = ["a", "b", "c.txt", "-r", "é x", "back\\slash", "new\nline", ".hidden", "f[1]*", "n" * 255]
+NAMES = [
+    "a",
+    "b",
+    "c.txt",
+    "-r",
+    "é x",
+    "back\\slash",
+    "new\nline",
+    ".hidden",
+    "f[1]*",
+    "n" * 255,
+    os.fsdecode(b"\xff"),
+]
 TREES = 6
 
 
@@ -136,6 +149,41 @@ def restore(cluster, path, at):
         cluster.command("snapshot", "delete", "/", snapshot)
 
 
+def path_of(cluster, trashed):
+    return cluster.mount / run("printf", "%b", trashed["path"], errors="surrogateescape").stdout.lstrip("/")
+
+
+def play_in_turns(cluster, rng, top, saved):
+    """One tree has an accident each second, and goes last. Each line of the trash must give what was there before it."""
+    grow(rng, top)
+    states = []
+    for accident in [*rng.choices([remove, remove, remove_and_reuse_the_name, *CHANGES[1:]], k=3), None]:
+        path = rng.choice(entries(top)[1:] or [None]) if accident else top
+        run("cp", "-a", top, state := saved / f"turn-{len(states)}")
+        states.append(state)
+        cluster.mounted("/")
+        next_second()
+        if path:
+            print(f"{(accident or remove).__name__} {str(path)!r}")
+            (accident or remove)(rng, path)
+    cluster.mounted("/")
+    for trashed in cluster.json("trash", "list", top)["trash"]:
+        path = path_of(cluster, trashed)
+        restore(cluster, path, trashed["restore_at"])
+        cluster.mounted("/")
+        found = described(path)
+        before = [state / path.relative_to(top) for state in states]
+        assert found in [described(one) for one in before if os.path.lexists(one)]
+        if path == top:
+            assert without_times(described(states[-1])).items() <= without_times(found).items()
+        shutil.rmtree(top)
+
+
+def without_times(description):
+    """Nor the first names of files. Earlier removals may have changed both."""
+    return {name: (mode, owner, xattrs, content) for name, (mode, owner, _, xattrs, _, content) in description.items()}
+
+
 def play(cluster, rng, root, saved):
     """Each tree has one accident, so the time that the trash gives for it must show the saved state."""
     tops = [root / f"tree-{number}" for number in range(TREES)]
@@ -152,7 +200,7 @@ def play(cluster, rng, root, saved):
         accidents.append((path.parent if accident is remove_with_its_directory else path, accident))
     cluster.mounted("/")
     trash = cluster.json("trash", "list", root)["trash"]
-    times = {cluster.mount / run("printf", "%b", one["path"]).stdout.lstrip("/"): one["restore_at"] for one in trash}
+    times = {path_of(cluster, one): one["restore_at"] for one in trash}
     removed = [path for path, accident in accidents if accident in REMOVALS]
     assert len(trash) == len(removed) and times.keys() == set(removed), trash
     for path, _ in accidents:
@@ -171,5 +219,77 @@ def test_undo_gives_what_cp_has_saved(cluster, tmp_path):
         root = cluster.mounted(f"{rng.choice(parents)}/compare-undo-{next(cluster.numbers)}")
         root.mkdir()
         play(cluster, rng, root, tmp_path / "saved")
+        play_in_turns(cluster, rng, root / "turns", tmp_path / "saved")
         shutil.rmtree(root)
         shutil.rmtree(tmp_path / "saved")
+
+
+@pytest.fixture
+def directory(cluster):
+    directory = cluster.mounted(f"/us/undo-{next(cluster.numbers)}/d")
+    directory.mkdir(parents=True)
+    return directory
+
+
+def settle(cluster):
+    cluster.mounted("/")
+    next_second()
+
+
+def undo_newest(cluster, directory):
+    newest = cluster.json("trash", "list", directory.parent)["trash"][0]
+    restore(cluster, path_of(cluster, newest), newest["restore_at"])
+    cluster.mounted("/")
+
+
+def test_undo_of_a_file_whose_directory_was_renamed(cluster, directory):
+    (directory / "f").write_text("old")
+    (directory / "other").touch()
+    directory.chmod(0o710)
+    settle(cluster)
+    (directory / "f").unlink()
+    settle(cluster)
+    directory.rename(directory.with_name("renamed"))
+    cluster.mounted("/")
+    undo_newest(cluster, directory)
+    assert (directory / "f").read_text() == "old"
+    assert (os.listdir(directory), stat.S_IMODE(directory.stat().st_mode)) == (["f"], 0o710)
+
+
+def test_undo_of_a_directory_has_the_files_made_after_an_earlier_removal(cluster, directory):
+    (directory / "earlier").touch()
+    settle(cluster)
+    (directory / "earlier").unlink()
+    (directory / "work").write_text("new")
+    settle(cluster)
+    shutil.rmtree(directory)
+    cluster.mounted("/")
+    undo_newest(cluster, directory)
+    assert (directory / "work").read_text() == "new"
+
+
+def test_undo_of_a_name_that_is_not_utf8(cluster, directory):
+    (file := directory / os.fsdecode(b"\xff")).write_text("old")
+    settle(cluster)
+    file.unlink()
+    cluster.mounted("/")
+    undo_newest(cluster, directory)
+    assert file.read_text() == "old"
+
+
+def test_past_of_a_directory_stays_closed_when_it_leaves_a_private_one(cluster, directory):
+    def reads(path):
+        # From an open directory, because the test's own are private.
+        options = {"cwd": directory.parent, "user": 2002, "group": 2002, "extra_groups": [], "capture_output": True}
+        return subprocess.run(["cat", path], check=False, **options).returncode == 0
+
+    for project in directory / "moved", directory.parent / "public":
+        project.mkdir()
+        (project / "secret").touch()
+    directory.chmod(0o700)
+    cluster.mounted("/")
+    at = next_second()
+    (directory / "moved/secret").unlink()
+    (directory / "moved").rename(directory.parent / "moved")
+    assert reads(f"public/.snapshots/@{at}/secret") and not reads(f"moved/.snapshots/@{at}/secret")
+    assert (directory.parent / f"moved/.snapshots/@{at}/secret").exists()

@@ -141,7 +141,9 @@ def test_rotation_rewrites_nothing_and_bad_key_files_destroy_nothing(cluster, pa
     cluster.command("subvolume", "rekey", path)
     blobs.append(write("second"))
     old = file.read_text()
+    os.chown(file, 7, 8)
     cluster.command("key", "add")
+    assert (file.stat().st_uid, file.stat().st_gid, file.stat().st_mode & 0o777) == (7, 8, 0o600)
     assert "eu-1" in cluster.command("key", "activate", "--key-saved", code=3).stderr
     for copy in key_files(cluster):
         shutil.copy(file, copy)

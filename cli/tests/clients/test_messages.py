@@ -1,5 +1,7 @@
 """What commands say when something is missing."""
 
+import os
+
 from machines import BINARY, run
 
 
@@ -22,3 +24,16 @@ def test_a_tenant_without_its_certificate_is_told_to_join(cluster, tmp_path):
     (machine / "tls/tenant.careless.crt").unlink()
     said = run(BINARY, "--config", machine / "cluster.toml", "mount", "--foreground", "--region", "eu", tmp_path, code=3)
     assert 'tenant "careless"; run `globalfs join`' in said.stderr
+
+
+def test_names_do_not_steer_the_terminal(cluster):
+    path, before = "/us/a\x1b[31m\nb", cluster.blobs()
+    cluster.mounted(path).write_bytes(os.urandom(50_000))
+    [blob] = (cluster.root / "buckets/us").rglob((cluster.blobs() - before).pop())
+    blob.rename(hidden := cluster.root / "hidden-blob")
+    try:
+        for words, code in (["fsck", "--online"], 5), (["data", "scrub", "us"], 5), (["explain", path], 0):
+            assert "a\\u{1b}[31m\\nb" in cluster.command(*words, code=code).stdout
+    finally:
+        hidden.rename(blob)
+        cluster.mounted(path).unlink()

@@ -367,6 +367,17 @@ def test_audit_has_every_acknowledged_update_after_a_kill(cluster, tenant):
     assert cluster.audit(identity=identity, op="unlink")
 
 
+def test_audit_has_a_refused_read(cluster, tenant):
+    with tenant.mounting(path="/") as mount:
+        assert not os.access(mount / "eu/foreign", os.F_OK)
+    assert cluster.audit(event="refusal", identity=f"tenant.{tenant.name}/gpu-1", request="read", name="foreign")
+
+
+def test_quota_without_inodes_gets_a_warning(cluster, tenant):
+    assert "--inodes" in tenant.command("set", "--write", cluster.subvolume("--bytes", "1MiB")).stderr
+    assert "--inodes" not in tenant.command("set", "--write", cluster.subvolume("--bytes", "1MiB", "--inodes", "9")).stderr
+
+
 def test_no_secret_is_in_logs_or_the_archive(cluster, tenant, tmp_path, monkeypatch):
     monkeypatch.setenv("RUST_LOG", "debug")
     token = tenant.command("token")

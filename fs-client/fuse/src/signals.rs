@@ -59,13 +59,18 @@ fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
     if thread == 0 {
         return 0;
     }
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{thread}/status")) else {
+    let Some(status) = status_of(thread) else {
         return if is_gone(thread) { u64::MAX } else { 0 };
     };
     of(&|field| {
         let line = status.lines().find_map(|line| line.strip_prefix(field));
         line.and_then(|rest| u64::from_str_radix(rest.trim(), 16).ok()).unwrap_or(0)
     })
+}
+
+/// The kernel may cut the program's name inside a character.
+fn status_of(thread: u32) -> Option<String> {
+    Some(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?).into_owned())
 }
 
 /// A thread that `/proc` lacks may only be hidden: it is another user's, or there is no `/proc`.
@@ -84,7 +89,7 @@ pub fn is_at_rest(thread: u32) -> bool {
 
 /// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.
 pub fn user_of(thread: u32) -> Option<u32> {
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    let status = status_of(thread)?;
     let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
     line.split_whitespace().nth(3)?.parse().ok()
 }
@@ -97,6 +102,13 @@ pub fn is_owner_or_root(thread: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_is_known_whatever_the_program_is_called() {
+        let cut = std::thread::Builder::new().name("программа".into());
+        let user = cut.spawn(|| user_of(rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs()));
+        assert_eq!(user.ok().and_then(|thread| thread.join().ok()), Some(Some(rustix::process::geteuid().as_raw())));
+    }
 
     #[test]
     fn only_signals_that_ask_for_an_end_interrupt() {

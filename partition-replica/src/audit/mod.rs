@@ -12,6 +12,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, SecondsFormat};
 use metadata::Store;
+use metadata::wire::outcome::{Errno, OpError};
+use metadata::wire::protocol::Reply;
 use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::Mutex;
@@ -19,6 +21,7 @@ use replica::AppliedBatch;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
+use crate::server::access::EXPENSIVE_REQUEST;
 use crate::server::client::Client;
 
 /// The settings of a node's audit trail.
@@ -31,8 +34,10 @@ pub struct AuditConfig {
 }
 
 /// Does nothing without a configuration.
+#[derive(Debug)]
 pub struct Audit(Option<(AuditConfig, Mutex<Trail>)>);
 
+#[derive(Debug)]
 struct Trail {
     file: Arc<File>,
     is_synced: bool,
@@ -109,11 +114,31 @@ impl Audit {
         self.note(|| json!({ "event": "refusal", "identity": client.identity(), "request": request, "why": why }));
     }
 
-    pub fn note_read(&self, client: &Client, group: GroupId, op: &ReadOp) {
-        if !self.0.as_ref().is_some_and(|(config, _)| config.has_reads) {
+    pub fn is_on(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Notes a read that is about to be answered.
+    pub fn note_read(&self, client: &Client, group: GroupId, op: &ReadOp, reply: &Reply) {
+        let past = op.past();
+        let op = past.as_ref().map_or(op, |(_, op)| op);
+        if matches!(reply, Reply::Read { result: Err(OpError::Errno(Errno::Forbidden)), .. }) {
+            let name = if let ReadOp::Lookup { name, .. } = op { Some(String::from_utf8_lossy(name)) } else { None };
+            let (why, inodes) =
+                ("it is outside the tenant's subvolumes", Vec::from_iter(op.subject().map(|ino| ino.0)));
+            client.spend(EXPENSIVE_REQUEST);
+            return self.note(|| {
+                json!({
+                    "event": "refusal", "identity": client.identity(), "request": "read", "why": why, "group": group.0,
+                    "inodes": inodes, "name": name,
+                })
+            });
+        }
+        let has_reads = self.0.as_ref().is_some_and(|(config, _)| config.has_reads);
+        if !has_reads || !matches!(reply, Reply::Read { result: Ok(_), .. }) {
             return;
         }
-        let (op, ino) = match op.past().as_ref().map_or(op, |(_, op)| op) {
+        let (op, ino) = match op {
             ReadOp::Content { ino, .. } | ReadOp::Layout { ino, .. } => ("read", ino.0),
             ReadOp::ReadDir { dir, .. } | ReadOp::Sorted { dir, .. } => ("list", dir.0),
             _ => return,

@@ -190,6 +190,9 @@ impl View {
     pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let body = header.refusal(self.group).unwrap_or(body);
+        if let Some(audit) = &read.ticket.audit {
+            audit.note_read(read.ticket.client(), self.group, &read.op, &body);
+        }
         let may_subscribe = read.ticket.client().admission().is_none()
             || matches!(&body, Reply::Read { result, .. } if Viewer::may_subscribe(result));
         let (session, keys) = (read.session, noted.filter(|_| may_subscribe).unwrap_or_default());

@@ -15,8 +15,6 @@ use crate::status::{
 
 /// A replica that does not report its status within this time is shown as `late`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The unit of `/proc/self/statm`.
-const PAGE_BYTES: u64 = 4096;
 
 impl NodeContext {
     pub(crate) fn status(&self) -> NodeStatus {
@@ -119,5 +117,5 @@ impl NodeContext {
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: Option<u64> = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
-    pages.unwrap_or(0) * PAGE_BYTES
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
 }

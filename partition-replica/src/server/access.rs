@@ -140,7 +140,11 @@ pub(super) async fn introduce(shared: &NodeContext, incoming: &mut Incoming) -> 
             Ok(Box::new(client.admission()?.welcome.clone()))
         }
         Err(denial) => {
-            let (identity, why) = (format!("tenant.{name}"), denial.to_string());
+            // The node cannot tell these apart, and a machine that has just joined tries again.
+            let unknown =
+                "the secret is unknown here: it is revoked, a used token, or a machine's that is just joining";
+            let why = if *denial == Denial::Revoked { unknown.to_owned() } else { denial.to_string() };
+            let identity = format!("tenant.{name}");
             shared.audit.note(|| json!({ "event": "refusal", "identity": identity, "address": address, "why": why }));
             Err(*denial)
         }

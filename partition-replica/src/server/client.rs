@@ -275,7 +275,7 @@ impl Client {
 
     fn issue(self: &Arc<Client>, request: u64, bytes: usize, kind: RequestClass) -> Ticket {
         self.in_flight(kind).add(bytes);
-        Ticket { client: self.clone(), request, bytes, kind, timing: None }
+        Ticket { client: self.clone(), request, bytes, kind, timing: None, audit: None }
     }
 }
 
@@ -401,6 +401,8 @@ pub struct Ticket {
     kind: RequestClass,
     /// Where its duration is counted, its start, and its size.
     timing: Option<(Arc<Meter>, Instant, usize)>,
+    /// For a read, where its outcome is recorded.
+    pub audit: Option<Arc<crate::audit::Audit>>,
 }
 
 impl Ticket {

@@ -182,7 +182,7 @@ fn unavailable(group: GroupId, why: &str) -> Reply {
     Reply::Unavailable { group, why: why.into() }
 }
 
-fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &mut Burst) {
+fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst: &mut Burst) {
     match request {
         Request::OpenSession { group, session, label } => {
             let label = shared.labels.on_open(session, ticket.client().name(), &label);
@@ -234,7 +234,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             to_thread(shared, group, ticket, burst, |ticket| Input::Submit { command: Arc::new(command), ticket });
         }
         Request::Read { group, session, clock, linearizable, op } => {
-            shared.audit.note_read(ticket.client(), group, &op);
+            ticket.audit = shared.audit.is_on().then(|| shared.audit.clone());
             let patience = u64::try_from(shared.config.timeouts.parked_read.as_nanos()).unwrap_or(u64::MAX);
             let deadline = shared.clock.now() + patience;
             let (index, effects) = (clock.index(group), clock.effects(group));

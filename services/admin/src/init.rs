@@ -6,6 +6,7 @@ use std::hash::BuildHasher;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -193,8 +194,14 @@ pub(crate) fn write_secret(file: &Path, bytes: &[u8]) -> Result {
     let unfinished = file.with_extension("unfinished");
     // Created first, so that it is never readable by others.
     let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished);
+    // The process that reads the old file may run as another user than this command.
+    let keep_owner = |new: File| match fs::metadata(file) {
+        Ok(old) if rustix::process::geteuid().is_root() => fchown(new, Some(old.uid()), Some(old.gid())),
+        _ => Ok(()),
+    };
     Ok(created
-        .and_then(|_| net::replace_file(file, &unfinished, bytes, None))
+        .and_then(keep_owner)
+        .and_then(|()| net::replace_file(file, &unfinished, bytes, None))
         .with_context(|| file.display().to_string())?)
 }
 

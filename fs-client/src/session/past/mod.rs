@@ -1,6 +1,7 @@
 //! Shows past states as inodes of a group that does not exist: the `.snapshots` directories, and the root of a mounted
 //! snapshot. The layers above treat them like any other inodes that their cache never has.
 
+mod ancestors;
 mod answers;
 mod numbers;
 mod recent;
@@ -34,8 +35,6 @@ use recent::Recent;
 
 pub use numbers::is_past;
 
-/// How many forwarding rows are followed.
-const MOVES_MAX: usize = 16;
 /// Snapshots that a listing asks about at once.
 const SNAPSHOTS_AT_ONCE: usize = 64;
 
@@ -123,6 +122,12 @@ impl Engine {
         *ino = found.ino;
         let Some(view) = &found.view else { return self.read_snapshots(directory(found.ino, found.home), &op).await };
         let mut result = self.read_then(found.home, view.moment, &op).await?;
+        if let Ok(ReadAnswer::Attr(top)) = &mut result
+            && top.ino == view.top
+            && self.config.root.is_none()
+        {
+            self.guard_past_top(top, view.moment).await;
+        }
         if let Ok(answer) = &mut result {
             self.renumber(view, answer)?;
         }
@@ -193,26 +198,11 @@ impl Engine {
 
     /// The attributes that a real directory had at a moment, if it existed.
     async fn top_of_view(&self, dir: NodeRef, name: &Bytes, moment: Moment) -> Result<Option<Box<Attr>>> {
-        let op = ReadOp::GetAttr { ino: dir.ino };
-        // The directory may have come to its present home after that moment.
-        let (mut home, mut other) = (dir.home, Some(dir.ino.birth_group()).filter(|birth| *birth != dir.home));
-        for _ in 0..MOVES_MAX {
-            match self.read_then(home, moment, &op).await {
-                Ok(Ok(ReadAnswer::Attr(mut attr))) if attr.nlink > 0 => {
-                    let view = View { top: dir.ino, name: xxhash_rust::xxh3::xxh3_64(name), moment };
-                    self.renumber_attr(&Arc::new(view), &mut attr)?;
-                    return Ok(Some(attr));
-                }
-                Ok(Err(OpError::Moved { home: then, .. })) => home = then,
-                // A deleted group had no history left.
-                Ok(_) | Err(Error::Posix(Errno::ESTALE)) => match other.take() {
-                    Some(birth) => home = birth,
-                    None => break,
-                },
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(None)
+        let Some(mut attr) = self.directory_at(dir.ino, dir.home, Some(moment)).await? else { return Ok(None) };
+        self.guard_past_top(&mut attr, moment).await;
+        let view = View { top: dir.ino, name: xxhash_rust::xxh3::xxh3_64(name), moment };
+        self.renumber_attr(&Arc::new(view), &mut attr)?;
+        Ok(Some(attr))
     }
 
     async fn find_root(&self, PastDirectory { names, bookmark }: &PastDirectory) -> Result<PastInode> {

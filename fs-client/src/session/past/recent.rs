@@ -1,9 +1,11 @@
 //! Recent answers of the catalog. The kernel resolves a path through `.snapshots` anew for each system call, which would
 //! otherwise cost two requests every time.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use metadata::wire::history::Bookmark;
+use metadata::wire::types::InodeId;
 use multicast::Moment;
 use multicast::ids::LogIndex;
 
@@ -11,6 +13,8 @@ use multicast::ids::LogIndex;
 const LIFETIME: Duration = Duration::from_secs(1);
 /// Most bookmarks that are remembered.
 const BOOKMARKS_MAX: usize = 16;
+/// Most modes that are remembered: those of one directory in all snapshots.
+const MODES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Recent {
@@ -18,6 +22,8 @@ pub(super) struct Recent {
     pub(super) seen_on: Option<Instant>,
     /// Each with the client's index of the global group before it asked, the oldest first.
     moments: Vec<(Bookmark, Moment, LogIndex, Instant)>,
+    /// The modes with which past directories are shown.
+    modes: HashMap<(InodeId, Moment), (u16, Instant)>,
 }
 
 impl Recent {
@@ -29,6 +35,17 @@ impl Recent {
     pub(super) fn moment(&self, wanted: &Bookmark, seen: LogIndex) -> Option<Moment> {
         let (_, moment, index, asked) = self.moments.iter().rfind(|(bookmark, ..)| bookmark == wanted)?;
         (*index == seen && asked.elapsed() < LIFETIME).then_some(*moment)
+    }
+
+    pub(super) fn mode(&self, dir: InodeId, moment: Moment) -> Option<u16> {
+        self.modes.get(&(dir, moment)).filter(|(_, found)| found.elapsed() < LIFETIME).map(|(mode, _)| *mode)
+    }
+
+    pub(super) fn note_mode(&mut self, dir: InodeId, moment: Moment, mode: u16) {
+        if self.modes.len() >= MODES_MAX {
+            self.modes.clear();
+        }
+        self.modes.insert((dir, moment), (mode, Instant::now()));
     }
 
     pub(super) fn note(&mut self, bookmark: Bookmark, moment: Moment, seen: LogIndex) {

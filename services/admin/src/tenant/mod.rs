@@ -125,6 +125,23 @@ async fn changed_grant(client: &Client, cluster: &Cluster, mut grant: Grant, cha
     Ok(grant)
 }
 
+/// A warning for each subvolume that the change makes writable, and whose quota limits only its bytes.
+pub async fn warnings(client: &Client, change: &GrantChange) -> Vec<String> {
+    let mut all = Vec::new();
+    for (path, _) in change.rights.iter().filter(|(_, right)| *right == Some(Right::Write)) {
+        let Ok(root) = subvolume::find(client, path).await else { continue };
+        let quota = client.shares(root.label()).await.map(|shares| shares.ledger.quota);
+        if quota.is_ok_and(|quota| quota.bytes.is_some() && quota.inodes.is_none()) {
+            all.push(format!(
+                "{} has no limit on inodes, so empty files and their extended attributes can fill the nodes' disks: \
+                 use `globalfs quota set --inodes`",
+                plain(path)
+            ));
+        }
+    }
+    all
+}
+
 /// Creates a tenant without machines.
 pub async fn create(client: &Client, cluster: &Cluster, name: &str, change: &GrantChange) -> Result<Changed> {
     net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
