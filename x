@@ -172,7 +172,7 @@ setup_clients() {
   if ! command -v node >/dev/null || ! command -v npm >/dev/null; then packages nodejs npm; fi
   local wanted=cli/tests/clients/package.json
   if ! cmp -s $wanted "$tools/clients-js/installed.json"; then
-    say "installing the clients for JavaScript (once)"
+    say "installing Azurite and the clients for JavaScript (once)"
     rm -rf "$tools/clients-js"
     install -D -m 644 $wanted "$tools/clients-js/package.json"
     (cd "$tools/clients-js" && npm install --ignore-scripts --no-audit --no-fund --loglevel error)
