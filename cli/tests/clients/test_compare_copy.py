@@ -6,6 +6,7 @@ import random
 import shutil
 import stat
 import struct
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -144,13 +145,16 @@ def play(cluster, config, top, seed):
         remove(reference)
         reference.mkdir()
         os.chown(reference, USER, USER)
-        run(*user, *RSYNC, f"{source}/", reference)
+        rsync = subprocess.run([*user, *RSYNC, f"{source}/", reference], capture_output=True, text=True, check=False)
+        # A user's rsync cannot fill a directory that it has made read-only.
+        is_whole = is_root or "failed: Permission denied" not in rsync.stderr
+        assert rsync.returncode == (0 if is_whole else 23), rsync.stderr
         for ends in ways:
             copy(*ends)
         wanted = describe(source)
         assert describe(cluster.mounted(inside)) == wanted, f"into the volume, seed {seed}"
         assert describe(out) == wanted, f"out of the volume, seed {seed}"
-        assert describe(reference) == wanted, f"by rsync, seed {seed}"
+        assert not is_whole or describe(reference) == wanted, f"by rsync, seed {seed}"
     for report in [copy(*ends) for ends in ways]:
         assert (report["copied"], report["updated"], report["deleted"]) == (0, 0, 0), f"once more, seed {seed}"
     shutil.rmtree(volume)

@@ -32,6 +32,10 @@ class Reference(LocalFileSystem):
         with suppress(shutil.SameFileError):
             super().cp_file(path1, path2, **kwargs)
 
+    def cat_file(self, path, start=None, end=None):
+        """fsspec fails if the end lies before the start of a short file."""
+        return super().cat_file(path)[start:end]
+
     def put_file(self, path1, path2, mode="overwrite", **kwargs):
         if mode == "create" and self.exists(path2):
             raise FileExistsError(path2)
