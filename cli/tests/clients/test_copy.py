@@ -317,7 +317,7 @@ def test_gateway_is_a_foreign_bucket_too(copy, gateway, s3, bucket, tmp_path):
         s3.put_object(Bucket=bucket, Key=key)
     out = plant(tmp_path / "out", "precious")
     report = copy(f"s3://{bucket}", out, "--delete", env=os.environ | gateway.variables, code=6)
-    assert [failure["path"] for failure in report["failures"]] == ["bad"]
+    assert [failure["path"] for failure in report["failures"]] == ["bad/line\nbreak"]
     assert paths_in(out) == ["good/f", "precious"] and (out / "marker").is_dir()
 
 
