@@ -287,6 +287,15 @@ fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
 }
 
 impl Message {
+    /// True for log entries, and for the appends that must not overtake them. All other messages may.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        match self {
+            Message::Append { previous, entries, .. } => previous.index > LogIndex::ZERO || !entries.is_empty(),
+            message => matches!(message, Message::Fetched { .. }),
+        }
+    }
+
     /// True if a node that no longer hosts the addressed group should answer with the group's members, if it knows
     /// them. False for answers, or two nodes would reply to each other for ever.
     #[must_use]

@@ -264,6 +264,12 @@ pub struct PeerStatus {
     pub connected: bool,
     /// Round trip, in microseconds.
     pub rtt_us: Option<u64>,
+    /// Bytes sent per second, in the last ten seconds or so.
+    #[serde(default)]
+    pub sent_bytes_per_second: Option<u64>,
+    /// The share of those packets that were lost, from 0 to 1.
+    #[serde(default)]
+    pub loss: Option<f64>,
     /// Frames that could not be sent since the start.
     pub dropped_frames: u64,
     /// The link's last error.

@@ -23,6 +23,7 @@ use crate::output::{Table, red, say, say_all};
   globalfs wan heal                 all links are restored
   globalfs wan delay us eu 80ms     the round trip between us and eu takes 80 ms
   globalfs wan loss us eu 0.5%      half a percent of the datagrams is lost
+  globalfs wan bandwidth us eu 100  each process sends at most 100 Mbit/s between them
 
 Every process of the cluster applies the change within 0.1 s. '*' stands for every region.")]
 pub struct WanArgs {
@@ -94,6 +95,20 @@ enum Action {
         /// Share of datagrams that is lost, in percent, such as 0.5%
         percent: String,
     },
+    /// Limit a link's bandwidth
+    #[command(after_help = "Examples:
+  globalfs wan bandwidth us eu 100
+  globalfs wan bandwidth '*' '*' 0  no limit
+
+Each node and mount gets this bandwidth for itself, behind a queue of 250 ms. Requests to buckets are not limited.")]
+    Bandwidth {
+        /// A region, or '*'
+        a: String,
+        /// Another region, or '*'
+        b: String,
+        /// Mbit/s in each direction; 0 removes the limit
+        mbit: f64,
+    },
     /// Show round-trip times and cuts
     #[command(after_help = "Examples:
   globalfs wan show
@@ -134,6 +149,7 @@ fn change(file: &Path, action: &Action) -> Result {
         Action::Delay { a, b, rtt } => matrix.set_rtt(a, b, rtt.0),
         Action::Jitter { a, b, jitter } => matrix.set_jitter(a, b, jitter.0),
         Action::Loss { a, b, percent } => matrix.set_loss(a, b, read_percent(percent)?),
+        Action::Bandwidth { a, b, mbit } => matrix.set_bandwidth(a, b, *mbit),
         Action::Show { .. } => Ok(()),
     });
     // Apart from file errors, the cause is a wrong region or value on the command line.
@@ -157,20 +173,21 @@ fn show(matrix: &Matrix, json: bool) {
                 let (jitter_ms, loss_percent) = (milliseconds(matrix.jitter(a, b)), matrix.loss(a, b));
                 json!({
                     "a": a, "b": b, "rtt_ms": rtt_ms, "jitter_ms": jitter_ms, "loss_percent": loss_percent,
-                    "cut": rtt_ms.is_none(),
+                    "bandwidth_mbit": matrix.bandwidth(a, b), "cut": rtt_ms.is_none(),
                 })
             })
             .collect();
         say!("{}", json!({ "schema": 1, "regions": regions, "links": rtts, "cuts": matrix.cuts() }));
         return;
     }
-    let mut table = Table::new(["link", "round trip", "jitter", "loss"]).right(&[1, 2, 3]);
+    let mut table = Table::new(["link", "round trip", "jitter", "loss", "bandwidth"]).right(&[1, 2, 3, 4]);
     for (a, b) in pairs(regions) {
         let rtt = rtt_ms(matrix, a, b).map_or_else(|| cut(matrix, a, b), |ms| format!("{ms} ms"));
         let link = if a == b { format!("inside {a}") } else { format!("{a} - {b}") };
         let or_none = |amount: f64, unit: &str| if amount > 0.0 { format!("{amount} {unit}") } else { "-".into() };
         let jitter = or_none(milliseconds(matrix.jitter(a, b)), "ms");
-        table.row(vec![link, rtt, jitter, or_none(matrix.loss(a, b), "%")]);
+        let bandwidth = or_none(matrix.bandwidth(a, b).unwrap_or(0.0), "Mbit/s");
+        table.row(vec![link, rtt, jitter, or_none(matrix.loss(a, b), "%"), bandwidth]);
     }
     say_all(&table.render());
 }

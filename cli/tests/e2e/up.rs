@@ -183,6 +183,14 @@ fn a_file_describes_distances_jitter_and_loss() {
     for n in 0..10 {
         assert_eq!(fs::read_to_string(cluster.path("ap", format!("eu/file-{n}"))).unwrap(), n.to_string());
     }
+    eventually(6 * TEN_SECONDS, "a loss on the link", || {
+        let status: Value = serde_json::from_slice(&cluster.globalfs(&["status", "--json"]).stdout).ok()?;
+        let links = status["nodes"].as_array()?.iter().map(|node| &node["status"]["peers"]["eu-1"]);
+        links
+            .into_iter()
+            .find(|link| link["loss"].as_f64() > Some(0.0) && link["sent_bytes_per_second"].as_u64() > Some(0))
+            .map(drop)
+    });
     // What is changed while it runs is followed.
     cluster.globalfs_ok(&["wan", "loss", "*", "*", "0"]);
     cluster.globalfs_ok(&["wan", "delay", "us", "eu", "120ms"]);
@@ -190,6 +198,12 @@ fn a_file_describes_distances_jitter_and_loss() {
     let begun = Instant::now();
     fs::write(cluster.path("us", "eu/later"), "later").unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(120), "{:?}", begun.elapsed());
+    cluster.globalfs_ok(&["wan", "delay", "us", "eu", "0"]);
+    cluster.globalfs_ok(&["wan", "bandwidth", "us", "eu", "0.2"]);
+    std::thread::sleep(Duration::from_millis(500));
+    let begun = Instant::now();
+    fs::write(cluster.path("us", "eu/thin"), [7; 4000]).unwrap();
+    assert!(begun.elapsed() >= Duration::from_millis(4000 * 8 / 200), "{:?}", begun.elapsed());
 }
 
 #[test]

@@ -70,8 +70,16 @@ struct Queue {
     closed: Option<Arc<str>>,
 }
 
+pub(crate) trait OpenStream: Future<Output = Result<SendStream, WriteError>> + Send + 'static {}
+impl<T: Future<Output = Result<SendStream, WriteError>> + Send + 'static> OpenStream for T {}
+
 impl FrameSender {
     pub(crate) fn spawn(stream: SendStream, first: Bytes, limits: ChannelLimits) -> Self {
+        FrameSender::spawn_with(std::future::ready(Ok(stream)), first, limits)
+    }
+
+    /// Frames are queued until the stream is open.
+    pub(crate) fn spawn_with(stream: impl OpenStream, first: Bytes, limits: ChannelLimits) -> Self {
         let queue = Queue {
             frames: Vec::new(),
             frames_held: 0,
@@ -215,13 +223,13 @@ enum WriterAction {
 }
 
 /// The writer task of a channel.
-async fn write(shared: Arc<SenderInner>, mut stream: SendStream, first: Bytes) {
-    let result = write_batches(&shared, &mut stream, first).await;
-    match result {
-        Ok(()) => {
-            let _ = stream.finish();
-            shared.close("finished");
-        }
+async fn write(shared: Arc<SenderInner>, stream: impl OpenStream, first: Bytes) {
+    let written = async {
+        let mut stream = stream.await?;
+        write_batches(&shared, &mut stream, first).await.map(|()| _ = stream.finish())
+    };
+    match written.await {
+        Ok(()) => shared.close("finished"),
         Err(error) => shared.close(&error.to_string()),
     }
     let mut queue = shared.queue.lock();
@@ -318,6 +326,11 @@ impl FrameReceiver {
     /// Lowers the frame length limit below the endpoint's. Call it before the first frame is received.
     pub fn limit_frames(&mut self, len_bytes_max: usize) {
         self.decoder.limit(len_bytes_max);
+    }
+
+    /// Allocates each frame as soon as its length is known. For replies that were asked for.
+    pub fn trust_lengths(&mut self) {
+        self.decoder.is_trusted = true;
     }
 
     /// Raises the limit again. The peer must wait for a reply before it sends a longer frame.

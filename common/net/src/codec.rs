@@ -1,7 +1,7 @@
 //! Versioned postcard: one version byte, then the value; a length limit before anything is decoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
@@ -21,7 +21,7 @@ pub fn encode_into<T: Serialize>(mut buffer: BytesMut, version: u8, value: &T) -
 /// version and trailing bytes. Collections cannot claim more elements than there are bytes left, so what is
 /// allocated is bounded by the input's length times the element's size. A type that contains itself is not
 /// suitable: a long input would exhaust the stack.
-pub fn decode<T: DeserializeOwned>(version: u8, bytes: &[u8], len_bytes_max: usize) -> Result<T> {
+pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8], len_bytes_max: usize) -> Result<T> {
     if bytes.len() > len_bytes_max {
         return Err(Error::FrameTooLong { len_bytes: bytes.len(), len_bytes_max });
     }

@@ -13,14 +13,16 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quinn::{
     AckFrequencyConfig, ClientConfig, EndpointConfig as QuicEndpointConfig, IdleTimeout, MtuDiscoveryConfig, Runtime,
-    ServerConfig, TokioRuntime, TransportConfig, VarInt, congestion::CubicConfig, crypto::rustls::HandshakeData,
+    ServerConfig, TokioRuntime, TransportConfig, VarInt, crypto::rustls::HandshakeData,
 };
 use rustls_pki_types::CertificateDer;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
     ChannelKind, Denylist, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
     channel::ChannelLimits,
+    congestion,
     handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket},
     hello::{self, HELLO_LEN},
     pki,
@@ -137,6 +139,8 @@ pub struct EndpointConfig {
     pub tuning: Tuning,
     /// The endpoint's position in an emulated network, if any.
     pub wan: Option<WanSide>,
+    /// While so many clients are connected, further connections are served by that runtime.
+    pub overflow: Option<(usize, Handle)>,
 }
 
 impl EndpointConfig {
@@ -149,6 +153,7 @@ impl EndpointConfig {
             limits: Limits::default(),
             tuning: Tuning::default(),
             wan: None,
+            overflow: None,
         }
     }
 
@@ -201,7 +206,7 @@ struct EndpointInner {
 impl Endpoint {
     /// Binds the socket and begins to accept. Must be called inside a tokio runtime.
     pub fn bind(config: EndpointConfig) -> Result<Self> {
-        let EndpointConfig { bind, accepts, identity, limits, tuning, wan } = config;
+        let EndpointConfig { bind, accepts, identity, limits, tuning, wan, overflow } = config;
         if accepts && identity.peer_name().role != Role::Node {
             return Err(Error::Invalid(format!("{} may not accept connections", identity.peer_name())));
         }
@@ -242,7 +247,7 @@ impl Endpoint {
         });
         let (alive, ended) = watch::channel(());
         if accepts {
-            tokio::spawn(accept_connections(shared.clone(), accepted, ended));
+            tokio::spawn(accept_connections(shared.clone(), overflow, accepted, ended));
         }
         Ok(Endpoint { shared, _alive: Arc::new(alive) })
     }
@@ -375,7 +380,7 @@ impl EndpointInner {
         let handshake = quic.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
         let dialect = tls::dialect(handshake.and_then(|data| data.protocol).as_deref());
         let (fingerprint, timeout) = (self.fingerprint, self.limits.handshake_timeout);
-        Connection { quic, peer, dialect, limits, fingerprint, timeout }
+        Connection { quic, peer, dialect, limits, fingerprint, timeout, runtime: Handle::current() }
     }
 }
 
@@ -388,6 +393,7 @@ pub struct Connection {
     limits: ChannelLimits,
     fingerprint: Fingerprint,
     timeout: Duration,
+    runtime: Handle,
 }
 
 impl Connection {
@@ -426,6 +432,34 @@ impl Connection {
             FrameSender::spawn(send, first, self.limits),
             FrameReceiver::new(receive, self.limits, Some(self.fingerprint)),
         ))
+    }
+
+    /// The runtime that serves it. Its requests are cheapest there.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    pub(crate) fn stats(&self) -> quinn::ConnectionStats {
+        self.quic.stats()
+    }
+
+    /// Opens a one-way stream whose frames yield to those of channels. It waits until the peer allows lanes.
+    pub(crate) fn open_lane(&self) -> FrameSender {
+        let quic = quinn::Connection::clone(&self.quic);
+        let open = async move {
+            let stream = quic.open_uni().await?;
+            stream.set_priority(-1)?;
+            Ok(stream)
+        };
+        FrameSender::spawn_with(open, Bytes::new(), self.limits)
+    }
+
+    pub(crate) fn allow_lanes(&self, count: u32) {
+        self.quic.set_max_concurrent_uni_streams(count.into());
+    }
+
+    pub(crate) async fn accept_lane(&self) -> Result<FrameReceiver> {
+        Ok(FrameReceiver::new(self.quic.accept_uni().await?, self.limits, None))
     }
 
     /// Waits until the connection is gone and says why.
@@ -485,6 +519,7 @@ pub struct Incoming {
 /// Takes new connections as fast as the limits allow.
 async fn accept_connections(
     shared: Arc<EndpointInner>,
+    overflow: Option<(usize, Handle)>,
     accepted: mpsc::Sender<Incoming>,
     mut ended: watch::Receiver<()>,
 ) {
@@ -513,7 +548,10 @@ async fn accept_connections(
         } else if let Some(permit) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
             // Counted here: many may come before the first task runs.
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
-            tokio::spawn(serve(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
+            let clients = shared.client_connections.load(Ordering::Relaxed);
+            let other = overflow.as_ref().filter(|(after, _)| clients + busy >= *after);
+            let runtime = other.map_or_else(Handle::current, |(_, other)| other.clone());
+            runtime.spawn(serve(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
         } else {
             tracing::debug!(
                 address = %incoming.remote_address(),
@@ -649,8 +687,6 @@ fn server_config(identity: &Identity, limits: &Limits, transport: Arc<TransportC
 }
 
 fn transport(limits: &Limits, tuning: &Tuning) -> Result<Arc<TransportConfig>> {
-    let mut cubic = CubicConfig::default();
-    cubic.initial_window(tuning.initial_window_bytes);
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(tuning.mtu_bytes_max);
     let mut transport = TransportConfig::default();
@@ -671,6 +707,8 @@ fn transport(limits: &Limits, tuning: &Tuning) -> Result<Arc<TransportConfig>> {
         .send_window(tuning.send_window_bytes)
         .initial_rtt(tuning.initial_rtt)
         .mtu_discovery_config((tuning.mtu_bytes_max > 1200).then_some(mtu))
-        .congestion_controller_factory(Arc::new(cubic));
+        .congestion_controller_factory(Arc::new(congestion::Factory {
+            initial_window_bytes: tuning.initial_window_bytes,
+        }));
     Ok(Arc::new(transport))
 }

@@ -11,7 +11,7 @@ const HEADER_LEN: usize = 4;
 const COPY_LEN_MAX: usize = 4096;
 
 /// Cuts frames out of chunks of a stream. Memory held is proportional to what has arrived, whatever length
-/// a header announces.
+/// a header announces, unless the sender is trusted.
 pub(crate) struct Decoder {
     len_bytes_max: usize,
     header: [u8; HEADER_LEN],
@@ -19,11 +19,20 @@ pub(crate) struct Decoder {
     body: BytesMut,
     /// Bytes still missing of a body whose header is complete.
     missing: usize,
+    /// A body gets all its room at once, which saves copying it as it grows.
+    pub(crate) is_trusted: bool,
 }
 
 impl Decoder {
     pub(crate) fn new(len_bytes_max: usize) -> Self {
-        Decoder { len_bytes_max, header: [0; HEADER_LEN], header_len: 0, body: BytesMut::new(), missing: 0 }
+        Decoder {
+            len_bytes_max,
+            header: [0; HEADER_LEN],
+            header_len: 0,
+            body: BytesMut::new(),
+            missing: 0,
+            is_trusted: false,
+        }
     }
 
     /// Lowers the frame length limit; never raises it.
@@ -46,6 +55,7 @@ impl Decoder {
                 frames.push_back(chunk.split_to(self.missing));
             } else {
                 let taken = self.missing.min(chunk.len());
+                self.body.reserve(if self.is_trusted { self.missing } else { taken });
                 self.body.extend_from_slice(&chunk[..taken]);
                 chunk.advance(taken);
                 self.missing -= taken;

@@ -8,7 +8,7 @@
 //! * [`PeerLink`]: a channel to one node that is kept alive; sending never blocks.
 //! * [`runtime`]: the tokio runtime it all should run on.
 //! * [`codec`]: versioned postcard with a limit.
-//! * [`wan`]: delays, jitter, loss and cuts between regions, changed while the processes run.
+//! * [`wan`]: delays, jitter, loss, bandwidths and cuts between regions, changed while the processes run.
 //!
 //! Nothing here knows what a frame means, and nothing a peer sends can make it panic or grow without bound.
 
@@ -18,6 +18,7 @@ pub mod pki;
 pub mod wan;
 
 mod channel;
+mod congestion;
 mod denylist;
 mod endpoint;
 mod error;
@@ -25,6 +26,7 @@ mod file;
 mod frame;
 mod handshake_limiter;
 mod hello;
+mod line_meter;
 mod link;
 mod reset;
 mod runtime;
@@ -38,6 +40,7 @@ pub use endpoint::{Connection, Endpoint, EndpointConfig, Incoming, Limits, Tunin
 pub use error::{Error, ErrorClass, Result};
 pub use file::replace_file;
 pub use hello::{ChannelKind, WIRE_VERSION};
+pub use line_meter::LineUse;
 pub use link::{LinkConfig, LinkReceiver, LinkStatus, PeerLink};
 pub use pki::{ClusterCa, Fingerprint, Identity, PeerName, Role};
 pub use runtime::runtime;

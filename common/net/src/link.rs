@@ -2,23 +2,33 @@
 
 use std::{
     collections::VecDeque,
+    future::poll_fn,
     hash::{BuildHasher, RandomState},
     net::SocketAddr,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    task::Poll,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
 use crate::{
     ChannelKind, Connection, Endpoint, Error, FrameReceiver, FrameSender, Incoming, PeerName, Result,
     channel::OfferError,
+    line_meter::{LineMeter, LineUse, SAMPLE_INTERVAL},
 };
+
+/// Lanes in each direction. Keys that differ by a multiple of it share one.
+const LANES: usize = 16;
+/// The first dialect with lanes.
+const LANES_DIALECT: u16 = 6;
 
 /// How a [`PeerLink`] behaves.
 #[derive(Clone, Debug)]
@@ -57,6 +67,8 @@ pub struct LinkStatus {
     pub rtt: Option<Duration>,
     /// The dialect of the connection, if there is one; see [`Connection::dialect`].
     pub dialect: Option<u16>,
+    /// Its recent rate and loss, in the direction to the peer.
+    pub line: Option<LineUse>,
     /// Connections established so far.
     pub connects: u64,
     /// Frames dropped because there was no connection or the peer was too slow.
@@ -73,8 +85,11 @@ pub struct LinkStatus {
 /// ([`PeerLink::passive`], [`PeerLink::attach`]). One connection for both directions needs fewer datagrams than
 /// two: let the smaller name dial.
 ///
-/// Within one connection frames arrive in order and complete. When it is lost, frames may be lost; none is
-/// ever doubled or reordered. The protocol above sends again.
+/// Within one connection frames arrive in order and complete. When it is lost, frames may be lost, or arrive
+/// after the next connection's first; none is ever doubled. The protocol above sends again.
+///
+/// Bulk goes in *lanes* ([`PeerLink::send_bulk`]). Each keeps its own order, takes turns with the others, and yields to
+/// the frames of [`PeerLink::send`].
 #[derive(Debug)]
 pub struct PeerLink {
     shared: Arc<LinkInner>,
@@ -86,7 +101,8 @@ pub struct PeerLink {
 #[derive(Debug)]
 pub struct LinkReceiver {
     shared: Arc<LinkInner>,
-    current: Option<FrameReceiver>,
+    /// The channel and the lanes of the newest connection.
+    streams: Vec<FrameReceiver>,
     ended: watch::Receiver<()>,
 }
 
@@ -96,8 +112,10 @@ struct LinkInner {
     config: LinkConfig,
     state: Mutex<State>,
     dropped: AtomicU64,
-    /// Wakes the [`LinkReceiver`] for a new connection.
+    /// Wakes the [`LinkReceiver`] for a new connection or lane.
     next: Notify,
+    /// Lanes are opened from any thread.
+    runtime: Handle,
     /// Interrupts an attempt to connect, or the pause after one, to start a new attempt.
     redial: Notify,
 }
@@ -105,13 +123,16 @@ struct LinkInner {
 #[derive(Debug, Default)]
 struct State {
     current: Option<(FrameSender, Connection)>,
+    /// Those of the current connection that have been used.
+    lanes: [Option<FrameSender>; LANES],
+    meter: LineMeter,
     backlog: VecDeque<Bytes>,
     backlog_bytes: usize,
     since: Option<Instant>,
     connects: u64,
     last_error: Option<String>,
-    /// The newest connection's frames, until the [`LinkReceiver`] takes them.
-    receiver: Option<FrameReceiver>,
+    /// The newest connection's channel and lanes, until the [`LinkReceiver`] takes them.
+    receivers: Vec<FrameReceiver>,
     /// There is no [`LinkReceiver`] any more.
     unread: bool,
 }
@@ -153,7 +174,7 @@ impl PeerLink {
         let (shared, mut ended) = (self.shared.clone(), self._alive.subscribe());
         tokio::spawn(async move {
             tokio::select! {
-                error = connection.closed() => shared.become_disconnected(&connection, &error),
+                error = shared.attend(&connection) => shared.become_disconnected(&connection, &error),
                 _ = ended.changed() => connection.close("link dropped"),
             }
         });
@@ -163,10 +184,27 @@ impl PeerLink {
     /// Sends a frame, or keeps it until there is a connection. Never blocks. False if a frame was dropped: this
     /// one because the queue is full, or, without a connection, the oldest in favour of this one.
     pub fn send(&self, frame: Bytes) -> bool {
+        self.send_in(None, frame)
+    }
+
+    /// As [`PeerLink::send`], but in order only with the frames of the same key. An older peer gets all in one order.
+    pub fn send_bulk(&self, key: usize, frame: Bytes) -> bool {
+        self.send_in(Some(key % LANES), frame)
+    }
+
+    fn send_in(&self, lane: Option<usize>, frame: Bytes) -> bool {
         let mut state = self.shared.state.lock();
-        let frame = match &state.current {
+        let State { current, lanes, .. } = &mut *state;
+        let sender = current.as_ref().map(|(channel, connection)| match lane {
+            Some(lane) if connection.dialect() >= LANES_DIALECT => &*lanes[lane].get_or_insert_with(|| {
+                let _inside = self.shared.runtime.enter();
+                connection.open_lane()
+            }),
+            _ => channel,
+        });
+        let frame = match sender {
             None => frame,
-            Some((sender, _)) => match sender.offer(frame) {
+            Some(sender) => match sender.offer(frame) {
                 Ok(()) => return true,
                 // The connection's end has not been noticed yet.
                 Err(OfferError::Closed(frame)) => frame,
@@ -204,10 +242,14 @@ impl PeerLink {
             connected_since: state.since,
             rtt: state.current.as_ref().map(|(_, connection)| connection.rtt()),
             dialect: state.current.as_ref().map(|(_, connection)| connection.dialect()),
+            line: state.meter.recent(),
             connects: state.connects,
             dropped: self.shared.dropped.load(Ordering::Relaxed),
             queued: match &state.current {
-                Some((sender, _)) => sender.queued(),
+                Some((sender, _)) => {
+                    let lanes = state.lanes.iter().flatten().map(FrameSender::queued);
+                    lanes.fold(sender.queued(), |all, lane| (all.0 + lane.0, all.1 + lane.1))
+                }
                 None => (state.backlog.len(), state.backlog_bytes),
             },
             last_error: state.last_error.clone(),
@@ -217,8 +259,8 @@ impl PeerLink {
     fn new(node: String, config: LinkConfig) -> (PeerLink, LinkReceiver, watch::Receiver<()>) {
         let (alive, ended) = watch::channel(());
         let (state, dropped, next, redial) = (Mutex::default(), AtomicU64::new(0), Notify::new(), Notify::new());
-        let shared = Arc::new(LinkInner { node, config, state, dropped, next, redial });
-        let receiver = LinkReceiver { shared: shared.clone(), current: None, ended: ended.clone() };
+        let shared = Arc::new(LinkInner { node, config, state, dropped, next, redial, runtime: Handle::current() });
+        let receiver = LinkReceiver { shared: shared.clone(), streams: Vec::new(), ended: ended.clone() };
         (PeerLink { shared, _alive: alive }, receiver, ended)
     }
 }
@@ -228,32 +270,37 @@ impl LinkReceiver {
     /// link has been dropped. Safe to cancel.
     pub async fn recv_many(&mut self, frames: &mut Vec<Bytes>, count_max: usize) -> usize {
         loop {
-            let Some(current) = &mut self.current else {
-                self.current = self.shared.state.lock().receiver.take();
-                if self.current.is_none() {
-                    tokio::select! {
-                        () = self.shared.next.notified() => {}
-                        _ = self.ended.changed() => return 0,
+            let before = frames.len();
+            // All streams are polled, so that none starves the others.
+            let received = poll_fn(|context| {
+                self.streams.retain_mut(|stream| {
+                    let room = count_max - (frames.len() - before);
+                    match (room > 0).then(|| pin!(stream.recv_many(frames, room)).poll(context)) {
+                        Some(Poll::Ready(Err(error))) => {
+                            tracing::debug!(peer = self.shared.node, %error, "link interrupted");
+                            false
+                        }
+                        polled => !matches!(polled, Some(Poll::Ready(Ok(0)))),
                     }
+                });
+                if frames.len() > before { Poll::Ready(()) } else { Poll::Pending }
+            });
+            tokio::select! {
+                biased;
+                () = self.shared.next.notified() => self.streams.append(&mut self.shared.state.lock().receivers),
+                () = received => {
+                    if frames.len() - before == count_max {
+                        self.streams.rotate_left(1);
+                    }
+                    return frames.len() - before;
                 }
-                continue;
-            };
-            match current.recv_many(frames, count_max).await {
-                Ok(count) if count > 0 => return count,
-                Ok(_) => self.current = None,
-                Err(error) => {
-                    tracing::debug!(peer = self.shared.node, %error, "link interrupted");
-                    self.current = None;
-                }
+                _ = self.ended.changed() => return 0,
             }
         }
     }
 
     /// The next frame; `None` when the link has been dropped. Safe to cancel.
     pub async fn recv(&mut self) -> Option<Bytes> {
-        if let Some(frame) = self.current.as_mut().and_then(FrameReceiver::try_recv) {
-            return Some(frame);
-        }
         let mut frames = Vec::with_capacity(1);
         self.recv_many(&mut frames, 1).await;
         frames.pop()
@@ -265,7 +312,7 @@ impl Drop for LinkReceiver {
         // Unread frames would fill the peer's queue: tell it to stop instead.
         let mut state = self.shared.state.lock();
         state.unread = true;
-        state.receiver = None;
+        state.receivers.clear();
     }
 }
 
@@ -281,7 +328,8 @@ impl LinkInner {
         state.since = Some(Instant::now());
         state.connects += 1;
         state.last_error = None;
-        state.receiver = (!state.unread).then_some(receiver);
+        state.receivers = Vec::from_iter((!state.unread).then_some(receiver));
+        (state.lanes, state.meter) = Default::default();
         let previous = state.current.replace((sender, connection.clone()));
         drop(state);
         if let Some((_, previous)) = previous {
@@ -291,11 +339,36 @@ impl LinkInner {
         tracing::info!(peer = self.node, address = %connection.remote_address(), "link connected");
     }
 
+    /// Takes the peer's lanes and measures the line, until the connection is gone.
+    async fn attend(&self, connection: &Connection) -> Error {
+        connection.allow_lanes(LANES as u32);
+        let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
+        loop {
+            let lane = tokio::select! {
+                lane = connection.accept_lane() => match lane {
+                    Ok(lane) => Some(lane),
+                    Err(error) => return error,
+                },
+                _ = samples.tick() => None,
+            };
+            let mut state = self.state.lock();
+            match lane {
+                _ if state.current.as_ref().is_none_or(|(_, current)| !current.is_same(connection)) => {}
+                None => state.meter.sample(Instant::now(), &connection.stats()),
+                Some(_) if state.unread => {}
+                Some(lane) => {
+                    state.receivers.push(lane);
+                    self.next.notify_one();
+                }
+            }
+        }
+    }
+
     fn become_disconnected(&self, connection: &Connection, error: &Error) {
         let mut state = self.state.lock();
         // An older connection's end does not concern the one in use.
         if state.current.as_ref().is_some_and(|(_, current)| current.is_same(connection)) {
-            state.current = None;
+            (state.current, state.lanes, state.meter) = Default::default();
             state.since = None;
             state.last_error = Some(error.to_string());
             drop(state);
@@ -338,7 +411,7 @@ async fn run(
                 Ok(connection) => {
                     let begun = Instant::now();
                     let error = tokio::select! {
-                        error = connection.closed() => error,
+                        error = shared.attend(&connection) => error,
                         _ = ended.changed() => return connection.close("link dropped"),
                     };
                     // A refusal arrives only after connecting, so a short-lived connection counts as a failure.

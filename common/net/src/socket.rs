@@ -8,7 +8,7 @@ use std::{
     pin::Pin,
     sync::{Arc, Weak},
     task::{Context, Poll, Waker, ready},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -25,6 +25,8 @@ use crate::{
 
 /// Received datagrams held back; more are dropped like in a full socket buffer.
 const INBOX_BYTES_MAX: usize = 32 << 20;
+/// The queue before a line of limited bandwidth. What would wait longer is dropped.
+const QUEUE_TIME: Duration = Duration::from_millis(250);
 
 /// Binds a socket and makes its buffers as large as allowed: too small ones cost losses and throughput.
 pub(crate) fn bind(address: SocketAddr, buffer_bytes: usize) -> Result<UdpSocket> {
@@ -82,6 +84,8 @@ pub(crate) struct WanSocket {
 struct Randomness {
     seed: u64,
     last_due: BTreeMap<(usize, usize), Instant>,
+    /// When each direction of limited bandwidth has sent what is queued.
+    busy_until: BTreeMap<(usize, usize), Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +126,7 @@ impl WanSocket {
             regions.insert(canonical(*address), region(name)?);
         }
         let seed = u64::from(inner.local_addr().map_or(0, |address| address.port())) + 1;
-        let randomness = Mutex::new(Randomness { seed, last_due: BTreeMap::new() });
+        let randomness = Mutex::new(Randomness { seed, last_due: BTreeMap::new(), busy_until: BTreeMap::new() });
         Ok(Arc::new_cyclic(|this| WanSocket {
             inner,
             side,
@@ -139,13 +143,13 @@ impl WanSocket {
     }
 
     /// Decides whether a datagram is passed on, dropped or delayed.
-    fn delivery(&self, from: usize, to: usize) -> Delivery {
+    fn delivery(&self, from: usize, to: usize, bytes: usize) -> Delivery {
         let matrix = self.side.wan.matrix();
         let shape = *matrix.shape(from, to);
         if shape.cut {
             return Delivery::Lost;
         }
-        if shape.loss == 0.0 && shape.jitter.is_zero() {
+        if shape.loss == 0.0 && shape.jitter.is_zero() && shape.bandwidth.is_none() {
             let hold = matrix.hold(shape.one_way);
             return if hold.is_zero() { Delivery::Direct } else { Delivery::Hold(Instant::now() + hold) };
         }
@@ -153,7 +157,16 @@ impl WanSocket {
         if randomness.unit() < shape.loss {
             return Delivery::Lost;
         }
-        let hold = matrix.hold(shape.one_way + shape.jitter.mul_f64(randomness.unit()));
+        let mut hold = matrix.hold(shape.one_way + shape.jitter.mul_f64(randomness.unit()));
+        if let Some(mbit) = shape.bandwidth {
+            let now = Instant::now();
+            let busy_until = randomness.busy_until.entry((from, to)).or_insert(now);
+            if *busy_until > now + QUEUE_TIME {
+                return Delivery::Lost;
+            }
+            *busy_until = now.max(*busy_until) + Duration::from_secs_f64(bytes as f64 * 8e-6 / mbit);
+            hold += *busy_until - now;
+        }
         if shape.jitter.is_zero() && hold.is_zero() {
             return Delivery::Direct;
         }
@@ -171,11 +184,12 @@ impl WanSocket {
     }
 
     fn is_lossy(&self, to: usize) -> bool {
-        self.side.wan.matrix().shape(self.own, to).loss > 0.0
+        let shape = *self.side.wan.matrix().shape(self.own, to);
+        shape.loss > 0.0 || shape.bandwidth.is_some()
     }
 
     fn send_one(&self, transmit: &Transmit, to: usize) -> io::Result<()> {
-        match self.delivery(self.own, to) {
+        match self.delivery(self.own, to, transmit.contents.len()) {
             Delivery::Direct => self.inner.try_send(transmit),
             Delivery::Lost => Ok(()),
             Delivery::Hold(due) => {
@@ -225,7 +239,7 @@ impl WanSocket {
                 kept += 1;
                 continue;
             };
-            match self.delivery(from, self.own) {
+            match self.delivery(from, self.own, meta[at].len) {
                 Delivery::Direct => {
                     bufs.swap(kept, at);
                     meta.swap(kept, at);

@@ -13,6 +13,9 @@ use crate::output::{Event, Output};
 use crate::record::{Entry, Position, Record};
 use crate::time::Time;
 
+/// A follower with more than the window divided by this under way has a backlog: by default 32 KiB.
+const BACKLOG_SHARE: usize = 256;
+
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
     pub(super) ballot: Ballot,
@@ -490,6 +493,20 @@ impl Replicator {
         for follower in &mut primary.followers {
             if follower.sent.is_some_and(|sent| now.ms_since(sent) + 1 >= heartbeat_ms) {
                 follower.sent = None;
+            }
+            // Other heartbeats follow the entries, which may take long on a thin line. This one is valid in any order.
+            if follower.member.is_voter()
+                && follower.unacknowledged_bytes > self.limits.append_window_bytes / BACKLOG_SHARE
+            {
+                let (ballot, previous, entries) = (primary.ballot, Position::default(), Vec::new());
+                let message = Message::Append {
+                    ballot,
+                    previous,
+                    entries,
+                    committed: self.committed,
+                    everywhere: self.everywhere,
+                };
+                self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
             }
         }
         self.hand_over_if_due();

@@ -277,3 +277,21 @@ fn two_groups_with(commands: u64, payload: &'static str, key: fn(u64) -> Key) ->
     }
     (sim, commands as usize)
 }
+
+/// On a thin line, entries and the heartbeats behind them may take longer than an election timeout.
+#[test]
+fn voter_with_a_backlog_gets_a_heartbeat_that_may_overtake_it() {
+    let mut core = primary();
+    let overtaking = |core: &mut Core, at: u64| -> Vec<ReplicaId> {
+        core.handle_timeout(ms(at));
+        let sent = drain(core).0.into_iter();
+        sent.filter(|(_, message)| matches!(message, Message::Append { .. }) && !message.is_bulk())
+            .map(|(to, _)| to)
+            .collect()
+    };
+    assert_eq!(overtaking(&mut core, 130), []);
+    (0..5000).for_each(|_| core.handle_tick(ms(131)));
+    assert_eq!(overtaking(&mut core, 140), []);
+    appended(&mut core, ms(141), SECOND, 5001);
+    assert_eq!(overtaking(&mut core, 290), [THIRD]);
+}

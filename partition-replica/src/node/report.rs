@@ -80,6 +80,8 @@ impl NodeContext {
         Some(PeerStatus {
             connected: status.connected_since.is_some(),
             rtt_us: status.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
+            sent_bytes_per_second: status.line.map(|line| line.bytes_per_second),
+            loss: status.line.map(|line| line.loss),
             dropped_frames: status.dropped,
             problem: status.last_error,
         })

@@ -1,5 +1,5 @@
 //! Routes messages between replicas: from mailbox to mailbox within a node, otherwise batched into frames over one link
-//! per peer.
+//! per peer. Each group's entries have a lane of their own there, so one group's backlog holds up no votes.
 //!
 //! A frame is a version byte followed, for each message, by the receiver's group (u16), the sender's group (u16), the
 //! length (u32), all little-endian, and the encoded message. The connection's certificate identifies the sending node.
@@ -49,7 +49,8 @@ const LOOKUP_IDLE_MAX: Duration = Duration::from_secs(2);
 /// Frames that one replica's thread is filling.
 pub struct Outbox {
     from: GroupId,
-    frames: BTreeMap<ReplicaId, Frame>,
+    /// By peer, and by whether their messages are [bulk](Message::is_bulk).
+    frames: BTreeMap<(ReplicaId, bool), Frame>,
 }
 
 /// The frame being filled for one peer.
@@ -194,7 +195,8 @@ impl Router {
             }
             return;
         }
-        let entry = outbox.frames.entry(replica).or_default();
+        let way = (replica, message.is_bulk());
+        let entry = outbox.frames.entry(way).or_default();
         let frame = &mut entry.bytes;
         if frame.is_empty() {
             frame.reserve(FRAME_ROOM.max(entry.expected_len + entry.expected_len / 4));
@@ -208,23 +210,23 @@ impl Router {
         let len = u32::try_from(frame.len() - start).expect("a message is shorter than 4 GiB");
         frame[start - 4..start].copy_from_slice(&len.to_le_bytes());
         if frame.len() > FRAME_BYTES_ENOUGH {
-            self.send(replica, entry.take());
+            self.send(outbox.from, way, entry.take());
         }
     }
 
     /// Sends all partly filled frames.
     pub fn flush(&self, outbox: &mut Outbox) {
-        for (&replica, frame) in &mut outbox.frames {
+        for (&way, frame) in &mut outbox.frames {
             if !frame.bytes.is_empty() {
-                self.send(replica, frame.take());
+                self.send(outbox.from, way, frame.take());
             }
         }
     }
 
-    fn send(&self, to: ReplicaId, frame: Bytes) {
+    fn send(&self, from: GroupId, (to, is_bulk): (ReplicaId, bool), frame: Bytes) {
         // Frames may be lost: the protocol resends unanswered messages.
         if let Some(link) = self.links.read().get(&to) {
-            link.send(frame);
+            _ = if is_bulk { link.send_bulk(from.0.into(), frame) } else { link.send(frame) };
         }
     }
 
@@ -324,7 +326,7 @@ mod tests {
             router.post(&mut outbox, (GroupId(1), ReplicaId(2)), message(round));
         }
         router.post(&mut outbox, (GroupId(2), ReplicaId(2)), message(4));
-        let frame = outbox.frames.remove(&ReplicaId(2)).unwrap().take();
+        let frame = outbox.frames.remove(&(ReplicaId(2), false)).unwrap().take();
         assert_eq!(router.deliver(ReplicaId(9), frame.clone(), &mut Burst::default()), Some(()));
         let from = (GroupId(7), ReplicaId(9));
         assert_eq!(messages(&mailbox), [(from, message(1)), (from, message(2)), (from, message(3))]);

@@ -26,6 +26,9 @@ use crate::output::{Table, bold, green, red, say, say_all, yellow};
 use crate::progress::on_terminal;
 use crate::{find, tool};
 
+/// Rows of the table of links: all of four regions.
+const LINES_MAX: usize = 12;
+
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -109,6 +112,7 @@ fn as_tables(
         text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and the commands that they block")));
         text.push_str(&unfinished_table(cluster, &unfinished).render());
     }
+    text.push_str(&lines_table(nodes).map(|table| format!("\n{}", table.render())).unwrap_or_default());
     text.push_str(&remarks::silences(cluster, groups));
     text.push_str(&remarks::transfers(cluster, nodes));
     text.push_str(&remarks::connectivity(nodes));
@@ -166,6 +170,23 @@ fn nodes_table(nodes: &[NodeReport<'_>]) -> Table {
         table.row(row);
     }
     table
+}
+
+/// The busiest and the worst lines between regions; `--json` has all.
+fn lines_table(nodes: &[NodeReport<'_>]) -> Option<Table> {
+    let mut lines = Vec::from_iter(status::links::lines(nodes));
+    lines.sort_by(|(_, a), (_, b)| {
+        b.loss.total_cmp(&a.loss).then(b.sent_bytes_per_second.cmp(&a.sent_bytes_per_second))
+    });
+    let mut table = Table::new(["link", "round trip", "sent", "loss"]).right(&[1, 2, 3]);
+    lines.truncate(LINES_MAX);
+    lines.sort_by_key(|(regions, _)| *regions);
+    for ((from, to), line) in &lines {
+        let rtt = line.rtt_us.map_or("-".into(), |us| format!("{:.1} ms", us as f64 / 1e3));
+        let sent = format!("{:.2} Mbit/s", line.sent_bytes_per_second as f64 * 8e-6);
+        table.row(vec![format!("{from} to {to}"), rtt, sent, format!("{:.1} %", line.loss * 100.0)]);
+    }
+    (!lines.is_empty()).then_some(table)
 }
 
 fn groups_table(cluster: &Cluster, groups: &[GroupView<'_>]) -> Table {

@@ -9,6 +9,7 @@ pub const PRESETS: [&str; 4] = ["lan3", "geo3", "geo3-fast", "ec2-9"];
 
 const REGIONS_MAX: usize = 64;
 const DELAY_MAX: Duration = Duration::from_secs(60);
+const BANDWIDTHS: std::ops::RangeInclusive<f64> = 0.1..=100_000.0;
 const PATH_DEFAULT: Duration = Duration::from_micros(50);
 const MIN_HOLD_DEFAULT: Duration = Duration::from_micros(60);
 
@@ -19,10 +20,12 @@ pub(crate) struct Shape {
     pub(crate) jitter: Duration,
     /// Fraction of datagrams lost.
     pub(crate) loss: f64,
+    /// In Mbit/s; `None` has no limit.
+    pub(crate) bandwidth: Option<f64>,
     pub(crate) cut: bool,
 }
 
-/// Delays, jitter, loss and cuts between regions.
+/// Delays, jitter, loss, bandwidths and cuts between regions.
 ///
 /// As text, one setting a line, `#` begins a comment, times in milliseconds unless a unit (`us`, `ms`, `s`) is
 /// given, `*` stands for every other region:
@@ -32,6 +35,7 @@ pub(crate) struct Shape {
 /// rtt us eu 80          # round trip; `oneway A B 40` sets one direction
 /// jitter us eu 5        # adds 0 to 5 ms to each way, keeping the order
 /// loss us ap 0.5        # percent, each way
+/// bandwidth us ap 100   # Mbit/s, each way and for each process; 0 has no limit
 /// cut us ap             # both ways; `cut-oneway A B` cuts one direction
 /// path 0.05             # what the real path costs each way, taken off every delay
 /// min-hold 0.06         # what remains below this is not held
@@ -156,6 +160,11 @@ impl Matrix {
         self.shape(from, to).loss * 100.0
     }
 
+    /// The Mbit/s from one region to another, if they are limited.
+    pub fn bandwidth(&self, from: &str, to: &str) -> Option<f64> {
+        self.shape(self.index(from)?, self.index(to)?).bandwidth
+    }
+
     /// Whether the direction is cut.
     pub fn is_cut(&self, from: &str, to: &str) -> bool {
         self.one_way(from, to).is_none()
@@ -185,6 +194,17 @@ impl Matrix {
             return Err(Error::Invalid(format!("invalid loss of {percent} percent: must be 0 to 100")));
         }
         self.change(a, b, true, |shape| shape.loss = percent / 100.0)
+    }
+
+    /// Limits each way to so many Mbit/s, or with zero not at all.
+    pub fn set_bandwidth(&mut self, a: &str, b: &str, mbit: f64) -> Result<()> {
+        if mbit != 0.0 && !BANDWIDTHS.contains(&mbit) {
+            let (least, most) = BANDWIDTHS.into_inner();
+            return Err(Error::Invalid(format!(
+                "invalid bandwidth of {mbit} Mbit/s: must be {least} to {most}, or 0 for no limit"
+            )));
+        }
+        self.change(a, b, true, |shape| shape.bandwidth = (mbit > 0.0).then_some(mbit))
     }
 
     /// Cuts both directions. Datagrams already on their way are lost too.
@@ -282,11 +302,15 @@ impl Matrix {
                 let percent = percent.parse().map_err(|_| Error::Invalid(format!("{percent:?} is not a number")))?;
                 self.set_loss(a, b, percent)
             }
+            ["bandwidth", a, b, mbit] => {
+                let invalid = |_| Error::Invalid(format!("{mbit:?} is not a number of Mbit/s"));
+                self.set_bandwidth(a, b, mbit.parse().map_err(invalid)?)
+            }
             ["cut", a, b] => self.cut(a, b),
             ["cut-oneway", a, b] => self.cut_one_way(a, b),
             _ => Err(Error::Invalid(format!(
-                "invalid setting {:?}; the settings are regions, local, rtt, oneway, jitter, loss, cut, cut-oneway, \
-                 path, min-hold",
+                "invalid setting {:?}; the settings are regions, local, rtt, oneway, jitter, loss, bandwidth, cut, \
+                 cut-oneway, path, min-hold",
                 words.join(" ")
             ))),
         }
@@ -347,6 +371,9 @@ impl fmt::Display for Matrix {
             }
             if from <= to && shape.loss > 0.0 {
                 writeln!(f, "loss {names} {}", shape.loss * 100.0)?;
+            }
+            if let Some(mbit) = shape.bandwidth.filter(|_| from <= to) {
+                writeln!(f, "bandwidth {names} {mbit}")?;
             }
             if shape.cut && back.cut {
                 if from <= to {

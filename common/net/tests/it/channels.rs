@@ -253,3 +253,21 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
         assert!(!namesake.is_closed(), "a client is not the node of the same name");
     }
 }
+
+#[tokio::test]
+async fn clients_after_the_first_are_served_by_the_other_runtime() {
+    let (cluster, other) = (Cluster::new(), net::runtime("other").unwrap());
+    let overflow = Some((1, other.handle().clone()));
+    let node = Endpoint::bind(EndpointConfig { overflow, ..cluster.node_config("us-1") }).unwrap();
+    let (mut kept, mut is_other) = (Vec::new(), Vec::new());
+    for name in ["first", "second", "third"] {
+        let (connection, sender, _receiver) = open(&cluster.client(name), &node, "us-1").await;
+        sender.send(frame(name)).await.unwrap();
+        let mut incoming = node.accept().await.unwrap();
+        assert_eq!(incoming.receiver.recv().await.unwrap().unwrap(), name);
+        is_other.push(incoming.connection.runtime().id() == other.handle().id());
+        kept.push((connection, incoming));
+    }
+    other.shutdown_background();
+    assert_eq!(is_other, [false, true, true]);
+}

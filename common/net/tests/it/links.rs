@@ -4,6 +4,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use net::wan::{Matrix, Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Error, LinkConfig, PeerLink};
 use tokio::time::{sleep, timeout};
 
@@ -214,4 +215,30 @@ async fn link_to_crashed_node_returns_as_soon_as_the_node_does() {
     until("the reset is heard", || link.status().connects == 2).await;
     link.send(frame("b"));
     assert_eq!(timeout(SOON, receiver.recv()).await.unwrap().unwrap(), frame("b"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn frames_and_other_lanes_overtake_a_backlog_on_a_thin_line() {
+    const BACKLOG: u8 = 40;
+    let (cluster, regions) = (Cluster::new(), ["us", "ap"].map(String::from));
+    let far = cluster.node("ap-1");
+    let matrix = Matrix::parse("regions us ap\nbandwidth us ap 8\nloss us ap 1").unwrap();
+    let side = WanSide::node(Wan::fixed(matrix), &regions[0], vec![(far.local_addr(), regions[1].clone())]);
+    let own = Endpoint::bind(EndpointConfig { wan: Some(side), ..cluster.node_config("us-1") }).unwrap();
+    let (link, _answers) = PeerLink::dial(&own, far.local_addr().to_string(), "ap-1", ECHO, LinkConfig::default());
+    let (passive, mut receiver) = PeerLink::passive("us-1", LinkConfig::default());
+    assert!(passive.attach(far.accept().await.unwrap()));
+    until("the link is up", || link.is_connected()).await;
+
+    (0..BACKLOG).for_each(|number| assert!(link.send_bulk(1, vec![number; 64 << 10].into())));
+    let mut order = vec![receiver.recv().await.unwrap()[0]];
+    assert!(link.send_bulk(2, vec![100].into()) && link.send(vec![200].into()));
+    while order.len() < usize::from(BACKLOG) + 2 {
+        order.push(timeout(SOON, receiver.recv()).await.unwrap().unwrap()[0]);
+    }
+    assert_eq!(order.last(), Some(&(BACKLOG - 1)), "{order:?}");
+    order.retain(|number| *number < BACKLOG);
+    assert!(order.is_sorted());
+    let line = link.status().line.unwrap();
+    assert!(line.loss > 0.0 && line.bytes_per_second > 0, "{line:?}");
 }

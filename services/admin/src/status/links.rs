@@ -1,4 +1,4 @@
-//! Nodes that are up and cannot reach each other.
+//! The links between nodes that are up: those that are broken, and the use of the others.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,31 @@ pub struct BrokenLink<'a> {
     regions: (&'a str, &'a str),
     /// The error that one of them reports.
     problem: Option<String>,
+}
+
+/// All links from the nodes of one region to those of another.
+#[derive(Debug, Default, PartialEq)]
+pub struct Line {
+    /// The shortest round trip, in microseconds.
+    pub rtt_us: Option<u64>,
+    /// Their sum.
+    pub sent_bytes_per_second: u64,
+    /// The worst one's share of lost packets.
+    pub loss: f64,
+}
+
+/// The lines that have been measured, by the sender's region and the receiver's.
+pub fn lines<'a>(nodes: &'a [NodeReport<'a>]) -> BTreeMap<(&'a str, &'a str), Line> {
+    let mut all = BTreeMap::<_, Line>::new();
+    for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
+        let link = one.answer.as_ref().ok().and_then(|status| status.peers.get(other.name));
+        let Some((link, sent)) = link.and_then(|link| Some((link, link.sent_bytes_per_second?))) else { continue };
+        let line = all.entry((one.region, other.region)).or_default();
+        line.rtt_us = line.rtt_us.into_iter().chain(link.rtt_us).min();
+        line.sent_bytes_per_second += sent;
+        line.loss = line.loss.max(link.loss.unwrap_or(0.0));
+    }
+    all
 }
 
 /// Finds all broken links.

@@ -182,6 +182,13 @@ fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
         Some(Sample { labels, value: link.rtt_us? as f64 / 1e6 })
     });
     put(text, "link_rtt_seconds", "Round-trip time between two nodes", rtt);
+    let rates = links().filter_map(|(node, peer, link)| {
+        Some(Sample::new(&[("node", node), ("peer", peer)], link.sent_bytes_per_second? as f64))
+    });
+    put(text, "link_sent_bytes_per_second", "What a node has sent to another in the last 10 s", rates);
+    let losses =
+        links().filter_map(|(node, peer, link)| Some(Sample::new(&[("node", node), ("peer", peer)], link.loss?)));
+    put(text, "link_loss_ratio", "Share of those packets that were lost", losses);
     let buckets = up().filter_map(|(_, status)| status.bucket.as_ref()).map(|bucket| {
         let value = f64::from(u8::from(bucket.problem.is_none()));
         Sample { labels: labels(&[("region", &bucket.region)]), value }

@@ -64,6 +64,9 @@ function overview(chosen) {
     const figures = node.up ? [span(uptime_ms), clients, bytes(storage.resident_bytes), bytes(storage.log_bytes + storage.state_bytes)] : Array(4).fill(null);
     return [node.name, node.up ? mark('good', 'up') : mark('bad', 'down'), primariesOn([node]).join(', ') || null, node.address, ...figures];
   });
+  const links = status.nodes.filter(node => !chosen || node.region === chosen).flatMap(node =>
+    Object.entries(node.status?.peers ?? {}).filter(([, link]) => link.loss != null).map(([peer, link]) =>
+      [node.name, peer, span(link.rtt_us / 1000), perSecond(bytes)(link.sent_bytes_per_second), `${(link.loss * 100).toFixed(1)} %`]));
   const drawn = [...regions().entries()].filter(([, name]) => chosen ? name === chosen : nodesOf(name).length);
   const charts = ({ samples }) => samples.length < 2 ? note('The first figures come within 20 s.')
     : html('div', { class: 'charts' }, CHARTS.map(kind => chart(kind, samples, drawn)));
@@ -71,6 +74,7 @@ function overview(chosen) {
     tiles(),
     loaded(chosen ? `Activity in ${chosen}` : 'Activity', 'timeline', charts),
     section('Regions', map(regions(), nodesOf, chosen)),
+    section(chosen ? `Links from ${chosen}` : 'Links', table(['from', 'to', 'round trip', 'sent', 'loss'], links.slice(0, ROWS_MAX), 'No link has been measured.')),
     section(chosen ? `Nodes in ${chosen}` : 'Nodes', table(['node', 'state', 'primary of', 'address', 'uptime', 'clients', 'memory', 'disk'], rows)),
   ];
 }
