@@ -6,8 +6,8 @@
 //! nearest with a copy first, and believes no bucket: only bytes of the right length and checksum ever leave this
 //! crate. [`BlobStore::get_scattered`] does the same for some blocks of a blob.
 //!
-//! Nothing here starts a runtime. Every `async` function must be polled inside a tokio runtime with time (and I/O, for
-//! buckets over the network) enabled.
+//! Only [`workers`] start a runtime, and only if asked. Every `async` function must be polled inside a tokio runtime
+//! with time (and I/O, for buckets over the network) enabled.
 
 mod backoff;
 mod block;
@@ -24,6 +24,7 @@ mod relay;
 mod store;
 #[cfg(test)]
 mod testing;
+pub mod workers;
 mod write;
 
 pub use block::{BlockTable, Part};

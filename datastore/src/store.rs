@@ -226,6 +226,12 @@ impl BlobStore {
         self.shared.unusable.lock().insert(region);
     }
 
+    /// See [`StoreLimits::requests_max`].
+    #[must_use]
+    pub fn requests_max(&self) -> usize {
+        self.shared.limits.requests_max
+    }
+
     /// The local cache, if there is one.
     #[must_use]
     pub fn cache(&self) -> Option<&Cache> {
@@ -250,7 +256,7 @@ impl BlobStore {
     /// again is fine, putting another one under a name that is taken is [`Error::Conflict`].
     pub async fn put(&self, id: BlobId, data: Bytes) -> Result<u32> {
         let blob = self.describe(id, &data)?;
-        self.put_described(&blob, data).await?;
+        self.put_described(&blob, data, true).await?;
         Ok(blob.crc32c)
     }
 
@@ -261,19 +267,19 @@ impl BlobStore {
         BlobRef::of(id, data).filter(|blob| blob.len_bytes <= len_bytes_max).ok_or_else(too_long)
     }
 
-    pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
+    pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes, is_cached: bool) -> Result<()> {
         let shared = &self.shared;
+        let cache = async {
+            if is_cached {
+                shared.cache_written(blob, &data).await;
+            }
+        };
         if let Some(relay) = shared.relay() {
-            return tokio::join!(
-                shared.repeat_relayed(blob, || relay.put(blob, data.clone())),
-                shared.cache_written(blob, &data)
-            )
-            .0;
+            return tokio::join!(shared.repeat_relayed(blob, || relay.put(blob, data.clone())), cache).0;
         }
         let outage = || shared.outage.clone().unwrap_or(Error::NoBucket { region: shared.local });
         let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
-        let (put, ()) =
-            tokio::join!(shared.put(&backend, blob, data.clone(), false), shared.cache_written(blob, &data));
+        let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cache);
         put
     }
 

@@ -71,6 +71,9 @@ pub use token::{ClockToken, InvalidToken};
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
 
+#[doc(hidden)]
+pub use datastore::workers;
+
 pub use bytes::Bytes;
 #[doc(hidden)]
 pub use client_core::changes::Removal;

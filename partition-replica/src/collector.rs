@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
+use std::thread::{Builder, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use metadata::wire::codec;
@@ -22,6 +23,8 @@ use crate::replicas::ReplicaHandle;
 use crate::server::client::Client;
 use crate::status::CollectorStatus;
 
+/// Batches that are deleted at once. Each takes several round trips to every group, and one to every bucket.
+const BATCHES_AT_ONCE_MAX: usize = 16;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the collector checks for shutdown while it waits for a reply.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -125,9 +128,13 @@ impl Collector {
         let lag = if listing.is_empty() { Duration::ZERO } else { self.lag(group)? };
         let Due { blobs: due, grace } = self.schedule(id).due(listing, now, lag);
         let mut refused = None;
-        for batch in due.chunks(BATCH_BLOBS_MAX) {
-            refused = refused.or(self.collect_batch(id, group, batch)?);
-            let pause = Duration::from_secs(1) * batch.len() as u32 / self.times.blobs_per_second.max(1);
+        // A wave is a second's work, and so grows with the backlog up to the limit.
+        let rate = self.times.blobs_per_second.max(1);
+        let batches = (rate as usize).div_ceil(BATCH_BLOBS_MAX).min(BATCHES_AT_ONCE_MAX);
+        for wave in due.chunks(batches * BATCH_BLOBS_MAX) {
+            let begun = Instant::now();
+            refused = refused.or(self.collect_wave(id, group, wave)?);
+            let pause = (Duration::from_secs(1) * wave.len() as u32 / rate).saturating_sub(begun.elapsed());
             if self.shared.wait_for_stop(pause) || group.view.primary() != Some(self.shared.config.number) {
                 break;
             }
@@ -149,37 +156,50 @@ impl Collector {
     }
 
     /// Returns `Ok(Some(reason))` if a reachable bucket kept some blobs; later batches can still proceed.
-    fn collect_batch(
-        &mut self,
-        id: GroupId,
-        group: &ReplicaHandle,
-        batch: &[BlobId],
-    ) -> Result<Option<String>, String> {
-        let deleted = self.deleter.delete(id, batch);
+    fn collect_wave(&mut self, id: GroupId, group: &ReplicaHandle, wave: &[BlobId]) -> Result<Option<String>, String> {
+        let deleter = &*self.deleter;
+        let outcomes: Vec<Deleted> = std::thread::scope(|scope| {
+            let start =
+                |batch| Builder::new().name("collector".into()).spawn_scoped(scope, move || deleter.delete(id, batch));
+            let threads = Vec::from_iter(wave.chunks(BATCH_BLOBS_MAX).map(start));
+            let failed = |problem| Deleted { gone: Vec::new(), problem: Some(problem), again: true };
+            let end = |thread: std::io::Result<ScopedJoinHandle<'_, Deleted>>| match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                Err(error) => failed(format!("cannot start a thread: {error}")),
+            };
+            threads.into_iter().map(end).collect()
+        });
         let now = self.started.elapsed();
-        self.schedule(id).attempted(batch, &deleted, now);
-        let Deleted { gone, problem, again } = deleted;
-        if !gone.is_empty() {
-            let count = gone.len();
-            self.log(id, group, FsOp::Collected { home: id, blobs: gone.clone() })?;
-            self.schedule(id).collected(&gone);
-            self.collected += count as u64;
-            tracing::info!(group = %id, count, "blobs collected");
+        for (batch, deleted) in wave.chunks(BATCH_BLOBS_MAX).zip(&outcomes) {
+            self.schedule(id).attempted(batch, deleted, now);
         }
-        if again { problem.map_or(Ok(None), Err) } else { Ok(problem) }
+        if outcomes.iter().any(|deleted| !deleted.gone.is_empty()) {
+            self.log(id, group, &outcomes)?;
+        }
+        let problem = |again| outcomes.iter().filter(|one| one.again == again).find_map(|one| one.problem.clone());
+        problem(true).map_or(Ok(problem(false)), Err)
     }
 
-    /// Executes `op` in a session opened just for it: every open session delays the removal of unlinked files.
-    fn log(&mut self, id: GroupId, group: &ReplicaHandle, op: FsOp) -> Result<(), String> {
-        // Nothing else renews the lease, so the session might expire before its only command.
+    /// Logs the blobs that are gone, in a session opened just for that: every open session delays the removal of
+    /// unlinked files.
+    fn log(&mut self, id: GroupId, group: &ReplicaHandle, outcomes: &[Deleted]) -> Result<(), String> {
+        // Nothing else renews the lease, so the session might expire before its commands.
         self.shared.leases.lock().note(self.session, self.shared.clock.now());
         self.change_session(group, SessionChange::Open(self.session))?;
-        let reply = self.submit(group, &op);
+        let logged =
+            outcomes.iter().filter(|deleted| !deleted.gone.is_empty()).try_for_each(|Deleted { gone, .. }| {
+                self.shared.leases.lock().note(self.session, self.shared.clock.now());
+                match self.submit(group, &FsOp::Collected { home: id, blobs: gone.clone() })? {
+                    Reply::Updated { outcome: Ok(_), .. } => {}
+                    other => return Err(format!("group {id} rejected the collector's update: {other:?}")),
+                }
+                self.schedule(id).collected(gone);
+                self.collected += gone.len() as u64;
+                tracing::info!(group = %id, count = gone.len(), "blobs collected");
+                Ok(())
+            });
         self.change_session(group, SessionChange::Close(self.session))?;
-        match reply? {
-            Reply::Updated { outcome: Ok(_), .. } => Ok(()),
-            other => Err(format!("group {id} rejected the collector's update: {other:?}")),
-        }
+        logged
     }
 
     fn change_session(&mut self, group: &ReplicaHandle, change: SessionChange) -> Result<(), String> {

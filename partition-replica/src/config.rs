@@ -119,6 +119,8 @@ pub struct Limits {
     pub group_log_entries_max: u64,
     /// Clients at a time; further ones are refused.
     pub clients_max: usize,
+    /// Threads for the clients that come after the first few, which share the network thread. Default none.
+    pub client_threads: usize,
     /// Requests in flight per client, updates and others counted apart. At the bound an update is answered
     /// `Unavailable`; any other request pauses reading from the client's channel.
     pub client_requests_max: usize,
@@ -158,6 +160,7 @@ impl Default for Limits {
             group_log_bytes_max: 4 << 30,
             group_log_entries_max: 16 << 20,
             clients_max: 1024,
+            client_threads: 0,
             client_requests_max: 1024,
             client_request_bytes_max: 16 << 20,
             client_queue_frames_max: 16_384,

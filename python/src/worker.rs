@@ -39,6 +39,7 @@ impl<T> Drop for Hosted<T> {
 
 impl Hosted<Client> {
     pub fn connect(py: Python<'_>, config: String, options: ConnectOptions, user: fs_client::User) -> PyResult<Self> {
+        fs_client::workers::enable();
         let (runtime, path) = (Builder::new_current_thread().enable_all().build()?, config.clone());
         let ((sender, connected), (alive, dropped)) = (mpsc::channel(), oneshot::channel());
         let worker = Arc::new(Worker { runtime: runtime.handle().clone(), _alive: alive });

@@ -165,7 +165,7 @@ pub struct Settings {
     /// Log file of a background mount
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
-    /// Number of FUSE threads, 1 to 64 [default: 2]
+    /// Number of FUSE threads, 1 to 64 [default: one per processor, from 2 to 16]
     #[arg(long, value_name = "N", value_parser = thread_count)]
     pub threads: Option<usize>,
     /// What the kernel may cache [default: on]

@@ -3,6 +3,7 @@
 pub mod config;
 pub mod error;
 pub mod hint;
+mod machine;
 pub mod paths;
 pub mod process;
 pub mod progress;

@@ -13,9 +13,10 @@ use crate::error::Result;
 /// Enough for a disk or a network file system.
 const BLOCKING_THREADS_MAX: usize = 64;
 
-/// The runtime for any command that talks to nodes.
+/// The runtime for any command that talks to nodes. Its one thread leaves bulk data to workers.
 pub fn runtime() -> Result<Runtime> {
     allow_open_files();
+    datastore::workers::enable();
     Ok(net::runtime("globalfs").context("starting the runtime")?)
 }
 
@@ -23,6 +24,7 @@ pub fn runtime() -> Result<Runtime> {
 pub fn parallel_runtime() -> Result<Runtime> {
     allow_open_files();
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(datastore::workers::count());
     builder.max_blocking_threads(BLOCKING_THREADS_MAX).thread_name("globalfs").enable_all();
     Ok(builder.build().context("starting the runtime")?)
 }

@@ -22,6 +22,7 @@ use object_store::{ClientOptions, CredentialProvider};
 use parking_lot::Mutex;
 
 use super::odd_keys;
+use crate::workers;
 
 /// The header in which S3 reports a bucket's region when it refuses a request.
 const REGION_HEADER: &str = "x-amz-bucket-region";
@@ -144,7 +145,8 @@ impl Transport {
             // Otherwise Google unpacks an object whose encoding is gzip, and ignores ranges.
             request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
-        let response = self.inner.execute(request).await?;
+        // A connection that a small request opens may carry blobs later.
+        let response = workers::with_their_sockets(self.inner.execute(request)).await?;
         if response.status().is_success() {
             return if is_listing { odd_keys::disguise(response).await } else { Ok(response) };
         }

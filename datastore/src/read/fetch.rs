@@ -17,7 +17,7 @@ use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
-use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result, SharedData};
+use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result, SharedData, workers};
 
 /// How long a read waits for this process to learn of a new region.
 const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -66,7 +66,7 @@ impl StoreInner {
         // Not under the lock: a runtime that is shutting down drops the task at once, and the guard then takes the
         // lock.
         let (shared, guard) = (Arc::clone(self), FlightGuard { shared: Arc::clone(self), blob: *blob });
-        tokio::spawn(async move {
+        workers::spawn(blob.len_bytes as usize, async move {
             let guard = guard;
             let _ = sender.send(shared.fetch_budgeted(&guard.blob).await);
         });

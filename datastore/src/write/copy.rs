@@ -9,16 +9,17 @@ use tokio::time::Instant;
 use crate::bucket::backend::Backend;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{StoreInner, bucket_error};
-use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
+use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result, workers};
 
 impl BlobStore {
     /// Makes sure that the bucket of `target` has the blob durably, replacing a wrong object of that name. With
     /// `may_exist` it looks there before it fetches. Fills no cache and bypasses the fetch budget: the caller bounds
     /// the memory.
     pub fn copy<'a>(&'a self, blob: &'a BlobRef, target: Region, may_exist: bool) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let shared = &self.shared;
-            self.check_range(blob, &(0..blob.len_bytes))?;
+        let (store, blob) = (self.clone(), *blob);
+        Box::pin(workers::run(blob.len_bytes as usize, async move {
+            let (shared, blob) = (&store.shared, &blob);
+            store.check_range(blob, &(0..blob.len_bytes))?;
             let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
             shared.confirm(backend).await?;
             if may_exist && shared.has(backend, blob).await? {
@@ -37,15 +38,16 @@ impl BlobStore {
                 return Err(bucket_error(backend, "copy", failure));
             }
             Ok(())
-        })
+        }))
     }
 
     /// Puts a blob into the bucket of `target` before an update names it, and so replaces no object. Without `data`, it
     /// takes the bytes from the cache or another bucket.
     pub fn put_copy<'a>(&'a self, blob: &'a BlobRef, data: Option<Bytes>, target: Region) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let shared = &self.shared;
-            self.check_range(blob, &(0..blob.len_bytes))?;
+        let (store, blob) = (self.clone(), *blob);
+        Box::pin(workers::run(blob.len_bytes as usize, async move {
+            let (shared, blob) = (&store.shared, &blob);
+            store.check_range(blob, &(0..blob.len_bytes))?;
             if let Some(relay) = shared.relay() {
                 return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
             }
@@ -56,7 +58,7 @@ impl BlobStore {
                 None => shared.source(blob, target).await?,
             };
             shared.put(backend, blob, data, false).await
-        })
+        }))
     }
 
     /// Puts a new blob into the buckets of all these regions. After a failure, some of them may have it.
@@ -85,8 +87,9 @@ impl BlobStore {
     /// Reads a blob in one region's bucket: true if it is there with the right bytes.
     pub async fn verify(&self, blob: &BlobRef, region: Region) -> Result<bool> {
         self.check_range(blob, &(0..blob.len_bytes))?;
-        let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-        self.shared.has(backend, blob).await
+        let backend = self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+        let (shared, blob) = (self.shared.clone(), *blob);
+        workers::run(blob.len_bytes as usize, async move { shared.has(&backend, &blob).await }).await
     }
 
     /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such

@@ -36,6 +36,13 @@ impl Targets {
     }
 }
 
+/// How one blob is uploaded.
+#[derive(Clone)]
+pub(crate) struct Handling {
+    pub(crate) fallback: Option<Fallback>,
+    pub(crate) is_cached: bool,
+}
+
 impl BlobStore {
     /// True if the local bucket has so little room that a put may find it full.
     #[must_use]
@@ -76,10 +83,10 @@ impl BlobStore {
         &self,
         blob: &BlobRef,
         data: Bytes,
-        fallback: Option<Fallback>,
+        Handling { fallback, is_cached }: Handling,
         targets: &Targets,
     ) -> Result<Region> {
-        let local = pin!(targets.record(blob.id.origin, self.put_described(blob, data.clone())));
+        let local = pin!(targets.record(blob.id.origin, self.put_described(blob, data.clone(), is_cached)));
         let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else { return local.await };
         let away = pin!(async {
             while !self.is_local_away() {

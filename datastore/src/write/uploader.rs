@@ -12,8 +12,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::discard::Discards;
-use super::divert::Targets;
-use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result};
+use super::divert::{Handling, Targets};
+use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result, workers};
 
 /// So many released names of diverted blobs stay known, for reads that were under way.
 const RELEASED_MAX: usize = 4096;
@@ -84,7 +84,7 @@ struct Diverted {
 struct Upload {
     blob: BlobRef,
     data: Bytes,
-    fallback: Option<Fallback>,
+    handling: Handling,
     targets: Arc<Targets>,
     /// Watched by [`Uploader::flush`].
     state: watch::Sender<State>,
@@ -132,6 +132,20 @@ impl Uploader {
 
     /// As [`Uploader::submit`]. With a `fallback` the blob may get another name: commit [`Uploader::stored_as`].
     pub fn submit_with(&self, id: BlobId, data: Bytes, fallback: Option<Fallback>) -> BoxFuture<'_, Result<BlobRef>> {
+        self.enqueue(id, data, Handling { fallback, is_cached: true })
+    }
+
+    /// As [`Uploader::submit_with`], but the cache gets no copy.
+    pub fn submit_uncached(
+        &self,
+        id: BlobId,
+        data: Bytes,
+        fallback: Option<Fallback>,
+    ) -> BoxFuture<'_, Result<BlobRef>> {
+        self.enqueue(id, data, Handling { fallback, is_cached: false })
+    }
+
+    fn enqueue(&self, id: BlobId, data: Bytes, handling: Handling) -> BoxFuture<'_, Result<BlobRef>> {
         Box::pin(async move {
             let shared = &self.shared;
             let blob = shared.store.describe(id, &data)?;
@@ -142,7 +156,7 @@ impl Uploader {
             };
             let (state, _) = watch::channel(State::Pending);
             let targets = Arc::<Targets>::default();
-            let upload = Upload { blob, data, fallback, targets: targets.clone(), state, _room: room };
+            let upload = Upload { blob, data, handling, targets: targets.clone(), state, _room: room };
             if shared.uploads.lock().insert(id, upload).is_some() {
                 tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
             }
@@ -278,14 +292,14 @@ impl Uploader {
 
     fn start(&self, blob: BlobRef, targets: Arc<Targets>) {
         let shared = Arc::clone(&self.shared);
-        tokio::spawn(async move {
+        workers::spawn(blob.len_bytes as usize, async move {
             // Declared first, so that it is returned only after the completion.
             let _turn;
             let mut completion = CompletionGuard { shared: &shared, id: blob.id, targets: &targets, result: None };
             // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
             _turn = shared.parallel.acquire().await;
-            if let Some((data, fallback)) = completion.wanted() {
-                completion.result = Some(shared.store.put_or_divert(&blob, data, fallback, &targets).await);
+            if let Some((data, handling)) = completion.wanted() {
+                completion.result = Some(shared.store.put_or_divert(&blob, data, handling, &targets).await);
             }
         });
     }
@@ -302,8 +316,8 @@ struct CompletionGuard<'a> {
 
 impl CompletionGuard<'_> {
     /// The data, unless the blob was abandoned while it was queued.
-    fn wanted(&self) -> Option<(Bytes, Option<Fallback>)> {
-        self.shared.uploads.lock().get(&self.id).map(|upload| (upload.data.clone(), upload.fallback.clone()))
+    fn wanted(&self) -> Option<(Bytes, Handling)> {
+        self.shared.uploads.lock().get(&self.id).map(|upload| (upload.data.clone(), upload.handling.clone()))
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fs_client::Errno;
 use fs_client::fs::{Fs, FsResult, Thread, asked_by};
+use fs_client::{Errno, workers};
 use fuser::{FileAttr, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use metadata::wire::types::{Attr, Dirent, FileKind};
 use tracing::Instrument as _;
@@ -31,6 +31,16 @@ impl FuseFilesystem {
         work: impl Future<Output = T> + Send + 'static,
         give: impl FnOnce(T) + Send + 'static,
     ) {
+        self.answer_with_data(0, work, give);
+    }
+
+    /// As [`Self::answer`], for work that copies so many bytes.
+    pub(super) fn answer_with_data<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl Future<Output = T> + Send + 'static,
+        give: impl FnOnce(T) + Send + 'static,
+    ) {
         let (caches, timing) = (self.caches.clone(), timing::take());
         let answered = async move {
             let result = work.await;
@@ -38,7 +48,7 @@ impl FuseFilesystem {
             let _current = timing::resume(timing);
             give(result);
         };
-        self.runtime.spawn(answered.in_current_span());
+        workers::handle_for(bytes).unwrap_or(&self.runtime).spawn(answered.in_current_span());
     }
 
     /// As [`Self::answer`], but also waits for page invalidations, and can be interrupted. An interrupt drops `work`:
@@ -78,10 +88,11 @@ impl FuseFilesystem {
     pub(super) fn answer_to_reader<T: Send + 'static>(
         &self,
         asker: &Request,
+        bytes: usize,
         work: impl Future<Output = FsResult<T>> + Send + 'static,
         give: impl FnOnce(FsResult<T>) + Send + 'static,
     ) {
-        self.answer(self.unless_interrupted(asker, work), give);
+        self.answer_with_data(bytes, self.unless_interrupted(asker, work), give);
     }
 
     /// As [`Self::answer_to`], for work that must not stop half-way: it continues after an interrupt.

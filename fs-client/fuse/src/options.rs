@@ -19,7 +19,7 @@ pub struct MountOptions {
     pub symlinks: bool,
     /// write(2) returns only when its data are durable.
     pub synchronous: bool,
-    /// Threads that take requests from the kernel. Default 2.
+    /// Threads that take requests from the kernel. Default: one per processor, from 2 to 16.
     pub threads: usize,
     /// The kernel caches that are enabled.
     pub kernel_cache: KernelCache,
@@ -54,7 +54,7 @@ impl Default for MountOptions {
             exec: true,
             symlinks: true,
             synchronous: false,
-            threads: 2,
+            threads: fs_client::workers::count().clamp(2, 16),
             kernel_cache: KernelCache::default(),
             inode_bytes_max: 64 << 20,
         }

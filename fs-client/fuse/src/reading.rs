@@ -74,7 +74,7 @@ impl FuseFilesystem {
         }
         let fs = self.fs.clone();
         let work = async move { read.fetch(&fs, fs.writes().settled_node(ino).await?).await };
-        self.answer_to_reader(req, work, move |bytes| reply_data(bytes, reply));
+        self.answer_to_reader(req, size as usize, work, move |bytes| reply_data(bytes, reply));
     }
 
     pub(super) fn seek(&self, req: &Request, ino: INodeNo, offset: i64, whence: i32, reply: ReplyLseek) {

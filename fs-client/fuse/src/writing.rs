@@ -134,7 +134,7 @@ impl FuseFilesystem {
             }
             written
         };
-        self.answer(work, move |written| match written {
+        self.answer_with_data(count as usize, work, move |written| match written {
             Ok(()) => reply.written(count),
             Err(error) => refuse_write(mapped, error, reply),
         });

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
 use metadata::wire::access::{Access, Introduction, Voucher};
 use metadata::wire::types::{BlobId, TimeNs};
-use net::ChannelKind;
+use net::{ChannelKind, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::blob_ids::blob_id;
@@ -108,6 +108,20 @@ pub enum Reply {
     /// Instead of `Failed`, for tenants.
     Refused(RelayError),
     AccessVersion(u64),
+}
+
+impl Reply {
+    /// A whole blob is not copied out of its frame.
+    pub fn decode(frame: &Bytes) -> net::Result<Reply> {
+        #[derive(Deserialize)]
+        enum FirstVariant<'a> {
+            Blob(&'a [u8]),
+        }
+        match codec::decode(VERSION, frame, REPLY_BYTES_MAX) {
+            Ok(FirstVariant::Blob(data)) => Ok(Reply::Blob(frame.slice_ref(data))),
+            Err(_) => codec::decode(VERSION, frame, REPLY_BYTES_MAX),
+        }
+    }
 }
 
 /// A cache node's contents, and its requests for blobs since its start.

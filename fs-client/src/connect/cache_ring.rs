@@ -128,7 +128,7 @@ fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
 
 async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
     let frame = receiver.recv().await?.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
-    codec::decode(VERSION, &frame, REPLY_BYTES_MAX)
+    Reply::decode(&frame)
 }
 
 /// The reply of the first node that is up.
@@ -257,6 +257,7 @@ impl Member {
             };
             let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;
             receiver.limit_frames(REPLY_BYTES_MAX);
+            receiver.trust_lengths();
             sender.send(self.encode(request)?).await?;
             match (receive(&mut receiver).await?, body) {
                 (Reply::Ready, Some(body)) => {

@@ -256,7 +256,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         voters: cluster.voters(group).map(|voter| voter.id).collect(),
     });
     let (default_limits, default_times) = (Limits::default(), Timeouts::default());
-    let dirty = (client_options.memory.0 / 4).clamp(8 << 20, 256 << 20);
+    let dirty = (client_options.memory.0 / 4).clamp(8 << 20, 2 << 30);
     let entries = (client_options.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
     ClientConfig {
         label: client_options.label.clone(),
@@ -400,7 +400,9 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
     let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
     let limits = StoreLimits {
         deadline: client_options.deadline,
-        fetch_bytes_max: fetched.clamp(8 << 20, 256 << 20),
+        fetch_bytes_max: fetched.clamp(8 << 20, 2 << 30),
+        // Enough to fill that with blobs of half the full length.
+        requests_max: (fetched >> 21).clamp(StoreLimits::default().requests_max, 1024),
         memory_bytes_max: kept,
         disk_write_bytes_min: 64 << 10,
         ..StoreLimits::default()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig};
+use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig, workers};
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::types::{BlobId, BlobRange};
 use multicast::ids::SessionId;
@@ -29,14 +29,14 @@ impl Blobs {
             // The other half is for the files' write buffers.
             buffer_bytes_max: config.limits.dirty_bytes_max / 2,
             submit_deadline: config.timeouts.deadline,
-            ..UploaderConfig::default()
+            parallel_max: store.requests_max(),
         };
         let uploader = Uploader::new(store.clone(), uploader);
         Blobs { store, uploader, sequence: Counter::new(config.handover, Series::Blob) }
     }
 
     /// The name and the stored bytes of a new blob.
-    pub(super) fn encode(
+    pub(super) async fn encode(
         &self,
         writer: SessionId,
         Encoding { label, key }: &Encoding,
@@ -44,7 +44,8 @@ impl Blobs {
     ) -> (datastore::BlobId, Bytes) {
         let sequence = BlobId::sequence_of(*label, self.sequence.issue());
         let id = datastore::BlobId::new(self.store.local(), writer.0, sequence);
-        (id, key.as_ref().map(|key| key.encrypt(id, &content)).unwrap_or(content))
+        let Some(key) = key.clone() else { return (id, content) };
+        (id, workers::run(content.len(), async move { key.encrypt(id, &content) }).await)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use datastore::{BlobRef, ContentKey, Frames, KeyId};
+use datastore::{BlobRef, ContentKey, Frames, KeyId, workers};
 use metadata::wire::access::KeyVersion;
 use metadata::wire::subvolume::Label;
 use metadata::wire::types::NodeRef;
@@ -123,7 +123,8 @@ impl Fs {
         let _asking = if key.is_none() { Some(self.keys.asking.lock().await) } else { None };
         key = key.or_else(|| self.keys.for_reading.get(&name));
         let key = if let Some(key) = key { key } else { self.fetch_key(label, Some((version, &span.blob))).await? };
-        Ok(key.decrypt(frames, &stored)?)
+        let frames = frames.clone();
+        Ok(workers::run(stored.len(), async move { key.decrypt(&frames, &stored) }).await?)
     }
 
     /// As [`Fs::decode`], if that needs no request and succeeds.

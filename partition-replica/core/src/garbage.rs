@@ -206,7 +206,7 @@ impl GarbageSchedule {
 
     /// Forgets blobs for which the group has logged `Collected`.
     pub fn collected(&mut self, gone: &[BlobId]) {
-        self.seen.retain(|blob, _| !gone.contains(blob));
+        gone.iter().for_each(|blob| _ = self.seen.remove(blob));
     }
 
     fn blobs_within(&self, time: Duration) -> usize {

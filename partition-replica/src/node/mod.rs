@@ -20,7 +20,7 @@ use multicast::ids::{GroupId, Incarnation, LogIndex};
 use net::{Endpoint, Identity};
 use parking_lot::{Mutex, RwLock};
 use replica::Leases;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use self::dialing::endpoint_config;
 pub use self::led::{LedGroup, Records};
@@ -56,6 +56,8 @@ use crate::storage::wal::Wal;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a stopping node waits for the collector, whose requests may no longer be answered.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_millis(300);
+/// Each request of a further client wakes another thread, which pays only when there are several.
+const CLIENTS_ON_NETWORK_THREAD: usize = 2;
 /// Time allowed for notifying peers and clients of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time allowed for flushing at shutdown; unflushed changes are replayed from the log.
@@ -68,6 +70,8 @@ pub struct Node {
     /// Not joined like the other threads: it may be blocked on buckets or other nodes.
     collector: Option<JoinHandle<()>>,
     runtime: NetRuntime,
+    /// See [`Limits::client_threads`](crate::Limits::client_threads).
+    client_runtime: NetRuntime,
     endpoint: Endpoint,
 }
 
@@ -150,9 +154,15 @@ impl Node {
         let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network thread", source })?;
         let handle = runtime.handle().clone();
         let runtime = NetRuntime(Some(runtime));
+        let start =
+            |count| Builder::new_multi_thread().worker_threads(count).thread_name("clients").enable_all().build();
+        let client_runtime = Some(config.limits.client_threads).filter(|count| *count > 0).map(start).transpose();
+        let client_runtime =
+            NetRuntime(client_runtime.map_err(|source| Error::Thread { what: "the clients' threads", source })?);
+        let overflow = client_runtime.0.as_ref().map(|other| (CLIENTS_ON_NETWORK_THREAD, other.handle().clone()));
         let endpoint = {
             let _inside = handle.enter();
-            Endpoint::bind(endpoint_config(&config, &me)?)?
+            Endpoint::bind(net::EndpointConfig { overflow, ..endpoint_config(&config, &me)? })?
         };
         let copy_transport = CopyTransport {
             copies: Arc::default(),
@@ -201,7 +211,7 @@ impl Node {
             audit,
             folder,
         });
-        let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, endpoint };
+        let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, client_runtime, endpoint };
         node.learn_nodes(node.shared.config.nodes.clone());
         node.start_replicas(&hosted)?;
         if let Some(runtime) = &node.runtime.0 {
@@ -398,7 +408,8 @@ impl Node {
         }
         self.shared.state.stop_background_work();
         // Wait for the tasks, which hold the data directory; on another thread, since the caller may be a task.
-        let end = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_millis(500)));
+        let runtimes = self.client_runtime.0.take().into_iter().chain([runtime]);
+        let end = std::thread::spawn(move || runtimes.for_each(|one| one.shutdown_timeout(Duration::from_millis(500))));
         let _ = end.join();
     }
 

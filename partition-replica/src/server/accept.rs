@@ -66,7 +66,7 @@ fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
         return refuse(&incoming, "unsupported version of the client protocol");
     }
     let shared = shared.clone();
-    tokio::spawn(async move {
+    incoming.connection.runtime().clone().spawn(async move {
         let Some(client) = admit(&shared, &mut incoming).await else {
             return incoming.connection.close("not admitted");
         };

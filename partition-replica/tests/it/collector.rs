@@ -122,3 +122,29 @@ fn a_blob_that_becomes_garbage_again_between_two_rounds_gets_a_new_grace_period(
     wait_until("the blob is deleted", || !bucket.deleted.lock().is_empty());
     assert!(returned.elapsed() >= grace, "deleted after {:?}", returned.elapsed());
 }
+
+/// Each batch takes round trips to all groups and buckets, so a backlog cannot wait for them one by one.
+#[test]
+fn backlog_is_deleted_in_concurrent_batches() {
+    struct Meeting(std::sync::Barrier, Bucket);
+    impl BlobDeleter for Meeting {
+        fn delete(&self, group: GroupId, blobs: &[BlobId]) -> Deleted {
+            self.0.wait();
+            self.1.delete(group, blobs)
+        }
+    }
+    let cluster = Cluster::start();
+    let mut client = Client::open(&cluster, 1);
+    let file = client.create(&cluster, ROOT, "a", NewNode::File, GroupId::GLOBAL);
+    (0..=600).for_each(|sequence| write_blob(&cluster, &mut client, file, BlobId { origin: 0, writer: 1, sequence }));
+    let bucket = Arc::new(Meeting(std::sync::Barrier::new(3), Bucket::default()));
+    let (interval, grace) = (Duration::from_secs(1), Duration::from_millis(300));
+    let times = CollectorTimes { interval, grace, blobs_per_second: 3000, ..CollectorTimes::default() };
+    for node in 1..=3 {
+        cluster.node(node).collect(bucket.clone(), times).unwrap();
+    }
+    wait_until("all three batches are logged", || {
+        (1..=3).any(|node| cluster.node(node).status().collector.is_some_and(|status| status.collected == 600))
+    });
+    assert_eq!(bucket.1.deleted.lock().len(), 600);
+}

@@ -307,8 +307,8 @@ fn limits(source: &Source<'_>, raw: file::Limits) -> Checked<Limits> {
     Ok(Limits {
         node_memory: within("node_memory", raw.node_memory, default.node_memory, NODE_MEMORY)?,
         node_log: within("node_log", raw.node_log, default.node_log, NODE_LOG)?,
-        collect_rate: rate(source, "collect_rate", raw.collect_rate, 1, default.collect_rate)?,
-        sweep_rate: rate(source, "sweep_rate", raw.sweep_rate, 0, default.sweep_rate)?,
+        collect_rate: rate(source, "collect_rate", raw.collect_rate, 1)?.unwrap_or(default.collect_rate),
+        sweep_rate: rate(source, "sweep_rate", raw.sweep_rate, 0)?,
         client_memory: within("client_memory", raw.client_memory, default.client_memory, CLIENT_MEMORY)?,
         inline: within("inline", raw.inline, default.inline, INLINE)?,
         cache: within("cache", raw.cache, default.cache, CACHE)?,
@@ -345,10 +345,10 @@ fn timeouts(source: &Source<'_>, raw: file::Timeouts) -> Checked<Timeouts> {
     })
 }
 
-fn rate(source: &Source<'_>, key: &str, value: Option<Spanned<u32>>, least: u32, default: u32) -> Checked<u32> {
-    let Some(value) = value else { return Ok(default) };
+fn rate(source: &Source<'_>, key: &str, value: Option<Spanned<u32>>, least: u32) -> Checked<Option<u32>> {
+    let Some(value) = value else { return Ok(None) };
     if (least..=RATE_MAX).contains(value.get_ref()) {
-        return Ok(value.into_inner());
+        return Ok(Some(value.into_inner()));
     }
     Err(source.error(value.span(), format!("`{key}` = {} is not between {least} and {RATE_MAX}", value.get_ref())))
 }

@@ -31,6 +31,7 @@ use net::{Identity, PeerName, Role, Trust};
 
 use crate::error::{ErrorKind, Failure, OrKind, Result};
 use crate::hint;
+use crate::machine::memory_share;
 use crate::units::ByteSize;
 
 pub use check::{check_address, located};
@@ -209,8 +210,9 @@ pub struct Limits {
     pub cache: ByteSize,
     /// Unreferenced blobs that a node deletes per second.
     pub collect_rate: u32,
-    /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep.
-    pub sweep_rate: u32,
+    /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep. `None`
+    /// follows the size of its bucket.
+    pub sweep_rate: Option<u32>,
     /// Bytes per second that a node copies between buckets; 0 leaves that to others.
     pub replicate: ByteSize,
     /// Bytes per second that a node rewrites to compact files; 0 leaves that to `globalfs compact`.
@@ -245,13 +247,13 @@ impl Default for Volume {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            node_memory: ByteSize(256 << 20),
+            node_memory: memory_share(32, 256 << 20, 8 << 30),
             node_log: ByteSize(1 << 30),
-            client_memory: ByteSize(256 << 20),
+            client_memory: memory_share(64, 256 << 20, 4 << 30),
             inline: ByteSize(4 << 10),
             cache: ByteSize(1 << 30),
-            collect_rate: 100,
-            sweep_rate: 100,
+            collect_rate: 3000,
+            sweep_rate: None,
             replicate: ByteSize(64 << 20),
             compact: ByteSize(32 << 20),
         }

@@ -268,16 +268,19 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "folder = \"tls\"");
     put!(out, "");
     put!(out, "[limits]");
-    put!(out, "# Memory of a node, whatever the number of files.");
-    put!(out, "node_memory = \"{}\"", limits.node_memory);
+    // The defaults are this machine's, and the file is for all.
+    let unless = |is_default: bool| if is_default { "# " } else { "" };
+    let Limits { node_memory, client_memory, .. } = Limits::default();
+    put!(out, "# Memory of a node, whatever the number of files. By default 1/32 of its machine's, 256MiB to 8GiB.");
+    put!(out, "{}node_memory = \"{}\"", unless(limits.node_memory == node_memory), limits.node_memory);
     put!(
         out,
         "# Size of a node's log beyond which `globalfs status` warns and names the cause, usually an unreachable \
          voter."
     );
     put!(out, "node_log = \"{}\"", limits.node_log);
-    put!(out, "# Memory of a mount for caches and buffers.");
-    put!(out, "client_memory = \"{}\"", limits.client_memory);
+    put!(out, "# Memory of a mount for caches and buffers. By default 1/64 of its machine's, 256MiB to 4GiB.");
+    put!(out, "{}client_memory = \"{}\"", unless(limits.client_memory == client_memory), limits.client_memory);
     put!(
         out,
         "# Files up to this length travel in the metadata, without a bucket. Fixed when the volume is first started."
@@ -292,8 +295,8 @@ fn rest(out: &mut String, plan: &Plan) {
         "# Objects of its bucket that a region checks per second, to find those that were uploaded and never referred \
          to;"
     );
-    put!(out, "# 0 turns it off.");
-    put!(out, "sweep_rate = {}", limits.sweep_rate);
+    put!(out, "# 0 turns it off. By default as many as one pass per `stray` needs, and at least 100.");
+    put!(out, "{}sweep_rate = {}", unless(limits.sweep_rate.is_none()), limits.sweep_rate.unwrap_or(100));
     put!(out, "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off.");
     put!(out, "replicate = \"{}\"", limits.replicate);
     // As a comment, because older releases refuse a file with this key.

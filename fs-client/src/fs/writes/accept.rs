@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use datastore::Uploader;
 use metadata::wire::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::Writes;
@@ -18,6 +19,9 @@ const APPEND_BYTES_MAX: usize = 1 << 20;
 
 /// Bound of a file's uncommitted appends, in bytes: they must fit into one blob.
 const APPENDS_MAX: usize = BLOB_BYTES_MAX as usize;
+
+/// Beyond this offset, a writer's full blobs stay out of the cache.
+const CACHED_BYTES_MAX: u64 = 8 << 20;
 
 /// The work that remains before a write may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,8 +157,15 @@ impl Writes<'_> {
             let Some((chunk, bytes)) = self.with_state(file, |state| state.buffered_writes_mut()?.freeze_full()) else {
                 return Ok(());
             };
-            let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes);
-            let submitted = blobs.uploader.submit_with(id, bytes.clone(), Some(self.fallback(file))).await;
+            let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes).await;
+            // A long file would push everything else out of the cache, and cost as much again as its upload. Copies
+            // that it must wait for are made from there, though.
+            let is_streamed = self.may_wait_for_copies(self.policy_holder(file).ino) == Some(false)
+                && self.with_state(file, |state| {
+                    state.buffered_writes().is_some_and(|writes| writes.end() > CACHED_BYTES_MAX)
+                });
+            let submit = if is_streamed { Uploader::submit_uncached } else { Uploader::submit_with };
+            let submitted = submit(&blobs.uploader, id, bytes.clone(), Some(self.fallback(file))).await;
             if let Ok(blob) = &submitted {
                 self.start_copies(file, blob, bytes);
             }

@@ -124,7 +124,7 @@ impl<'a> Writes<'a> {
     async fn rewrite(self, node: NodeRef, batch: &Batch) -> Result<u64> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
-        let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?);
+        let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?).await;
         let id = datastore::BlobId { origin: Region(batch.origin), ..id };
         let blob = blobs.store.describe(id, &data)?;
         let places: Vec<Region> = batch.places.iter().copied().map(Region).collect();

@@ -81,7 +81,7 @@ pub(super) fn need(
 
 impl<'a> Writes<'a> {
     /// The inode that has the policy of a file's new blobs.
-    fn policy_holder(self, file: &OpenFile) -> NodeRef {
+    pub(super) fn policy_holder(self, file: &OpenFile) -> NodeRef {
         file.draft().map_or_else(|| self.fs.node(file.ino), |draft| draft.parent())
     }
 

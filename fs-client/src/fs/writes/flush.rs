@@ -490,10 +490,10 @@ impl<'a> Writes<'a> {
         fallback: Option<Fallback>,
     ) -> datastore::Result<()> {
         let submit = |content| {
-            let (id, bytes) = blobs.encode(self.fs.session(), encoding, content);
-            let submitted = blobs.uploader.submit_with(id, bytes.clone(), fallback.clone());
+            let fallback = fallback.clone();
             async move {
-                submitted.await.inspect(|blob| {
+                let (id, bytes) = blobs.encode(self.fs.session(), encoding, content).await;
+                blobs.uploader.submit_with(id, bytes.clone(), fallback).await.inspect(|blob| {
                     self.with_state(file, |state| state.note_upload(blob_range(blob).blob));
                     self.start_copies(file, blob, bytes);
                 })

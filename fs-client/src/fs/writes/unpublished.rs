@@ -265,7 +265,7 @@ impl Unpublished {
         let (blobs, writes, near) = (self.fs.blobs.as_ref().ok_or(Errno::EIO)?, self.fs.writes(), self.near);
         let encoding = self.fs.encoding_in(parent.label()).await.map_err(|error| log_errno(&error))?;
         let policy = if parent.waits_for_copies() { Box::pin(writes.sync_policy(near)).await? } else { None };
-        let ((id, bytes), uploader) = (blobs.encode(self.fs.session(), &encoding, bytes), &blobs.uploader);
+        let ((id, bytes), uploader) = (blobs.encode(self.fs.session(), &encoding, bytes).await, &blobs.uploader);
         let submitted = match uploader.submit_with(id, bytes.clone(), Some(writes.fallback_of(move |_| near))).await {
             Ok(blob) => blob,
             Err(error) => return writes.note_bucket(Err(error)),

@@ -12,7 +12,7 @@ use cluster::config::{self, Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use datastore::{BlobRef, BlobStore, Region, RelayError};
+use datastore::{BlobRef, BlobStore, Region, RelayError, workers};
 use fs_client::connect::cache_protocol::{
     CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
 };
@@ -87,13 +87,15 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
     };
     let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_kind(ErrorKind::Config)?;
     let (region, cache) = (entry.region.clone(), Some((folder.to_owned(), size)));
-    let client_options =
-        ClientOptions { region: region.clone(), cache, memory: ByteSize(1 << 30), emulated: true, ..asking };
+    let memory = ByteSize(cluster.limits.client_memory.0.max(1 << 30));
+    let client_options = ClientOptions { region: region.clone(), cache, memory, emulated: true, ..asking };
     process::runtime()?.block_on(async {
         let mut signals = process::signals()?;
         let (dialling, wan) = connect::endpoint(&cluster, &client_options)?;
         let store = connect::store_unchecked(&cluster, &client_options, wan)?;
-        let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_kind(ErrorKind::Conflict)?;
+        let overflow = workers::handle().map(|workers| (0, workers.clone()));
+        let endpoint = Endpoint::bind(EndpointConfig { overflow, ..EndpointConfig::node(listen, identity) })
+            .or_kind(ErrorKind::Conflict)?;
         for endpoint in [&endpoint, &dialling] {
             CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
         }
@@ -134,7 +136,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         ));
         let accept = async {
             while let Some(incoming) = endpoint.accept().await {
-                tokio::spawn(server.clone().serve(incoming));
+                incoming.connection.runtime().clone().spawn(server.clone().serve(incoming));
             }
         };
         program.announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));

@@ -87,6 +87,8 @@ pub fn limits(memory: ByteSize, groups: usize) -> Limits {
         state_memory_bytes: (bytes / 2).max(8 << 20),
         log_cache_bytes: log_cache,
         client_queue_bytes_max: client_queue,
+        // The network thread and a replica's need a processor each.
+        client_threads: datastore::workers::count().saturating_sub(2),
         ..default
     }
 }

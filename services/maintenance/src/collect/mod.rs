@@ -56,8 +56,8 @@ pub struct Deleter {
     strays: AtomicU64,
     /// See [`Decision::new`].
     imbalance: AtomicU64,
-    /// The previous client's session, while no client uses it.
-    past: Mutex<Option<SessionResume>>,
+    /// The sessions of previous clients, while no client uses them.
+    past: Mutex<Vec<SessionResume>>,
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
     guard: BackupGuard,
@@ -131,7 +131,7 @@ impl Deleter {
                 return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
             }
             let mut config = connect::client_config(cluster, &self.client_options);
-            config.past = self.past.lock().ok().and_then(|mut past| past.take());
+            config.past = self.past.lock().ok().and_then(|mut past| past.pop());
             let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
             let verdict = driver::decide(decision, &client, cluster).await;
             let has_strays =
@@ -145,7 +145,7 @@ impl Deleter {
                 tracing::debug!(%error, "cannot close the collector's sessions");
             }
             if let Ok(mut past) = self.past.lock() {
-                *past = Some(client.past());
+                past.push(client.past());
             }
             if let Some(problem) = objection? {
                 return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });

@@ -24,6 +24,10 @@ use super::{Deleter, STATUS_TIMEOUT};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;
+/// Objects per second, unless a rate is configured or a pass would take longer than `timeouts.stray`.
+const RATE_MIN: u32 = 100;
+/// The most that a large bucket raises that to.
+const RATE_MAX: u32 = 16 * BATCH;
 /// The shortest pause between passes is `timeouts.stray` divided by this.
 const PASSES_PER_STRAY_AGE: u32 = 60;
 /// Each thousand blobs cost a request, so the pause is once more as long for so many of them, up to [`PAUSES_MAX`].
@@ -36,7 +40,7 @@ const TURN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Sweep {
     deleter: Arc<Deleter>,
     node: Node,
-    rate: u32,
+    rate: Option<u32>,
     age: Duration,
     /// The node's data folder.
     data: PathBuf,
@@ -64,7 +68,14 @@ impl Sweep {
     pub fn of(cluster: &Cluster, node: &Node, deleter: &Arc<Deleter>, data: &Path) -> Option<Sweep> {
         let (rate, age) = (cluster.limits.sweep_rate, cluster.timeouts.stray);
         let census = watch::Sender::default();
-        (rate > 0).then(|| Sweep { deleter: deleter.clone(), node: node.clone(), rate, age, data: data.into(), census })
+        (rate != Some(0)).then(|| Sweep {
+            deleter: deleter.clone(),
+            node: node.clone(),
+            rate,
+            age,
+            data: data.into(),
+            census,
+        })
     }
 
     /// Reports the contents of the buckets that are this node's to sweep, once it has listed all of one.
@@ -124,12 +135,13 @@ impl Sweep {
         };
         let (mut listing, mut checked) = (store.list_from(bucket, first), Instant::now());
         let (mut old, mut shard, mut looked_at) = (Vec::new(), first, 0_u32);
+        let (mut rate, mut paced) = (self.rate.unwrap_or(RATE_MIN), Instant::now());
         while let Some(listed) = listing.next().await {
             match listed.or_kind(ErrorKind::Other)? {
                 ListedObject::Blob { id, modified, len_bytes } => {
-                    // A decision asks every group, so it waits for a full batch.
-                    if old.len() == BATCH as usize {
-                        self.delete(&store, bucket, std::mem::take(&mut old)).await?;
+                    // A decision asks every group, so it waits for a second's worth of full batches.
+                    if old.len() >= rate.min(RATE_MAX).next_multiple_of(BATCH) as usize {
+                        self.delete(&store, bucket, &std::mem::take(&mut old)).await?;
                     }
                     if id.shard() > shard && old.is_empty() {
                         shard = id.shard();
@@ -144,7 +156,11 @@ impl Sweep {
             }
             looked_at = looked_at.wrapping_add(1);
             if looked_at.is_multiple_of(BATCH) {
-                sleep(Duration::from_secs(1) * BATCH / self.rate).await;
+                let listed = totals.values().map(|(blobs, _)| *blobs).filter(|blobs| *blobs > 0);
+                rate = self.rate.unwrap_or_else(|| rate_for(listed, self.age));
+                // Decisions count as part of the pause, but a long one is not made up for.
+                paced = paced.max(Instant::now() - Duration::from_secs(1)) + Duration::from_secs(1) * BATCH / rate;
+                sleep(paced.saturating_duration_since(Instant::now())).await;
             }
             if checked.elapsed() >= TURN_INTERVAL {
                 if !has_turn().await? {
@@ -153,9 +169,9 @@ impl Sweep {
                 checked = Instant::now();
             }
         }
-        self.delete(&store, bucket, old).await?;
+        self.delete(&store, bucket, &old).await?;
         finish(&totals, u8::MAX);
-        sleep(Duration::from_secs(1) * (looked_at % BATCH) / self.rate).await;
+        sleep(Duration::from_secs(1) * (looked_at % BATCH) / rate).await;
         Ok(())
     }
 
@@ -179,13 +195,15 @@ impl Sweep {
         modified.elapsed().is_ok_and(|age| age >= self.age)
     }
 
-    async fn delete(&self, store: &BlobStore, region: Region, blobs: Vec<BlobId>) -> Result {
-        if blobs.is_empty() {
-            return Ok(());
-        }
+    async fn delete(&self, store: &BlobStore, region: Region, blobs: &[BlobId]) -> Result {
+        let batches = blobs.chunks(BATCH as usize).map(|batch| self.delete_batch(store, region, batch));
+        join_all(batches).await.into_iter().collect()
+    }
+
+    async fn delete_batch(&self, store: &BlobStore, region: Region, blobs: &[BlobId]) -> Result {
         // All blobs of another cluster would look like strays.
         store.confirm(region).await.or_kind(ErrorKind::Config)?;
-        let Deleted { gone, problem, again } = self.deleter.delete_free(None, &blobs).await?;
+        let Deleted { gone, problem, again } = self.deleter.delete_free(None, blobs).await?;
         if !gone.is_empty() {
             self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
             tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
@@ -209,4 +227,24 @@ fn sweepers<'a>(cluster: &'a Cluster, region: &config::Region) -> Vec<&'a Node> 
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     nodes.sort_by_key(|node| (node.region != region.name, is_mirror(node)));
     nodes
+}
+
+/// The rate at which one pass takes `time`, judging by the blobs in the shards that were seen so far.
+fn rate_for(shards: impl Iterator<Item = u64>, time: Duration) -> u32 {
+    let (count, blobs) = shards.fold((0, 0), |(count, sum), blobs| (count + 1, sum + blobs));
+    let expected = blobs * (u64::from(u8::MAX) + 1) / u64::max(count, 1);
+    (expected / time.as_secs().max(1)).clamp(RATE_MIN.into(), RATE_MAX.into()) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_follows_the_size_of_the_bucket() {
+        let rate = |shards: &[u64]| rate_for(shards.iter().copied(), Duration::from_secs(86_400));
+        assert_eq!([rate(&[]), rate(&[1000, 1000]), rate(&[1 << 40])], [RATE_MIN, RATE_MIN, RATE_MAX]);
+        // 256 TB in blobs of 4 MiB.
+        assert_eq!(rate(&[240_000; 10]), 711);
+    }
 }

@@ -218,7 +218,8 @@ pub fn free_address() -> String {
 pub(super) fn set_keys(file: &Path, settings: &[(&str, &str)]) {
     let mut text = fs::read_to_string(file).unwrap();
     for (key, value) in settings {
-        let line = text.lines().find(|line| line.starts_with(&format!("{key} = "))).unwrap().to_owned();
+        let is_its = |line: &&str| line.trim_start_matches("# ").starts_with(&format!("{key} = "));
+        let line = text.lines().find(is_its).unwrap().to_owned();
         text = text.replace(&line, &format!("{key} = {value}"));
     }
     fs::write(file, text).unwrap();
