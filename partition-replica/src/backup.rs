@@ -20,7 +20,7 @@ const PART_BYTES: usize = 1 << 20;
 /// What a row takes beside its key and value, which are often shorter.
 const ROW_OVERHEAD_BYTES: usize = 96;
 /// The memory of a restore's stores.
-const SCRATCH_MEMORY_BYTES: usize = 512 << 20;
+const SCRATCH_MEMORY_BYTES: usize = 192 << 20;
 
 /// A part of a checkpoint: rows of a group's state, in the order of their keys.
 pub type Rows = Vec<(Bytes, Bytes)>;

@@ -33,8 +33,8 @@ Checks:
   - unfinished commands
   - on stopped nodes, the checksums of logs and tables
 
-Nothing is changed without --repair --yes. The check needs 100 MiB of memory plus about 40 bytes per directory. The \
-rest spills to temporary files: about 50 bytes per name, inode and extent.
+Nothing is changed without --repair --yes. The check needs up to 200 MiB of memory plus about 40 bytes per directory. \
+The rest spills to temporary files: about 50 bytes per name, inode and extent.
 
 Exit code 0 if all is well, 5 if problems were found, 6 if none were found but the check is incomplete.")]
 pub struct FsckArgs {

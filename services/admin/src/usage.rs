@@ -86,7 +86,7 @@ pub async fn files_of(
 /// Scans every group on its primary: followers may lack the latest writes.
 pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location<'_>) -> Result<Usage> {
     let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
-    let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
+    let (mut cross, mut count) = (CrossCheck::<Spill>::default(), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
     let is_wanted = |blob: &BlobId| matches!(location, Location::Blobs(all) if all.contains(blob));
     let (mut last, mut references) = (None, BTreeSet::new());

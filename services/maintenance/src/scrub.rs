@@ -117,13 +117,13 @@ impl Scrub<'_> {
         }
         // In an unmounted disk or another region's bucket everything would look lost.
         self.store.confirm(self.bucket()).await.or_kind(ErrorKind::Unavailable)?;
-        let mut spill = self.expected().await?;
+        let spill = self.expected().await?;
         self.counter.set_subject(format!("bucket of {}", self.region.name));
         self.counter.set_total(SHARDS.into());
         for shard in findings.next_shard..SHARDS {
             self.counter.set_done(shard.into());
             let (mut next, shard) = (findings.clone(), shard as u8);
-            self.compare(shard, read_shard(&mut spill, shard)?, &mut next).await?;
+            self.compare(shard, read_shard(&spill, shard)?, &mut next).await?;
             *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
             save(findings);
         }
@@ -157,7 +157,7 @@ impl Scrub<'_> {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
                         let record = postcard::to_allocvec(&blob).expect("encoding a blob in memory cannot fail");
-                        spill.put(part_of(blob_ids::object_id(blob.id).shard()), &record)
+                        spill.put(blob_ids::object_id(blob.id).shard().into(), &record)
                     }
                     _ => Ok(()),
                 };
@@ -330,19 +330,12 @@ impl Scrub<'_> {
     }
 }
 
-/// A spill has half as many parts as a bucket has shards.
-fn part_of(shard: u8) -> usize {
-    usize::from(shard / 2)
-}
-
-fn read_shard(spill: &mut Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
-    let bytes = spill.part(part_of(shard)).or_kind(ErrorKind::Other)?;
-    let (mut rest, mut blobs) = (&bytes[..], BTreeSet::new());
-    while !rest.is_empty() {
-        let (blob, left): (StoredBlob, _) = postcard::take_from_bytes(rest)
-            .or_kind_with(ErrorKind::Other, || "cannot read the scrub's temporary file")?;
-        blobs.extend((blob_ids::object_id(blob.id).shard() == shard).then_some(blob));
-        rest = left;
-    }
+fn read_shard(spill: &Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
+    let mut blobs = BTreeSet::new();
+    let see = |blob| {
+        blobs.insert(blob);
+        Ok(())
+    };
+    spill.decode(shard.into(), see).or_kind(ErrorKind::Other)?;
     Ok(blobs)
 }

@@ -1,66 +1,58 @@
-//! Storage for the check's facts: in memory up to a limit, then in temporary files.
+//! Storage for the facts of a check: each part's latest in memory, the others in a temporary file.
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io;
+use std::os::unix::fs::FileExt;
 
 use metadata::Error;
-use metadata::check::{PARTS, SpillStore};
+use metadata::check::{SeeBytes, SpillStore};
 
-/// Bytes held in memory before spilling to files.
-const BYTES_MAX: usize = 64 << 20;
+/// A part's records are written when they reach this length.
+const CHUNK_BYTES: usize = 120 << 10;
 
-/// A [`SpillStore`] that spills to one file per part.
+/// A [`SpillStore`] that needs a file only for many records.
 #[derive(Default)]
 pub struct Spill {
-    parts: Vec<Part>,
-    in_memory: usize,
-    bytes_max: Option<usize>,
+    parts: BTreeMap<usize, Part>,
+    /// Gone as soon as it is closed.
+    file: Option<File>,
+    file_bytes: u64,
 }
 
 #[derive(Default)]
 struct Part {
-    file: Option<File>,
+    /// Offsets and lengths in the file.
+    chunks: Vec<(u64, usize)>,
     recent: Vec<u8>,
-}
-
-impl Spill {
-    fn move_to_files(&mut self) -> io::Result<()> {
-        for part in self.parts.iter_mut().filter(|part| !part.recent.is_empty()) {
-            let file = match &mut part.file {
-                Some(file) => file,
-                // Gone as soon as it is closed.
-                none => none.insert(tempfile::tempfile()?),
-            };
-            file.write_all(&part.recent)?;
-            part.recent = Vec::new();
-        }
-        self.in_memory = 0;
-        Ok(())
-    }
 }
 
 impl SpillStore for Spill {
     fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error> {
-        if self.parts.is_empty() {
-            self.parts.resize_with(2 * PARTS, Part::default);
-        }
-        self.parts[part].recent.extend_from_slice(record);
-        self.in_memory += record.len();
-        if self.in_memory > self.bytes_max.unwrap_or(BYTES_MAX) {
-            self.move_to_files().map_err(spill_error)?;
+        let Part { chunks, recent } = self.parts.entry(part).or_default();
+        recent.extend_from_slice(record);
+        if recent.len() >= CHUNK_BYTES {
+            let file = match &mut self.file {
+                Some(file) => file,
+                none => none.insert(tempfile::tempfile().map_err(spill_error)?),
+            };
+            file.write_all_at(recent, self.file_bytes).map_err(spill_error)?;
+            chunks.push((self.file_bytes, recent.len()));
+            self.file_bytes += recent.len() as u64;
+            recent.clear();
         }
         Ok(())
     }
 
-    fn part(&mut self, part: usize) -> Result<Vec<u8>, Error> {
+    fn read(&self, part: usize, see: SeeBytes<'_>) -> Result<(), Error> {
+        let Some(Part { chunks, recent }) = self.parts.get(&part) else { return Ok(()) };
         let mut bytes = Vec::new();
-        let Some(part) = self.parts.get_mut(part) else { return Ok(bytes) };
-        if let Some(file) = &mut part.file {
-            let read = file.seek(SeekFrom::Start(0)).and_then(|_| file.read_to_end(&mut bytes));
-            read.map_err(spill_error)?;
+        for (file, &(offset, len)) in self.file.iter().cycle().zip(chunks) {
+            bytes.resize(len, 0);
+            file.read_exact_at(&mut bytes, offset).map_err(spill_error)?;
+            see(&bytes)?;
         }
-        bytes.extend_from_slice(&part.recent);
-        Ok(bytes)
+        see(recent)
     }
 }
 
@@ -74,18 +66,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_back_as_they_were_put_from_memory_and_files() {
-        let mut spill = Spill { bytes_max: Some(100), ..Spill::default() };
-        assert!(spill.part(3).unwrap().is_empty());
-        let mut expected = vec![Vec::new(); 2 * PARTS];
-        for number in 0..1000_usize {
-            let (part, record) = (number * 7 % (2 * PARTS), [number as u8; 3]);
+    fn parts_come_back_as_they_were_put_from_memory_and_the_file() {
+        let (mut spill, mut expected) = (Spill::default(), vec![Vec::new(); 6]);
+        for number in 0..3000_usize {
+            let (part, record) = (number * 7 % 5, [number as u8; 999]);
             spill.put(part, &record).unwrap();
             expected[part].extend_from_slice(&record);
         }
+        assert!(spill.file_bytes > 2 << 20);
         for (part, expected) in expected.iter().enumerate() {
-            assert_eq!(spill.part(part).unwrap(), *expected);
-            assert_eq!(spill.part(part).unwrap(), *expected, "and again");
+            let mut found = Vec::new();
+            let mut see = |bytes: &[u8]| {
+                assert!(bytes.len().is_multiple_of(999) && bytes.len() < CHUNK_BYTES + 999);
+                found.extend_from_slice(bytes);
+                Ok(())
+            };
+            spill.read(part, &mut see).unwrap();
+            assert!(found == *expected, "part {part}");
         }
     }
 }

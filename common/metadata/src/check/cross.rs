@@ -6,50 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use multicast::ids::GroupId;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::partitions::{Keyed, Partitions, SpillStore};
 use super::{ScanFact, Subject, Violation};
 use crate::error::Error;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, Dirent, FileKind, InodeId};
 
-/// The number of parts for facts about inodes, and again for facts about blobs.
-pub const PARTS: usize = 64;
 /// Most directory levels that are followed to build a path.
 const DEPTH_MAX: usize = 128;
-
-/// Spill storage for partitioned records.
-pub trait SpillStore {
-    /// Adds to a part, one of `2 * PARTS`.
-    ///
-    /// # Errors
-    /// If the record cannot be stored.
-    fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error>;
-
-    /// All records of a part, in insertion order.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    fn part(&mut self, part: usize) -> Result<Vec<u8>, Error>;
-}
-
-/// A [`SpillStore`] in memory.
-#[derive(Debug, Default)]
-pub struct MemHeap {
-    parts: BTreeMap<usize, Vec<u8>>,
-}
-
-impl SpillStore for MemHeap {
-    fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error> {
-        self.parts.entry(part).or_default().extend_from_slice(record);
-        Ok(())
-    }
-
-    fn part(&mut self, part: usize) -> Result<Vec<u8>, Error> {
-        Ok(self.parts.get(&part).cloned().unwrap_or_default())
-    }
-}
 
 /// A spilled fact about an inode.
 #[derive(Serialize, Deserialize)]
@@ -67,6 +33,43 @@ enum BlobRecord {
     Row { group: GroupId, blob: BlobId, references: u64, garbage: Option<(u64, bool)> },
     Garbage { group: GroupId, blob: BlobId, number: (u64, bool) },
     Stored { blob: BlobId, len: u64, is_new: bool },
+}
+
+impl Keyed for InodeRecord {
+    type Key = InodeId;
+
+    fn key(&self) -> InodeId {
+        match self {
+            Self::At { ino, .. } | Self::Labelled { ino, .. } | Self::LabelledName { ino, .. } => *ino,
+            Self::Name { node, .. } => node.ino,
+        }
+    }
+
+    fn number(ino: &InodeId) -> u64 {
+        ino.0
+    }
+}
+
+impl Keyed for BlobRecord {
+    type Key = BlobId;
+
+    fn key(&self) -> BlobId {
+        let (Self::Reference { blob, .. }
+        | Self::Row { blob, .. }
+        | Self::Garbage { blob, .. }
+        | Self::Stored { blob, .. }) = self;
+        *blob
+    }
+
+    fn number(blob: &BlobId) -> u64 {
+        blob_number(blob)
+    }
+}
+
+/// The [`Keyed::number`] of a blob.
+#[must_use]
+pub fn blob_number(blob: &BlobId) -> u64 {
+    blob.writer ^ blob.sequence ^ u64::from(blob.origin).rotate_left(32)
 }
 
 struct Directory {
@@ -87,8 +90,10 @@ pub struct Orphan {
 }
 
 /// Joins the facts of all groups.
+#[derive(Default)]
 pub struct CrossCheck<H> {
-    heap: H,
+    inodes: Partitions<InodeRecord, H>,
+    blobs: Partitions<BlobRecord, H>,
     directories: Vec<Directory>,
     listed: BTreeSet<u16>,
     /// The groups that were scanned completely; `None` if all were.
@@ -97,11 +102,6 @@ pub struct CrossCheck<H> {
 }
 
 impl<H: SpillStore> CrossCheck<H> {
-    /// An empty join that spills to `heap`.
-    pub fn new(heap: H) -> CrossCheck<H> {
-        CrossCheck { heap, directories: Vec::new(), listed: BTreeSet::new(), complete: None, orphans: Vec::new() }
-    }
-
     /// Declares that only these groups were scanned completely. Checks that need all groups are skipped.
     pub fn lacks_groups(&mut self, complete: impl IntoIterator<Item = GroupId>) {
         self.complete = Some(complete.into_iter().collect());
@@ -129,46 +129,18 @@ impl<H: SpillStore> CrossCheck<H> {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });
                 }
-                self.put(part_of_inode(ino), &InodeRecord::At { group, ino, kind, nlink, parent })
+                self.inodes.put(&InodeRecord::At { group, ino, kind, nlink, parent })
             }
-            ScanFact::Name { dir, name, node } => {
-                self.put(part_of_inode(node.ino), &InodeRecord::Name { group, dir, name, node })
-            }
-            ScanFact::Labelled { ino, label } => self.put(part_of_inode(ino), &InodeRecord::Labelled { ino, label }),
-            ScanFact::LabelledName { ino, label } => {
-                self.put(part_of_inode(ino), &InodeRecord::LabelledName { ino, label })
-            }
-            ScanFact::Reference { ino, blob, len } => {
-                self.put(part_of_blob(blob), &BlobRecord::Reference { group, blob, ino, len })
-            }
+            ScanFact::Name { dir, name, node } => self.inodes.put(&InodeRecord::Name { group, dir, name, node }),
+            ScanFact::Labelled { ino, label } => self.inodes.put(&InodeRecord::Labelled { ino, label }),
+            ScanFact::LabelledName { ino, label } => self.inodes.put(&InodeRecord::LabelledName { ino, label }),
+            ScanFact::Reference { ino, blob, len } => self.blobs.put(&BlobRecord::Reference { group, blob, ino, len }),
             ScanFact::Blob { blob, references, garbage } => {
-                self.put(part_of_blob(blob), &BlobRecord::Row { group, blob, references, garbage })
+                self.blobs.put(&BlobRecord::Row { group, blob, references, garbage })
             }
-            ScanFact::Garbage { blob, number } => {
-                self.put(part_of_blob(blob), &BlobRecord::Garbage { group, blob, number })
-            }
-            ScanFact::Stored { blob, len, is_new } => {
-                self.put(part_of_blob(blob), &BlobRecord::Stored { blob, len, is_new })
-            }
+            ScanFact::Garbage { blob, number } => self.blobs.put(&BlobRecord::Garbage { group, blob, number }),
+            ScanFact::Stored { blob, len, is_new } => self.blobs.put(&BlobRecord::Stored { blob, len, is_new }),
         }
-    }
-
-    fn put<T: Serialize>(&mut self, part: usize, record: &T) -> Result<(), Error> {
-        let bytes = postcard::to_allocvec(record).expect("encoding a fact in memory cannot fail");
-        self.heap.put(part, &bytes)
-    }
-
-    fn part<T: DeserializeOwned>(&mut self, part: usize) -> Result<Vec<T>, Error> {
-        let bytes = self.heap.part(part)?;
-        let (mut rest, mut records) = (bytes.as_slice(), Vec::new());
-        while !rest.is_empty() {
-            let taken = postcard::take_from_bytes(rest);
-            let (record, left) =
-                taken.map_err(|_| Error::StoreFailed("the check's temporary file is corrupt".into()))?;
-            records.push(record);
-            rest = left;
-        }
-        Ok(records)
     }
 
     /// Runs the checks, and passes each violation to `found`.
@@ -177,16 +149,21 @@ impl<H: SpillStore> CrossCheck<H> {
     /// If the spilled facts cannot be read.
     pub fn finish(&mut self, found: &mut dyn FnMut(Violation)) -> Result<(), Error> {
         if self.complete.is_none() {
-            for part in 0..PARTS {
-                check_names(&self.part(part)?, found);
-            }
+            self.inodes.join(&Vec::push, &mut |ino, facts| {
+                check_names(ino, &facts, found);
+                Ok(())
+            })?;
             self.check_parents(found);
         }
-        for part in PARTS..2 * PARTS {
-            let facts: Vec<BlobRecord> = self.part(part)?;
-            self.check_blobs(&facts, found);
-        }
-        Ok(())
+        // An incomplete scan may have delivered reference counts without the references.
+        let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
+        self.blobs.join(&|facts: &mut BlobFacts, record| facts.add(record, is_complete), &mut |blob, facts| {
+            facts.check(blob, self.listed.contains(&blob.origin), found);
+            if let Some((len, is_new)) = facts.stored.filter(|_| facts.groups.is_empty() && self.complete.is_none()) {
+                self.orphans.push(Orphan { blob, len, is_new });
+            }
+            Ok(())
+        })
     }
 
     /// Blobs that no group knows of; empty unless all groups were scanned.
@@ -232,39 +209,6 @@ impl<H: SpillStore> CrossCheck<H> {
         }
     }
 
-    fn check_blobs(&mut self, facts: &[BlobRecord], found: &mut dyn FnMut(Violation)) {
-        let mut blobs: BTreeMap<BlobId, BlobFacts> = BTreeMap::new();
-        // An incomplete scan may have delivered reference counts without the references.
-        let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
-        for fact in facts {
-            match *fact {
-                BlobRecord::Reference { group, .. }
-                | BlobRecord::Row { group, .. }
-                | BlobRecord::Garbage { group, .. }
-                    if !is_complete(group) => {}
-                BlobRecord::Reference { group, blob, ino, len } => {
-                    let counts = blobs.entry(blob).or_default().groups.entry(group).or_default();
-                    counts.counted += 1;
-                    counts.referrer = Some((ino, len));
-                }
-                BlobRecord::Row { group, blob, references, garbage } => {
-                    blobs.entry(blob).or_default().groups.entry(group).or_default().row = Some((references, garbage));
-                }
-                BlobRecord::Garbage { group, blob, number } => {
-                    blobs.entry(blob).or_default().groups.entry(group).or_default().filed.push(number);
-                }
-                BlobRecord::Stored { blob, len, is_new } => blobs.entry(blob).or_default().stored = Some((len, is_new)),
-            }
-        }
-        for (blob, facts) in blobs {
-            facts.check(blob, self.listed.contains(&blob.origin), found);
-            if let (Some((len, is_new)), true, false) = (facts.stored, facts.groups.is_empty(), self.complete.is_some())
-            {
-                self.orphans.push(Orphan { blob, len, is_new });
-            }
-        }
-    }
-
     /// Finds a path for each wanted inode that has one. Bytes that are not UTF-8 are replaced.
     ///
     /// # Errors
@@ -286,18 +230,15 @@ impl<H: SpillStore> CrossCheck<H> {
             if open.is_empty() {
                 break;
             }
-            let parts: BTreeSet<usize> = open.iter().map(|ino| part_of_inode(*ino)).collect();
             let mut next = BTreeSet::new();
-            for part in parts {
-                for fact in self.part::<InodeRecord>(part)? {
-                    if let InodeRecord::Name { dir, name, node, .. } = fact
-                        && open.contains(&node.ino)
-                    {
-                        names.entry(node.ino).or_default().push((dir, name));
-                        next.insert(dir);
-                    }
+            self.inodes.scan(open.iter(), |fact| {
+                if let InodeRecord::Name { dir, name, node, .. } = fact
+                    && open.contains(&node.ino)
+                {
+                    names.entry(node.ino).or_default().push((dir, name));
+                    next.insert(dir);
                 }
-            }
+            })?;
             open = next;
         }
         let path = |link: &(InodeId, Bytes)| {
@@ -321,7 +262,7 @@ impl<H: SpillStore> CrossCheck<H> {
 
 #[derive(Default)]
 struct BlobFacts {
-    groups: BTreeMap<GroupId, Counts>,
+    groups: Vec<(GroupId, Counts)>,
     stored: Option<(u64, bool)>,
 }
 
@@ -338,8 +279,32 @@ struct Counts {
 }
 
 impl BlobFacts {
+    fn add(&mut self, record: BlobRecord, is_complete: impl Fn(GroupId) -> bool) {
+        match record {
+            BlobRecord::Reference { group, .. } | BlobRecord::Row { group, .. } | BlobRecord::Garbage { group, .. }
+                if !is_complete(group) => {}
+            BlobRecord::Reference { group, ino, len, .. } => {
+                let counts = self.of(group);
+                counts.counted += 1;
+                counts.referrer = Some((ino, len));
+            }
+            BlobRecord::Row { group, references, garbage, .. } => self.of(group).row = Some((references, garbage)),
+            BlobRecord::Garbage { group, number, .. } => self.of(group).filed.push(number),
+            BlobRecord::Stored { len, is_new, .. } => self.stored = Some((len, is_new)),
+        }
+    }
+
+    fn of(&mut self, group: GroupId) -> &mut Counts {
+        let at = self.groups.iter().position(|(known, _)| *known == group).unwrap_or_else(|| {
+            self.groups.reserve_exact(1);
+            self.groups.push((group, Counts::default()));
+            self.groups.len() - 1
+        });
+        &mut self.groups[at].1
+    }
+
     fn check(&self, blob: BlobId, is_listed: bool, found: &mut dyn FnMut(Violation)) {
-        for (&group, counts) in &self.groups {
+        for &(group, ref counts) in &self.groups {
             let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
             let Counts { counted, referrer, row, filed } = counts;
             match row {
@@ -378,28 +343,23 @@ impl BlobFacts {
 }
 
 /// Every name stands for an inode at its home, and every inode has as many names as it says, in its parent.
-fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
-    let mut homes: BTreeMap<InodeId, Vec<&InodeRecord>> = BTreeMap::new();
-    let mut names: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
-    // Each inode's own label, and those of its names.
-    let mut labels: BTreeMap<InodeId, (Label, Vec<Label>)> = BTreeMap::new();
+fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
+    let (mut homes, mut dirs) = (Vec::new(), Vec::new());
+    // The inode's own label, and those of its names.
+    let mut labels: Option<(Label, Vec<Label>)> = None;
     for fact in facts {
         match fact {
-            InodeRecord::At { ino, .. } => homes.entry(*ino).or_default().push(fact),
-            InodeRecord::Name { dir, node, .. } => names.entry(node.ino).or_default().push(*dir),
-            InodeRecord::Labelled { ino, label } => labels.entry(*ino).or_default().0 = *label,
-            InodeRecord::LabelledName { ino, label } => labels.entry(*ino).or_default().1.push(*label),
+            InodeRecord::At { group, kind, .. } => homes.push((*group, *kind)),
+            InodeRecord::Name { dir, .. } => dirs.push(*dir),
+            InodeRecord::Labelled { label, .. } => labels.get_or_insert_default().0 = *label,
+            InodeRecord::LabelledName { label, .. } => labels.get_or_insert_default().1.push(*label),
         }
     }
     for fact in facts {
         match fact {
             InodeRecord::Labelled { .. } | InodeRecord::LabelledName { .. } => {}
             InodeRecord::Name { group, dir, name, node } => {
-                let mut at = homes.get(&node.ino).into_iter().flatten();
-                let is_there = at.any(|fact| {
-                    matches!(fact, InodeRecord::At { group, kind, .. } if *group == node.home && *kind == node.kind)
-                });
-                if !is_there {
+                if !homes.contains(&(node.home, node.kind)) {
                     let name = name.escape_ascii();
                     let what = format!("the entry {name} in directory {dir} refers to {node:?}, which does not exist");
                     found(Violation { group: *group, about: Subject::Inode(node.ino), what });
@@ -407,18 +367,17 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
             }
             InodeRecord::At { group, ino, kind, nlink, parent } => {
                 let mut note = |what| found(Violation { group: *group, about: Subject::Inode(*ino), what });
-                let dirs = names.get(ino).map_or(&[][..], Vec::as_slice);
                 let expected = match kind {
                     FileKind::Directory => usize::from(*nlink > 0 && *ino != InodeId::ROOT),
                     _ => *nlink as usize,
                 };
-                if labels.get(ino).is_some_and(|(own, of_names)| *of_names != vec![*own; dirs.len()]) {
+                if labels.as_ref().is_some_and(|(own, of_names)| *of_names != vec![*own; dirs.len()]) {
                     note(format!("inode {ino} has a name across the border of a subvolume"));
                 }
                 if dirs.len() != expected {
                     note(format!("inode {ino} has {nlink} links but {} names", dirs.len()));
                 }
-                if let (FileKind::Directory, [dir]) = (kind, dirs)
+                if let (FileKind::Directory, [dir]) = (kind, &dirs[..])
                     && *parent != Some(*dir)
                 {
                     note(format!("directory {ino} is in {dir}, but records its parent as {parent:?}"));
@@ -426,25 +385,7 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
             }
         }
     }
-    for (ino, at) in homes.iter().filter(|(_, at)| at.len() > 1) {
-        if let Some(InodeRecord::At { group, .. }) = at.last() {
-            let what = format!("inode {ino} exists in two groups");
-            found(Violation { group: *group, about: Subject::Inode(*ino), what });
-        }
+    if let [_, .., (group, _)] = homes[..] {
+        found(Violation { group, about: Subject::Inode(ino), what: format!("inode {ino} exists in two groups") });
     }
 }
-
-fn part_of_inode(ino: InodeId) -> usize {
-    spread(ino.0)
-}
-
-fn part_of_blob(blob: BlobId) -> usize {
-    PARTS + spread(blob.writer ^ blob.sequence.rotate_left(32) ^ u64::from(blob.origin))
-}
-
-/// Numbers that follow each other go to different parts.
-fn spread(number: u64) -> usize {
-    (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as usize
-}
-
-const _: () = assert!(PARTS == 1 << (64 - 58));

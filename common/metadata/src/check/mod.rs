@@ -8,6 +8,7 @@
 mod copies;
 mod cross;
 mod group;
+mod partitions;
 pub mod reconcile;
 pub mod survey;
 mod window;
@@ -20,7 +21,8 @@ use multicast::Moment;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
-pub use cross::{CrossCheck, MemHeap, Orphan, PARTS, SpillStore};
+pub use cross::{CrossCheck, Orphan, blob_number};
+pub use partitions::{Keyed, MemHeap, Partitions, SeeBytes, SpillStore};
 
 use crate::error::Error;
 use crate::rows::store::Store;
@@ -194,7 +196,7 @@ pub fn check_group(
 /// Checks all groups in memory, and returns the violations found.
 pub fn check<S: Store>(stores: &BTreeMap<GroupId, S>) -> Result<Vec<Violation>, Error> {
     let mut found = Vec::new();
-    let mut cross = CrossCheck::new(MemHeap::default());
+    let mut cross = CrossCheck::<MemHeap>::default();
     for (&group, store) in stores {
         check_group(group, store, &mut |seen| {
             if let ScanFact::Wrong { about, what } = seen {

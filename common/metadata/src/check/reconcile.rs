@@ -49,7 +49,7 @@ pub fn found_name(ino: InodeId) -> String {
 ///
 /// # Errors
 /// If rows or spilled facts cannot be read or written.
-pub fn reconcile<S: BatchStore, H: SpillStore + Default>(
+pub fn reconcile<S: BatchStore, H: SpillStore>(
     stores: &mut BTreeMap<GroupId, S>,
     ends: &BTreeMap<GroupId, Moment>,
     target: &Target,
@@ -102,8 +102,8 @@ impl<S: BatchStore> Groups<'_, S> {
     }
 
     /// The inodes that the checks across groups object to, and their paths.
-    fn suspects<H: SpillStore + Default>(&self) -> Result<(BTreeSet<InodeId>, BTreeMap<InodeId, String>), Error> {
-        let (mut cross, mut suspects) = (CrossCheck::new(H::default()), BTreeSet::new());
+    fn suspects<H: SpillStore>(&self) -> Result<(BTreeSet<InodeId>, BTreeMap<InodeId, String>), Error> {
+        let (mut cross, mut suspects) = (CrossCheck::<H>::default(), BTreeSet::new());
         for (&group, store) in self.stores.iter() {
             check_group(group, store, &mut |fact| cross.add(group, fact))?;
         }
@@ -209,7 +209,7 @@ impl<S: BatchStore> Groups<'_, S> {
     }
 
     /// Every directory has one name by now, so one that is not reachable is in a cycle or below one.
-    fn break_cycles<H: SpillStore + Default>(&mut self) -> Result<(), Error> {
+    fn break_cycles<H: SpillStore>(&mut self) -> Result<(), Error> {
         let (mut names, mut seen) = (self.names_of(&self.suspects::<H>()?.0)?, BTreeSet::new());
         for start in Vec::from_iter(names.keys().copied()) {
             let (mut way, mut at) = (BTreeSet::new(), Some(start));

@@ -9,7 +9,7 @@ use futures::TryStreamExt;
 use maintenance::spill::Spill;
 use metadata::Error;
 use metadata::check::survey::{Survey, survey};
-use metadata::check::{PARTS, ScanFact, SpillStore};
+use metadata::check::{Keyed, Partitions, ScanFact, blob_number};
 use metadata::execute::restore::request_copies;
 use metadata::wire::copies::{StoredBlob, TASKS_MAX};
 use metadata::wire::types::{BlobId, TimeNs};
@@ -25,16 +25,54 @@ enum Fact {
     Expected { group: GroupId, blob: StoredBlob, regions: Vec<u16> },
 }
 
-/// The buckets' contents, in parts that fit into memory.
-#[derive(Default)]
-pub(super) struct Inventory(Spill);
+impl Keyed for Fact {
+    type Key = BlobId;
 
-impl Inventory {
-    fn put(&mut self, blob: BlobId, fact: &Fact) -> Result<(), Error> {
-        let record = postcard::to_allocvec(fact).expect("encoding a fact in memory cannot fail");
-        self.0.put(usize::from(blob_ids::object_id(blob).shard()) % PARTS, &record)
+    fn key(&self) -> BlobId {
+        match self {
+            Fact::Listed { blob, .. } => *blob,
+            Fact::Expected { blob, .. } => blob.id,
+        }
     }
 
+    fn number(blob: &BlobId) -> u64 {
+        blob_number(blob)
+    }
+}
+
+/// The facts about one blob.
+#[derive(Default)]
+struct Joined {
+    /// Each region that has an object, with its length.
+    objects: Vec<(u16, u64)>,
+    /// The length of an object that is as long as expected.
+    sound: Option<u64>,
+    missing: Vec<(u16, GroupId, StoredBlob)>,
+}
+
+impl Joined {
+    /// All listings come before the first expectation.
+    fn add(&mut self, fact: Fact) {
+        match fact {
+            Fact::Listed { region, len, .. } => self.objects.push((region, len)),
+            Fact::Expected { group, blob, regions } => {
+                let len = u64::from(blob.len);
+                self.sound = self.objects.iter().any(|object| object.1 == len).then_some(len).or(self.sound);
+                for region in regions {
+                    if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob)) {
+                        self.missing.push((region, group, blob));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The buckets' contents.
+#[derive(Default)]
+pub(super) struct Inventory(Partitions<Fact, Spill>);
+
+impl Inventory {
     /// Lists the bucket of these regions. The inner error is the bucket's.
     pub async fn list(&mut self, bucket: &Bucket, regions: &[u16]) -> Result<datastore::Result<()>, Error> {
         let only = Region(0);
@@ -47,7 +85,7 @@ impl Inventory {
             match objects.try_next().await {
                 Ok(Some(ListedObject::Blob { id, len_bytes: len, .. })) => {
                     let blob = blob_ids::blob_id(id);
-                    regions.iter().try_for_each(|&region| self.put(blob, &Fact::Listed { region, blob, len }))?;
+                    regions.iter().try_for_each(|&region| self.0.put(&Fact::Listed { region, blob, len }))?;
                 }
                 Ok(Some(ListedObject::Foreign { .. })) => {}
                 ended => return Ok(ended.map(drop)),
@@ -67,49 +105,31 @@ impl Inventory {
         for (&group, state) in states {
             survey(state, Survey { blobs: true, ..Survey::default() }, &mut |fact| match fact {
                 ScanFact::Held { blob, places, .. } => {
-                    self.put(blob.id, &Fact::Expected { group, blob, regions: places.stored })
+                    self.0.put(&Fact::Expected { group, blob, regions: places.stored })
                 }
                 _ => Ok(()),
             })?;
         }
-        let mut repairs = BTreeMap::new();
-        for part in 0..PARTS {
-            let bytes = self.0.part(part)?;
-            let (mut rest, mut objects) = (&bytes[..], BTreeMap::<BlobId, BTreeMap<u16, u64>>::new());
-            let (mut sound, mut missing) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), BTreeSet<StoredBlob>>::new());
-            // All listings were put before the first expectation.
-            while !rest.is_empty() {
-                let taken = postcard::take_from_bytes(rest);
-                let (fact, left) = taken.map_err(|_| Error::StoreFailed("a temporary file is corrupt".into()))?;
-                rest = left;
-                match fact {
-                    Fact::Listed { region, blob, len } => _ = objects.entry(blob).or_default().insert(region, len),
-                    Fact::Expected { group, blob, regions } => {
-                        let (len, found) = (u64::from(blob.len), objects.get(&blob.id));
-                        if found.is_some_and(|found| found.values().any(|stored| *stored == len)) {
-                            sound.insert(blob.id, len);
-                        }
-                        let lacks = |region: &u16| found.and_then(|found| found.get(region)) != Some(&len);
-                        for region in regions.into_iter().filter(|region| wanted.contains(region) && lacks(region)) {
-                            missing.entry((region, group)).or_default().insert(blob);
-                        }
-                    }
-                }
+        let (mut repairs, mut queued) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), Vec<StoredBlob>>::new());
+        let request =
+            |(region, group), blobs: &[_]| request_copies(&mut states[&group].clone(), group, now, region, blobs);
+        self.0.join(&Joined::add, &mut |blob, Joined { objects, sound, missing }| {
+            if let Some(len) = sound.or(objects.first().map(|(_, len)| *len)) {
+                see(ScanFact::Stored { blob, len, is_new: true })?;
             }
-            for (blob, found) in objects {
-                if let Some(&len) = sound.get(&blob).or(found.values().next()) {
-                    see(ScanFact::Stored { blob, len, is_new: true })?;
+            for (region, group, blob) in missing.into_iter().filter(|(region, ..)| wanted.contains(region)) {
+                if sound.is_some() {
+                    *repairs.entry(region).or_default() += 1;
                 }
-            }
-            for ((region, group), blobs) in missing {
-                let repairable = blobs.iter().filter(|blob| sound.contains_key(&blob.id)).count();
-                *repairs.entry(region).or_default() += repairable as u64;
-                for some in Vec::from_iter(blobs).chunks(TASKS_MAX) {
-                    request_copies(&mut states[&group].clone(), group, now, region, some)?;
+                let batch = queued.entry((region, group)).or_default();
+                if batch.len() == TASKS_MAX {
+                    request((region, group), &std::mem::take(batch))?;
                 }
+                batch.push(blob);
             }
-        }
-        repairs.retain(|_, count| *count > 0);
+            Ok(())
+        })?;
+        queued.into_iter().try_for_each(|(target, batch)| request(target, &batch))?;
         Ok(repairs)
     }
 }

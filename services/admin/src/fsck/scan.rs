@@ -30,7 +30,7 @@ pub struct Scan<'c> {
 
 impl<'c> Scan<'c> {
     pub fn new(cluster: &'c Cluster) -> Self {
-        let cross = CrossCheck::new(Spill::default());
+        let cross = CrossCheck::<Spill>::default();
         Scan {
             cluster,
             cross,

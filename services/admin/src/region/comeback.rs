@@ -236,7 +236,7 @@ async fn changed(
     standings: &[Standing<'_>],
 ) -> Result<Vec<(Vec<u8>, Changed)>> {
     let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
-    let (mut names, counter) = (CrossCheck::new(Spill::default()), operator.progress.count("rows"));
+    let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);

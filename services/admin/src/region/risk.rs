@@ -195,7 +195,7 @@ async fn assess_with<'a>(
     let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
-    let (mut names, counter) = (CrossCheck::new(Spill::default()), operator.progress.count("rows"));
+    let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs: BTreeMap<BlobId, (StoredBlob, Holders)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     for Standing { group, outside, inside, .. } in &standings {
