@@ -43,6 +43,9 @@ usage() {
                      play an operator's years on real processes, up to a restore (options: ./x lifetime --help)
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
+./x peers cores      measure a mount's CPU time per GiB, and that of its busiest thread (options: ./x peers cores --help)
+./x peers lines      measure two regions on lines with loss or little bandwidth (options: ./x peers lines --help)
+./x peers scale      measure checks, a new mirror and a restore on 13 million files (options: ./x peers scale --help)
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
 ./x peers gateways   measure the S3 gateway, copy and the Python package (options: ./x peers gateways --help)
 ./x peers access     measure encryption, a tenant and the audit trail (options: ./x peers access --help)
@@ -203,6 +206,7 @@ test_clients() {
 play_lives() {
   setup_clients
   GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} PYTHONPATH=cli/tests \
+    GLOBALFS_WORKERS=${GLOBALFS_WORKERS:-8} \
     exec .config/own-mounts "$tools/clients/bin/python" -B -m lifetime --logs "$CARGO_TARGET_DIR/lifetime" "$@"
 }
 
@@ -425,7 +429,7 @@ peers_on_s3() { # script, options
     *" -h "* | *" --help "*) ;;
     *)
       setup_build
-      packages iproute2 redis-server curl
+      packages iproute2 redis-server curl openssl
       build_release
       build_s3_server
       ;;
@@ -435,7 +439,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | history | gateways | access) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | cores | lines | scale | history | gateways | access) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)

@@ -24,9 +24,9 @@ Results = dict[str, dict[str, Cost]]
 
 
 def compare(chosen: argparse.Namespace) -> None:
-    systems: list[System] = [GlobalFS(chosen.inside, chosen.globalfs, chosen.server)]
+    systems: list[System] = [GlobalFS(chosen.inside, chosen.globalfs, chosen.server, chosen.https)]
     if chosen.juicefs:
-        systems.append(JuiceFS(chosen.inside, chosen.juicefs, chosen.server))
+        systems.append(JuiceFS(chosen.inside, chosen.juicefs, chosen.server, chosen.https))
     results: Results = {}
     for name in chosen.only.split(","):
         # The file systems take turns at each row, so that a change of the machine's speed affects both.
@@ -47,4 +47,5 @@ def compare(chosen: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(s3_options.main(s3_options.parser("contents", __doc__, EXAMPLES, WORKLOADS, "sizes and counts"), compare))
+    options = s3_options.parser("contents", __doc__, EXAMPLES, WORKLOADS, "sizes and counts")
+    sys.exit(s3_options.main(s3_options.with_https(options), compare))

@@ -4,7 +4,9 @@ import collections
 import fcntl
 import multiprocessing
 import os
+import random
 import select
+import socket
 import struct
 import subprocess
 import time
@@ -18,7 +20,31 @@ TUNSETIFF = 0x400454CA
 IFF_TUN_WITHOUT_HEADER = 0x1001
 
 
-def connect_far_site(round_trip):
+class Line:
+    """The bandwidth and loss of a line, which may change while it runs. It has no limits at first."""
+
+    def __init__(self) -> None:
+        self.settings = multiprocessing.RawArray("d", [0, 0, 0])
+        # The bytes of UDP and of TCP that have arrived at the far site.
+        self.delivered = multiprocessing.RawArray("q", 2)
+        self.free_at = [0.0, 0.0]
+
+    def shape(self, mbit: float, queue_seconds: float, loss: float) -> None:
+        self.settings[:] = [8e-6 / mbit, queue_seconds, loss]
+
+    def send(self, to: int, packet: bytes) -> float | None:
+        """Returns when the packet leaves the queue, or `None` if it is lost."""
+        (seconds_per_byte, queue_seconds, loss), now = self.settings, time.monotonic()
+        if self.free_at[to] - now > queue_seconds:
+            return None
+        self.free_at[to] = max(now, self.free_at[to]) + len(packet) * seconds_per_byte
+        if random.random() < loss:
+            return None
+        self.delivered[int(packet[9] == socket.IPPROTO_TCP)] += len(packet) * to
+        return self.free_at[to]
+
+
+def connect_far_site(round_trip, line=None):
     """Creates the far site and returns the prefix that runs a command there.
 
     The line is a process between two TUN devices, because many kernels are built without netem.
@@ -33,7 +59,7 @@ def connect_far_site(round_trip):
         run(*prefix, "ip", "address", "add", f"{address}/24", "dev", device)
         run(*prefix, "ip", "link", "set", device, "txqueuelen", 10000, "up")
         run(*prefix, "ip", "link", "set", "lo", "up")
-    multiprocessing.get_context("fork").Process(target=carry, args=(ends, round_trip / 2), daemon=True).start()
+    multiprocessing.get_context("fork").Process(target=carry, args=(ends, round_trip / 2, line or Line()), daemon=True).start()
     return there
 
 
@@ -43,12 +69,14 @@ def open_device(name):
     return device
 
 
-def carry(ends, delay):
-    under_way = collections.deque()
+def carry(ends, delay, line):
+    under_way = [collections.deque(), collections.deque()]
     while True:
-        patience = max(0, under_way[0][0] - time.monotonic()) if under_way else None
-        for end in select.select(ends, [], [], patience)[0]:
-            under_way.append((time.monotonic() + delay, ends[1 - ends.index(end)], os.read(end, 65536)))
-        while under_way and under_way[0][0] <= time.monotonic():
-            _, end, packet = under_way.popleft()
-            os.write(end, packet)
+        due = min((packets[0][0] for packets in under_way if packets), default=None)
+        for end in select.select(ends, [], [], due and max(0, due - time.monotonic()))[0]:
+            to, packet = 1 - ends.index(end), os.read(end, 65536)
+            if sent := line.send(to, packet):
+                under_way[to].append((sent + delay, packet))
+        for end, packets in zip(ends, under_way):
+            while packets and packets[0][0] <= time.monotonic():
+                os.write(end, packets.popleft()[1])

@@ -43,6 +43,11 @@ def parser(
     return options
 
 
+def with_https(options: argparse.ArgumentParser) -> argparse.ArgumentParser:
+    options.add_argument("--https", action="store_true", help="reach the S3 server through TLS, as clouds are")
+    return options
+
+
 def table(title: str, rows: Mapping[str, Mapping[str, object]]) -> str:
     columns = list(dict.fromkeys(column for cells in rows.values() for column in cells))
     lines = [[title, *columns], ["---"] * (len(columns) + 1)]

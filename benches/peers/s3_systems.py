@@ -1,7 +1,7 @@
 """GlobalFS and JuiceFS, each with an S3 server of its own, and what a piece of work costs there."""
 
 import contextlib
-import http.client
+import functools
 import itertools
 import json
 import os
@@ -10,6 +10,7 @@ import shutil
 import signal
 import tempfile
 import time
+import urllib.request
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -36,22 +37,38 @@ class Cost:
         return size if self.seconds is None else f"{self.seconds:.2f}, {self.requests:,}, {size}"
 
 
+def use_static_keys() -> None:
+    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+        del os.environ[name]
+    os.environ.update(AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY)
+
+
+@functools.cache
+def trusted_certificate(directory: Path) -> list[Path]:
+    """A certificate for 127.0.0.1 and its key. Programs that start later trust it."""
+    files = [directory / "s3.crt", directory / "s3.key"]
+    new = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc", "-subj", "/CN=s3"]
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    run("openssl", *new, *extensions, "-out", files[0], "-keyout", files[1])
+    os.environ["SSL_CERT_FILE"] = str(files[0])
+    return files
+
+
 class System(ABC):
     """A file system on the bucket `data` of an S3 server at `port`."""
 
     name: str
     port: int
 
-    def __init__(self, parent: Path, binary: Path, server: Path) -> None:
+    def __init__(self, parent: Path, binary: Path, server: Path, is_https: bool = False) -> None:
         self.directory, self.binary = parent / self.name, binary
-        self.bucket, self.endpoint = self.directory / "s3/data", f"http://127.0.0.1:{self.port}"
+        self.bucket, self.endpoint = self.directory / "s3/data", f"http{'s' * is_https}://127.0.0.1:{self.port}"
         self.mount_point = self.directory / "mount"
         self.bucket.mkdir(parents=True)
         self.mount_point.mkdir()
-        for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
-            del os.environ[name]
-        os.environ.update(AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY)
-        start(self.directory / "s3.log", server, self.bucket.parent, f"127.0.0.1:{self.port}")
+        use_static_keys()
+        tls = trusted_certificate(parent) if is_https else []
+        start(self.directory / "s3.log", server, self.bucket.parent, f"127.0.0.1:{self.port}", *tls)
         wait_for("the S3 server", lambda: run("ss", "--no-header", "--listening", "--tcp", f"sport = {self.port}"))
         self.create()
 
@@ -64,9 +81,8 @@ class System(ABC):
         """Returns the directory to work in and the mount's process id. `options` are those of GlobalFS."""
 
     def totals(self) -> dict[str, int]:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port)) as connection:
-            connection.request("GET", "/_totals")
-            return dict(json.load(connection.getresponse()))
+        with urllib.request.urlopen(f"{self.endpoint}/_totals") as response:
+            return dict(json.load(response))
 
     def stored_mib(self) -> float:
         sizes = run("find", self.bucket, "-ignore_readdir_race", "-type", "f", "-printf", "%s\\n")
@@ -107,12 +123,12 @@ class GlobalFS(System):
         bucket = f'{{ url = "s3://data", endpoint = "{self.endpoint}", allow_http = true, region = "us-east-1" }}'
         run(self.binary, "init", self.config.parent, "--regions", "near", "--bucket", bucket)
         for key, value in {"collect": '"10s"', "sweep_rate": "0"}.items():
-            self.config.write_text(re.sub(rf"(?m)^{key} = .*", f"{key} = {value}", self.config.read_text()))
+            self.config.write_text(re.sub(rf"(?m)^(# )?{key} = .*", f"{key} = {value}", self.config.read_text()))
         self.found()
 
-    def found(self) -> None:
+    def found(self, timeout: float = 120) -> None:
         self.node = self.serve("node", "--name", "near-1", "--found")
-        wait_for("the node", lambda: self.command("place", "apply") is not None)
+        wait_for("the node", lambda: self.command("place", "apply") is not None, timeout)
 
     def command(self, *arguments: object) -> str:
         return str(run(self.binary, "--config", self.config, *arguments))
@@ -156,4 +172,5 @@ class JuiceFS(System):
     def mount(self, cache: Path, options: str) -> tuple[Path, int]:
         quiet = ["--no-usage-report", "--backup-meta", 0]
         caching = ["--cache-size", 0] if options == "cache_size=0" else ["--cache-dir", cache]
-        return self.mount_point, self.start_mount("mount", *quiet, *caching, self.metadata)
+        pid = self.start_mount("mount", *quiet, *caching, self.metadata)
+        return self.mount_point, int(run("pgrep", "--parent", pid))
