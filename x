@@ -466,6 +466,7 @@ up() {
   for option in "$@"; do
     if [ "$option" = --release ]; then profile=(--release); else options+=("$option"); fi
   done
+  case " $* " in *" --place-auto"*) ;; *) options+=(--place-auto /work) ;; esac
   run "${profile[@]}" up "${options[@]}"
 }
 

@@ -81,3 +81,5 @@ pub const LOST_NUMBERS_LEVEL: Level = Level(6);
 pub const OLD_CALENDAR_LEVEL: Level = Level(6);
 /// Groups report since when they are idle, so that the backup can rest.
 pub const QUIET_LEVEL: Level = Level(6);
+/// The topology has the rules of `place auto`, which older programs would drop.
+pub const RULES_LEVEL: Level = Level(6);

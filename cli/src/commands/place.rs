@@ -1,8 +1,10 @@
 //! `globalfs place`: where subtrees live.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use admin::place;
+use admin::place::{self, auto};
+use admin::rules;
 use clap::{Args, Subcommand};
 use cluster::config::{Cluster, Group};
 use cluster::error::Result;
@@ -15,7 +17,7 @@ use fs_client::{Client, MoveProgress};
 use serde_json::json;
 
 use super::service::Parent;
-use crate::args::Globals;
+use crate::args::{Globals, list_item};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::progress::on_terminal;
@@ -28,6 +30,7 @@ use crate::{find, tool};
   globalfs place list
   globalfs place set /mnt/globalfs/projects --group eu      a path in a mount
   globalfs --config cluster.toml place set /projects --group eu
+  globalfs place auto /mnt/globalfs/work                    new directories there stay near their creator
   globalfs place apply                                      create the configuration's placements")]
 pub struct PlaceArgs {
     #[command(subcommand)]
@@ -60,7 +63,16 @@ data policy of its old group has become part of its own policy.")]
         #[arg(long)]
         json: bool,
     },
-    /// List directories whose placement differs from their parent's
+    /// Let each new directory in a directory live in the region of its creator
+    #[command(after_help = "Examples:
+  globalfs place auto /mnt/globalfs/work
+  globalfs place auto /mnt/globalfs/home --depth 2 --regions us,ap      for /home/USER/PROJECT
+  globalfs place auto /mnt/globalfs/work --off
+
+Such a directory, and all that is created inside it, is as fast as local data in its creator's region, and \
+unavailable while that region is. Nothing moves. The directories of other regions and of tenants inherit their group.")]
+    Auto(AutoArgs),
+    /// List directories whose placement differs from their parent's, and the rules of `place auto`
     #[command(after_help = "Examples:
   globalfs place list
   globalfs place list --depth 5 --json | jq '.placements[] | select(.group == \"eu\") | .path'")]
@@ -84,6 +96,32 @@ learners could be added.")]
     },
 }
 
+#[derive(Debug, Args)]
+struct AutoArgs {
+    /// The directory: a path in a mount, or with --config a path in the volume
+    path: PathBuf,
+    /// The regions whose directories stay near [default: all that have a group of their own]
+    #[arg(long, value_delimiter = ',', value_parser = list_item, value_name = "NAMES")]
+    regions: Vec<String>,
+    /// The level of those directories below PATH
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(auto::DEPTH_MAX)))]
+    depth: u8,
+    /// Create PATH if it is missing
+    #[arg(long)]
+    create: bool,
+    /// Remove the rule; existing directories stay where they are
+    #[arg(long, conflicts_with_all = ["regions", "depth", "create"])]
+    off: bool,
+    /// Only show what would be done
+    #[arg(long)]
+    dry_run: bool,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    parent: Parent,
+}
+
 /// Runs one action with a client of its own.
 pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
     let runtime = process::runtime()?;
@@ -96,6 +134,15 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
                 set(client, &target, &group, !no_move, *json).await
+            }))
+        }
+        Action::Auto(rule) => {
+            rule.parent.bind()?;
+            let target = Target::find(globals, &rule.path)?;
+            let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
+            runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
+                target.await_seen(client).await;
+                set_rule(client, &target, rule).await
             }))
         }
         Action::List { depth, json } => {
@@ -119,6 +166,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
     let placed = client.placements(depth).await.map_err(connect::client_failure)?;
+    let rules = rules::list(client, cluster).await?;
     if json {
         let rows: Vec<_> = placed
             .iter()
@@ -127,7 +175,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
                 json!({ "path": placed.path, "group": group, "home": home })
             })
             .collect();
-        say!("{}", json!({ "schema": 1, "placements": rows }));
+        say!("{}", json!({ "schema": 1, "placements": rows, "rules": rules }));
         return Ok(Exit::Done);
     }
     let mut table = Table::new(["path", "children live on", "lives on", "regions"]);
@@ -141,6 +189,52 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         ]);
     }
     say_all(&table.render());
+    for rules::Shown { path, depth, groups } in &rules {
+        match path {
+            Some(path) => say!("{}", rule_in_words(path, *depth, groups)),
+            None => say!("the directory of a rule has been removed; the next `globalfs place auto` drops the rule"),
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn rule_in_words(path: &str, depth: u8, groups: &BTreeMap<String, String>) -> String {
+    let pattern = format!("{}{}", plain(path.trim_end_matches('/')), "/*".repeat(depth.into()));
+    let name = |(region, group): (&String, &String)| match region == group {
+        true => region.clone(),
+        false => format!("{region} (group {group})"),
+    };
+    format!(
+        "new directories {pattern} live in their creator's region: {}",
+        Vec::from_iter(groups.iter().map(name)).join(", ")
+    )
+}
+
+async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<Exit> {
+    let (path, depth) = (&target.path, (!args.off).then_some(args.depth));
+    let plan = auto::Plan { path, regions: &args.regions, depth, creates: args.create, is_dry_run: args.dry_run };
+    let auto::Report { groups, kept_regions } =
+        auto::set(client, &target.cluster, &plan, &on_terminal(!args.json)).await?;
+    if args.json {
+        let document = json!({
+            "schema": 1, "path": path, "depth": depth, "groups": groups, "kept_regions": kept_regions,
+            "dry_run": args.dry_run,
+        });
+        say!("{document}");
+        return Ok(Exit::Done);
+    }
+    match depth {
+        Some(depth) => say!("{}\neach is unavailable while its region is", rule_in_words(path, depth, &groups)),
+        None => say!("new directories below {} inherit their group", plain(path)),
+    }
+    if !kept_regions.is_empty() {
+        say!("{} gets its group's data policy as its own: {}", plain(path), kept_regions.join(", "));
+    }
+    if args.dry_run {
+        say!("nothing was changed");
+    } else if depth.is_some() {
+        say!("running mounts follow the rule within {} s", rules::PROPAGATION.as_secs());
+    }
     Ok(Exit::Done)
 }
 

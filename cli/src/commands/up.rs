@@ -51,6 +51,9 @@ pub struct UpArgs {
     /// In a new cluster, give the regions no learners of other regions' groups
     #[arg(long)]
     no_follow: bool,
+    /// In a new cluster, create this directory of the volume, in which each new directory lives in its creator's region
+    #[arg(long, value_name = "PATH")]
+    place_auto: Option<String>,
     /// Emulated network: lan3, geo3, geo3-fast, ec2-9, none, or a file [default: as before; none for a new cluster]
     #[arg(long, value_name = "PRESET|FILE", env = "GLOBALFS_WAN", hide_env_values = true)]
     wan: Option<String>,
@@ -80,6 +83,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
         regions: args.regions,
         nodes_per_region: args.nodes_per_region,
         no_follow: args.no_follow,
+        place_auto: args.place_auto,
         wan: args.wan,
         mount_options: args.options,
         has_journals,

@@ -27,6 +27,7 @@ mod multi_group;
 mod options;
 mod orphans;
 mod peers;
+mod placement;
 mod posix;
 mod postgres;
 mod purge;

@@ -20,6 +20,13 @@ def place_an_area(life: Life) -> None:
     life.check_tree(area)
 
 
+@step(0.7, is_slow=True)
+def place_an_area_automatically(life: Life) -> None:
+    """It is refused if no group has all its voters in one region any more."""
+    options = life.random.choice([("--depth", "1"), ("--depth", "2"), ("--off",)])
+    life.operator.run("place auto", life.random.choice(AREAS), *options, codes=ANY_CODE)
+
+
 @step(0.5, lowers=("policy",))
 def create_and_delete_a_group(life: Life) -> None:
     """Tries the earlier ones too, which may refuse because they have files or history."""

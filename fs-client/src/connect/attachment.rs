@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::config::Cluster;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Rule};
 use cluster::error::Result;
 use datastore::{BlobStore, Region};
 use net::Endpoint;
 
 use super::cache_ring::{Asker, NO_CACHE_NODE, Ring};
 use super::{ClientOptions, tenant, topology};
+use crate::fs::UnitRule;
 use crate::{Client, ClientConfig};
 
 /// How often the client polls for added or removed regions and groups.
@@ -42,15 +43,25 @@ impl Attachment {
         store.share_cache(ring.clone());
         let client = Client::connect(config, endpoint.clone(), Some(store.clone()));
         let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
-        Ok((Attachment { client, endpoint, store, ring, region }, warnings))
+        let attachment = Attachment { client, endpoint, store, ring, region };
+        attachment.learn_rules(cluster);
+        Ok((attachment, warnings))
     }
 
-    /// Adopts the buckets and cache nodes of `cluster`.
+    /// Tenants may not name a group, so their directories inherit.
+    fn learn_rules(&self, cluster: &Cluster) {
+        let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());
+        let own = |rule: &Rule| UnitRule { depth: rule.depth, group: rule.groups.get(&self.region).copied() };
+        self.client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
+    }
+
+    /// Adopts the buckets, cache nodes and placement rules of `cluster`.
     pub fn learn(&self, cluster: &Cluster) {
         if cluster.tenant.is_none() {
             super::learn_regions(cluster, &self.store);
         }
         self.ring.follow(cluster, &self.region);
+        self.learn_rules(cluster);
     }
 
     /// Applies changes of the file and the topology for ever. Calls `on_removal` when the client's region is removed or

@@ -54,6 +54,7 @@ pub use client_core::compaction::{Scope, is_due};
 pub use kernel_view::{Padding, Raise};
 pub use locks::{LockRequest, Locks};
 pub use metadata::wire::publish::PageRequest;
+pub(crate) use names::UnitRule;
 pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
 pub use reads::Reads;
 pub use writes::{

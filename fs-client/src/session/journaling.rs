@@ -388,6 +388,10 @@ impl Volume for Journaling {
         self.inner.is_within_reach(group)
     }
 
+    fn may_have_quorum(&self, group: GroupId) -> bool {
+        self.inner.may_have_quorum(group)
+    }
+
     fn distance(&self) -> Duration {
         self.inner.distance()
     }

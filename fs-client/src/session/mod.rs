@@ -367,6 +367,11 @@ impl Volume for Engine {
         self.check_reach(&[group], Purpose::Quorum).is_ok()
     }
 
+    fn may_have_quorum(&self, group: GroupId) -> bool {
+        let voters = self.group(group).map(|group| group.route().voters()).unwrap_or_default();
+        2 * voters.iter().filter(|voter| self.may_be_up(**voter)).count() > voters.len() && self.is_within_reach(group)
+    }
+
     fn distance(&self) -> Duration {
         self.links.all().iter().filter_map(|link| link.rtt()).max().unwrap_or_default()
     }

@@ -98,6 +98,11 @@ pub trait Volume: Send + Sync + 'static {
     /// False if updates of `group` fail at once, because it has been silent for long.
     fn is_within_reach(&self, group: GroupId) -> bool;
 
+    /// False if an update of `group` would probably have to wait for nodes to return.
+    fn may_have_quorum(&self, _group: GroupId) -> bool {
+        true
+    }
+
     /// How long an answer from the farthest node takes, of those that this client is connected to.
     fn distance(&self) -> Duration {
         Duration::ZERO

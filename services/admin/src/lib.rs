@@ -24,6 +24,7 @@ pub mod operator;
 pub mod place;
 pub mod profile;
 pub mod region;
+pub mod rules;
 pub mod status;
 pub mod subvolume;
 pub mod tenant;

@@ -69,6 +69,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         removed,
         groups,
         deleted_groups: Vec::new(),
+        rules: Vec::new(),
         caches: Vec::new(),
         epoch: 0,
         is_topology_unknown: false,

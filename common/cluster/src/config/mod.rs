@@ -81,6 +81,8 @@ pub struct Cluster {
     pub recorded_buckets: BTreeMap<u16, BucketConfig>,
     /// The directories that `up` and `place apply` create.
     pub placements: Vec<Placement>,
+    /// The rules of `place auto`; only the topology has them.
+    pub rules: Vec<Rule>,
     /// The initial attributes of the root directory.
     pub volume: Volume,
     /// Directory of certificates and keys, absolute.
@@ -91,6 +93,17 @@ pub struct Cluster {
     pub timeouts: Timeouts,
     /// The file that describes an emulated network, absolute.
     pub wan: Option<PathBuf>,
+}
+
+/// New directories below one directory live in the group of their creator's region.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    /// That directory. It may have moved or been removed.
+    pub directory: metadata::wire::types::NodeRef,
+    /// The rule holds for the directories so many levels below it.
+    pub depth: u8,
+    /// The group of each region, without removed regions and groups that are being deleted.
+    pub groups: BTreeMap<String, GroupId>,
 }
 
 /// A region with its bucket.

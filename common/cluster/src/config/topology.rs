@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use metadata::wire::validate::TOPOLOGY_BYTES_MAX;
 use metadata::wire::values;
 use multicast::Founded;
@@ -14,7 +15,7 @@ use net::Serial;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
-use super::{Access, Cluster, Group, Node, Placement, Region, Volume, located, place_of};
+use super::{Access, Cluster, Group, Node, Placement, Region, Rule, Volume, located, place_of};
 
 /// The copy in a node's data directory, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
@@ -50,6 +51,22 @@ pub struct Topology {
     /// The number of the restore from which the cluster comes, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<u64>,
+    /// The rules of `place auto`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<RuleEntry>,
+}
+
+/// A [`Rule`]. Tenants can read the topology, so it has no path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleEntry {
+    /// The directory's inode number.
+    pub directory: u64,
+    /// The group in which that directory lived when the rule was set.
+    pub home: u16,
+    /// See [`Rule::depth`].
+    pub depth: u8,
+    /// The name of each region's group.
+    pub groups: BTreeMap<String, String>,
 }
 
 /// A cache node.
@@ -356,6 +373,16 @@ impl Cluster {
             Some(Placement { path: placement.path.clone(), group })
         };
         let placements = self.placements.iter().filter_map(placement).collect();
+        let open_group = |(region, name): (&String, &String)| {
+            let group = groups.iter().find(|group| group.name == *name && !group.is_closing)?;
+            regions.iter().any(|known| known.name == *region).then(|| (region.clone(), group.id))
+        };
+        let rule = |entry: &RuleEntry| Rule {
+            directory: NodeRef { ino: InodeId(entry.directory), kind: FileKind::Directory, home: GroupId(entry.home) },
+            depth: entry.depth,
+            groups: entry.groups.iter().filter_map(open_group).collect(),
+        };
+        let rules = topology.rules.iter().map(rule).collect();
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
         let (caches, epoch) = (topology.caches.clone(), topology.epoch);
         let chosen = (0..).zip(&topology.regions).filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
@@ -374,6 +401,7 @@ impl Cluster {
             backup_key: topology.backup_key.clone(),
             volume: Volume { restored: topology.restored, ..self.volume },
             placements,
+            rules,
             ..self
         }
     }

@@ -166,9 +166,15 @@ impl<'a> Names<'a> {
         entry: &NewEntry,
     ) -> FsResult<(CreateOutcome, NodeRef)> {
         let mut facts = self.facts();
+        let node = match &entry.node {
+            NewNode::Directory { placement: None } => {
+                NewNode::Directory { placement: Box::pin(self.group_of_unit(parent)).await }
+            }
+            node => node.clone(),
+        };
         loop {
             let parent = facts.at_home(parent);
-            let home = match entry.node.placement().or(facts.placement(parent.ino)) {
+            let home = match node.placement().or(facts.placement(parent.ino)) {
                 Some(known) => known,
                 None => match self.fs.table.placement(parent.ino) {
                     Some(guess) => guess,
@@ -178,7 +184,7 @@ impl<'a> Names<'a> {
             let op = FsOp::Create {
                 parent,
                 name: name.clone(),
-                node: entry.node.clone(),
+                node: node.clone(),
                 mode: self.fs.attrs().mode_in(parent, entry).await.map_err(gone)?,
                 uid: entry.uid,
                 gid: entry.gid,

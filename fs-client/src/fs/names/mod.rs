@@ -11,9 +11,12 @@ mod prefetch;
 pub(super) mod publish;
 mod removals;
 mod sorted;
+mod units;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -26,6 +29,7 @@ pub(super) use dirs::PAGE_ENTRIES;
 pub use entries::{CreateOutcome, NewEntry};
 pub use publish::Condition;
 pub use sorted::Named;
+pub(crate) use units::UnitRule;
 
 /// Lookups, listings and changes of names.
 #[derive(Clone, Copy)]
@@ -41,6 +45,7 @@ pub(super) struct State {
     walks: newest::Walks,
     catch_ups: newest::CatchUps,
     prefetcher: prefetch::Prefetcher,
+    unit_rules: Mutex<BTreeMap<InodeId, UnitRule>>,
 }
 
 impl State {
@@ -51,6 +56,7 @@ impl State {
             walks: newest::Walks::default(),
             catch_ups: newest::CatchUps::default(),
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
+            unit_rules: Mutex::default(),
         }
     }
 

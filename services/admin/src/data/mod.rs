@@ -9,6 +9,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{Client, connect};
 use metadata::wire::copies::CopyStatus;
 use metadata::wire::op::FsOp;
+use multicast::ids::GroupId;
 use serde::Serialize;
 
 use crate::names::region_names;
@@ -16,6 +17,12 @@ use crate::names::region_names;
 /// A group's policy and backlogs; below the level of copies it has none.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
     Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
+}
+
+/// The regions of a group's policy.
+pub(crate) async fn group_regions(client: &Client, group: GroupId) -> Result<Vec<u16>> {
+    let status = client.copies(group).await.map_err(connect::client_failure)?;
+    Ok(status.and_then(|status| status.policy).unwrap_or_default().regions)
 }
 
 /// Replaces a group's policy.

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::{GroupPolicy, copies, set_policy};
 use crate::names::region_names;
+use crate::rules;
 
 /// Other trees of a group are looked for down to this level, as in `place list`, or to that of the path.
 const TREES_DEPTH: usize = 2;
@@ -192,6 +193,10 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     for group in &groups {
         let old = copies(client, group).await?.policy.unwrap_or_default().regions;
         let new = change.of_group(&old);
+        // Every group has the root's policy anyway.
+        if groups.len() < cluster.groups.len() {
+            extend_to_units(client, cluster, group, &new, progress).await?;
+        }
         set_policy(client, group, &new).await?;
         dropped.note(&change, &old);
         policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
@@ -220,6 +225,32 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         },
         home: if attr.kind == FileKind::Directory { attr.placement } else { attr.home },
     })
+}
+
+/// Gives a group's regions to the trees of its directories that have a rule: their units live in other groups.
+async fn extend_to_units(
+    client: &Client,
+    cluster: &Cluster,
+    group: &Group,
+    regions: &[u16],
+    progress: &Progress,
+) -> Result {
+    for rule in cluster.rules.iter().filter(|_| !regions.is_empty()) {
+        let Some(path) = rules::path_of(client, cluster, rule).await? else { continue };
+        if client.stat(&path).await.map_err(|error| connect::path_failure(&path, error))?.placement == group.id {
+            add_to_tree(client, &path, regions, progress).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds regions to the own policy of each inode at and below `path`.
+pub(crate) async fn add_to_tree(client: &Client, path: &str, regions: &[u16], progress: &Progress) -> Result {
+    if regions.is_empty() {
+        return Ok(());
+    }
+    let change = Change::Edit { add: regions.iter().copied().collect(), remove: Regions::new() };
+    set_tree(client, path, &change, false, &mut Dropped::default(), progress).await.map(drop)
 }
 
 /// Changes the own policy of each inode at and below `path`, and returns their number.
@@ -252,13 +283,14 @@ async fn set_tree(
     })
 }
 
-/// The groups that a path stands for: all for the root, one for the top of a placed subtree.
+/// The groups that a path stands for: all for the root, one for the top of a placed subtree that is no unit.
 async fn whole_groups<'a>(client: &Client, cluster: &'a Cluster, path: &str, attr: &Attr) -> Result<Vec<&'a Group>> {
     let path = path.trim_end_matches('/');
     let Some((parent, _)) = path.rsplit_once('/') else { return Ok(cluster.groups.iter().collect()) };
     let above = client.stat(&format!("{parent}/")).await.map_err(|error| connect::path_failure(parent, error))?;
     let is_placed =
         attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
+    let is_placed = is_placed && !rules::is_unit(client, cluster, path).await?;
     Ok(cluster.groups.iter().filter(|group| is_placed && group.id == attr.placement).collect())
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::operator::{Operator, TargetRole};
 use crate::subvolume::quota;
 use crate::usage::{self, Location};
-use crate::{backup, data, follow, history};
+use crate::{backup, data, follow, history, rules};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -104,7 +104,9 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
         };
         topology::change(operator.client, file, mark).await
     };
-    mark(true, false).await?;
+    if mark(true, false).await?.rules.iter().any(|rule| rule.groups.values().any(|name| *name == group.name)) {
+        rules::await_clients(operator.progress).await;
+    }
     if let Err(failure) = is_empty(operator, client_options, group).await {
         mark(false, false).await?;
         return Err(failure);

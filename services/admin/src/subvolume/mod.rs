@@ -23,12 +23,13 @@ use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota};
-use metadata::wire::types::{InodeId, NodeRef};
+use metadata::wire::types::NodeRef;
 use multicast::levels::SUBVOLUME_LEVEL;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::access;
+use crate::names::directory_path;
 
 /// A listing goes without a group that takes longer for one answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -254,7 +255,7 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Ve
         let root =
             |(&home, account): (_, &Account)| Some(NodeRef { ino: account.root?, kind: FileKind::Directory, home });
         let Some(root) = accounts.iter().find_map(root) else { continue };
-        match timeout(PATIENCE, path_of(client, root, &mut names)).await {
+        match timeout(PATIENCE, directory_path(client, cluster, root, &mut names)).await {
             Ok(Err(Errno::ESTALE)) => {}
             path => listed.push(Listed::new(label, path.ok().and_then(|path| path.ok()), &accounts)),
         }
@@ -294,29 +295,4 @@ async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Accou
         all.extend(page.into_iter().filter(|(_, account)| account.used.inodes > 0));
     }
     Some(all)
-}
-
-/// A directory's path; `ESTALE` if it was removed. `names` keeps those of the directories that were seen.
-async fn path_of(
-    client: &Client,
-    dir: NodeRef,
-    names: &mut BTreeMap<InodeId, Bytes>,
-) -> std::result::Result<String, Errno> {
-    let (fs, mut path) = (client.fs(), String::new());
-    let mut attr = fs.attrs().attr(dir).await?;
-    while attr.ino != InodeId::ROOT {
-        let parent = attr.parent.filter(|_| attr.nlink > 0).ok_or(Errno::ESTALE)?;
-        let parent = fs.attrs().attr(fs.table_or(parent, parent.birth_group())).await.map_err(|_| Errno::EIO)?;
-        if !names.contains_key(&attr.ino) {
-            let entries = fs.names().list(parent.node()).await?.into_iter();
-            names.extend(
-                entries
-                    .filter(|entry| entry.dirent.kind == FileKind::Directory)
-                    .map(|entry| (entry.dirent.ino, entry.name)),
-            );
-        }
-        path = format!("/{}{path}", String::from_utf8_lossy(names.get(&attr.ino).ok_or(Errno::ENOENT)?));
-        attr = parent;
-    }
-    Ok(path)
 }

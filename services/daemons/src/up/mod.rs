@@ -5,7 +5,7 @@ mod prepare;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -42,6 +42,8 @@ pub struct UpPlan {
     pub nodes_per_region: Option<u16>,
     /// Regions have no learners of other regions' groups.
     pub no_follow: bool,
+    /// A directory that a new cluster gets, with a rule of `place auto`.
+    pub place_auto: Option<String>,
     /// The emulated network: a preset, a file or `none`. By default it stays as it was.
     pub wan: Option<String>,
     /// The values of `-o` for each mount.
@@ -173,6 +175,9 @@ async fn bring_up_and_keep(
     let places_first = is_new && nodes_up;
     if places_first {
         pump_until(supervisor, place_all(cluster, program)).await?;
+        if let Some(path) = &plan.place_auto {
+            pump_until(supervisor, place_auto(cluster, path)).await?;
+        }
     }
     for region in cluster.region_names() {
         supervisor.start(mount_spec(plan, layout, cluster, &region));
@@ -235,11 +240,7 @@ async fn pump_until(supervisor: &mut Supervisor, work: impl Future<Output = Resu
 async fn place_all(cluster: &Cluster, program: &Program) -> Result {
     let mut last = String::new();
     loop {
-        let mut command = child::this_program();
-        command.args(["place", "apply", "--config"]).arg(&cluster.file);
-        command.args(program::child_options());
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let output = command.output().await.context("placing the regions' directories")?;
+        let output = place(cluster, &["apply"]).await?;
         let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         // The cluster works without the learners that are missing.
         if output.status.code().and_then(program.error_kind) == Some(ErrorKind::Incomplete) {
@@ -258,6 +259,20 @@ async fn place_all(cluster: &Cluster, program: &Program) -> Result {
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
+}
+
+async fn place_auto(cluster: &Cluster, path: &str) -> Result {
+    let output = place(cluster, &["auto", "--create", &format!("/{}", path.trim_start_matches('/'))]).await?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    let problem = format!("--place-auto: {}", said.trim().trim_start_matches("globalfs: "));
+    if output.status.success() { Ok(()) } else { Err(Failure::new(ErrorKind::Other, problem)) }
+}
+
+async fn place(cluster: &Cluster, arguments: &[&str]) -> Result<Output> {
+    let mut command = child::this_program();
+    command.arg("place").args(arguments).arg("--config").arg(&cluster.file).args(program::child_options());
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    Ok(command.output().await.context("placing the regions' directories")?)
 }
 
 /// Waits until every mount shows every placed directory. Lookups run in parallel: each may take several round trips.

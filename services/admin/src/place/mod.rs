@@ -1,5 +1,7 @@
 //! Places directories on groups.
 
+pub mod auto;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cluster::config::{Cluster, Group, Placement, Region};
@@ -7,6 +9,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
+use metadata::wire::types::Attr;
 
 use crate::names::region_names;
 use crate::operator::Operator;
@@ -63,13 +66,19 @@ pub async fn set(
         progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
-    // Without a share the group would need other regions for its first write.
-    if let Some(label) = client.stat(path).await.ok().map(|attr| attr.label()).filter(|label| label.is_subvolume())
-        && let Err(error) = quota::divide(client, label, Some(group.id)).await
+    if let Ok(dir) = client.stat(path).await {
+        give_share(client, &dir, group, progress).await;
+    }
+    Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
+}
+
+/// Without a share of a directory's quota, the group would need other regions for its first write.
+async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progress) {
+    if dir.label().is_subvolume()
+        && let Err(error) = quota::divide(client, dir.label(), Some(group.id)).await
     {
         progress.warn(format!("group {} has no share of the quota yet ({error}): repeat the command", group.name));
     }
-    Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
 }
 
 /// Publishes the file's additions, then creates the placed directories and the learners that are missing. Outputs a

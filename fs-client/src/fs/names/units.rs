@@ -1,0 +1,80 @@
+//! Units: directories that are born in the group of their creator's region, by a rule of `globalfs place auto`.
+
+use std::collections::BTreeMap;
+
+use metadata::wire::types::{InodeId, NodeRef};
+use multicast::ids::GroupId;
+
+use super::Names;
+
+/// A rule, as the clients of one region follow it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnitRule {
+    /// The units are so many levels below the rule's directory.
+    pub depth: u8,
+    /// `None` if this region's units inherit their group.
+    pub group: Option<GroupId>,
+}
+
+impl Names<'_> {
+    /// Replaces the rules, which are given by their directories.
+    pub(crate) fn set_unit_rules(self, rules: BTreeMap<InodeId, UnitRule>) {
+        *self.state.unit_rules.lock() = rules;
+    }
+
+    /// The group of a new directory in `parent`, if the nearest rule above it gives one. A group that is down gives way
+    /// to the inherited one. That is decided before anything is sent, so no outcome is in doubt.
+    pub(super) async fn group_of_unit(self, parent: NodeRef) -> Option<GroupId> {
+        let rules = &self.state.unit_rules;
+        let deepest = rules.lock().values().filter(|rule| rule.group.is_some()).map(|rule| rule.depth).max()?;
+        let (mut dir, mut depth) = (parent, 1);
+        loop {
+            let found = rules.lock().get(&dir.ino).copied();
+            if let Some(rule) = found {
+                return rule.group.filter(|group| rule.depth == depth && self.fs.volume.may_have_quorum(*group));
+            }
+            if depth == deepest || dir.ino == InodeId::ROOT {
+                return None;
+            }
+            dir = self.fs.table.directory(self.fs.attrs().attr(dir).await.ok()?.parent?);
+            depth += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use metadata::wire::op::NewNode;
+
+    use super::*;
+    use crate::fs::{CreateOutcome, Fs, NewEntry};
+    use crate::testing::MemCluster;
+
+    #[tokio::test]
+    async fn only_directories_at_the_nearest_rules_depth_get_its_group() {
+        let cluster = MemCluster::new(3);
+        let fs = Fs::start(cluster.client(), &cluster.config(), None);
+        let make = async |parent, name: &'static str, node| {
+            let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+            let made = fs.names().create(parent, &name.into(), &entry).await.unwrap();
+            let CreateOutcome::New(attr) = made else { panic!("{name} is taken") };
+            attr.node()
+        };
+        let mkdir = async |parent, name| make(parent, name, NewNode::Directory { placement: None }).await;
+        let root = fs.table.directory(InodeId::ROOT);
+        let work = mkdir(root, "work").await;
+        let (team, others) = (mkdir(work, "team").await, mkdir(work, "others").await);
+        let (near, foreign) = (UnitRule { depth: 2, group: Some(GroupId(1)) }, UnitRule { depth: 1, group: None });
+        fs.names().set_unit_rules([(work.ino, near), (others.ino, foreign)].into());
+
+        let unit = mkdir(team, "unit").await;
+        let chosen = make(team, "chosen", NewNode::Directory { placement: Some(GroupId(2)) }).await;
+        let homes = [unit, mkdir(unit, "inside").await, chosen, mkdir(chosen, "inside").await].map(|dir| dir.home.0);
+        assert_eq!(homes, [1, 1, 2, 2]);
+        let file = make(team, "file", NewNode::File).await;
+        for node in [file, mkdir(work, "above").await, mkdir(root, "beside").await, mkdir(others, "nested").await] {
+            assert_eq!(node.home, GroupId::GLOBAL);
+        }
+    }
+}

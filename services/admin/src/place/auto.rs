@@ -1,0 +1,133 @@
+//! Sets and removes [`rules`].
+
+use std::collections::BTreeMap;
+
+use cluster::config::topology::{RuleEntry, Topology};
+use cluster::config::{Cluster, Group, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, topology};
+use fs_client::{Client, Errno, Error};
+use metadata::wire::types::{Attr, FileKind};
+use multicast::ids::GroupId;
+use multicast::levels::RULES_LEVEL;
+
+use super::{DIRECTORY_MODE, give_share};
+use crate::names::region_names;
+use crate::{data, rules};
+
+/// The deepest level of units. Each level above the first has every `mkdir` look at one more ancestor.
+pub const DEPTH_MAX: u8 = 4;
+const RULES_MAX: usize = 256;
+
+/// A rule to set or remove.
+pub struct Plan<'a> {
+    /// The directory in the volume.
+    pub path: &'a str,
+    /// The regions whose directories are to stay near; if empty, all that have a group of their own.
+    pub regions: &'a [String],
+    /// The level of the units below the directory; `None` removes the rule.
+    pub depth: Option<u8>,
+    /// Create the directory if it is missing.
+    pub creates: bool,
+    /// Change nothing.
+    pub is_dry_run: bool,
+}
+
+/// The result of [`set`].
+pub struct Report {
+    /// The group for each region; empty if the rule is removed.
+    pub groups: BTreeMap<String, String>,
+    /// The regions to which the directory's group copies contents, and which are in the tree's own policy now.
+    pub kept_regions: Vec<String>,
+}
+
+/// Sets or removes a directory's rule, and drops those of removed directories. Existing directories stay where they are.
+pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
+    if client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? < RULES_LEVEL {
+        let problem = format!("automatic placement needs level {RULES_LEVEL}: run `globalfs upgrade finish` first");
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    let chosen = if plan.depth.is_some() { choose_groups(client, cluster, plan.regions).await? } else { Vec::new() };
+    let groups: BTreeMap<_, _> =
+        chosen.iter().map(|(region, group)| (region.name.clone(), group.name.clone())).collect();
+    let Some(dir) = directory(client, plan).await? else { return Ok(Report { groups, kept_regions: Vec::new() }) };
+    let copied = if chosen.is_empty() { Vec::new() } else { data::group_regions(client, dir.placement).await? };
+    let report = Report { groups, kept_regions: region_names(cluster, &copied) };
+    if plan.is_dry_run {
+        return Ok(report);
+    }
+    // Before the rule, so that no unit is born without them.
+    data::set::add_to_tree(client, plan.path, &copied, progress).await?;
+    for (_, group) in &chosen {
+        data::inherit(client, cluster, group).await?;
+        give_share(client, &dir, group, progress).await;
+    }
+    let mut obsolete = vec![dir.ino.0];
+    for rule in &cluster.rules {
+        // A rule whose directory cannot be asked for stays.
+        obsolete
+            .extend(matches!(rules::path_of(client, cluster, rule).await, Ok(None)).then_some(rule.directory.ino.0));
+    }
+    let mut drops_group = false;
+    let replace = |next: &mut Topology, _| {
+        let old = next.rules.iter().find(|rule| rule.directory == dir.ino.0);
+        drops_group = old.is_some_and(|old| old.groups.iter().any(|(of, group)| report.groups.get(of) != Some(group)));
+        next.rules.retain(|rule| !obsolete.contains(&rule.directory));
+        let new = |depth| RuleEntry { directory: dir.ino.0, home: dir.home.0, depth, groups: report.groups.clone() };
+        next.rules.extend(plan.depth.map(new));
+        next.rules.sort_by_key(|rule| rule.directory);
+        if next.rules.len() > RULES_MAX {
+            let remedy = "`globalfs place list` shows them, and one with --depth can stand for many";
+            return Err(Failure::new(ErrorKind::Conflict, format!("a cluster can have {RULES_MAX} rules: {remedy}")));
+        }
+        Ok(())
+    };
+    topology::change(client, &Cluster::load(&cluster.file)?, replace).await?;
+    // The group may be deleted next.
+    if drops_group {
+        rules::await_clients(progress).await;
+    }
+    Ok(report)
+}
+
+/// `None` if it is only missing because this is a dry run.
+async fn directory(client: &Client, plan: &Plan<'_>) -> Result<Option<Attr>> {
+    let found = match client.stat(plan.path).await {
+        Err(Error::Posix(Errno::ENOENT)) if plan.creates && plan.is_dry_run => return Ok(None),
+        Err(Error::Posix(Errno::ENOENT)) if plan.creates => client.mkdir(plan.path, DIRECTORY_MODE, None).await,
+        Ok(attr) if attr.kind != FileKind::Directory => Err(Errno::ENOTDIR.into()),
+        found => found,
+    };
+    found.map(Some).map_err(|error| connect::path_failure(plan.path, error))
+}
+
+/// For each region, a group that has all its voters there: that of its name, or else the oldest.
+async fn choose_groups<'a>(
+    client: &Client,
+    cluster: &'a Cluster,
+    names: &[String],
+) -> Result<Vec<(&'a Region, &'a Group)>> {
+    let members = Members::ask(client, cluster).await;
+    let group_of = |region: &Region| {
+        let is_there = |group: &&Group| !group.is_closing && members.regions(group.id) == [region.name.clone()];
+        let rank = |group: &&Group| (group.name != region.name, group.id == GroupId::GLOBAL);
+        cluster.groups.iter().filter(is_there).min_by_key(rank)
+    };
+    let writes = |region: &&Region| region.is_in_use() && !region.is_read_only();
+    let conflict = |problem: String| Failure::new(ErrorKind::Conflict, problem);
+    let remedy = "`globalfs group create NAME --on NODE` makes one";
+    if names.is_empty() {
+        let all = cluster.regions.iter().filter(writes).filter_map(|region| Some((region, group_of(region)?)));
+        let all = Some(Vec::from_iter(all)).filter(|all| !all.is_empty());
+        return all.ok_or_else(|| conflict(format!("no group has all its voters in one region: {remedy}")));
+    }
+    let named = |name: &String| {
+        let region = Some(cluster.region(name)?).filter(writes);
+        let region = region.ok_or_else(|| conflict(format!("region {name} is read-only, lost or being removed")))?;
+        let lacking = || conflict(format!("no group has all its voters in region {name}: {remedy}"));
+        Ok((region, group_of(region).ok_or_else(lacking)?))
+    };
+    names.iter().map(named).collect()
+}

@@ -1,0 +1,65 @@
+//! The rules by which a new directory, a *unit*, lives in the group of its creator's region.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::config::{Cluster, Rule};
+use cluster::error::Result;
+use cluster::progress::Progress;
+use fs_client::{Client, Errno, connect};
+use serde::Serialize;
+
+use crate::names::directory_path;
+
+/// Clients that reach a current replica of `global` learn of a change within this time.
+pub const PROPAGATION: Duration = Duration::from_secs(7);
+
+/// A rule, by names.
+#[derive(Serialize)]
+pub struct Shown {
+    /// `None` if the directory has been removed.
+    pub path: Option<String>,
+    /// The level of its units.
+    pub depth: u8,
+    /// The group for each region.
+    pub groups: BTreeMap<String, String>,
+}
+
+/// All rules.
+pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Shown>> {
+    let mut all = Vec::new();
+    for rule in &cluster.rules {
+        let groups = rule.groups.iter().map(|(region, group)| (region.clone(), cluster.group_name(*group))).collect();
+        all.push(Shown { path: path_of(client, cluster, rule).await?, depth: rule.depth, groups });
+    }
+    all.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(all)
+}
+
+/// The path of a rule's directory; `None` if that has been removed.
+pub(crate) async fn path_of(client: &Client, cluster: &Cluster, rule: &Rule) -> Result<Option<String>> {
+    match directory_path(client, cluster, rule.directory, &mut BTreeMap::new()).await {
+        Ok(path) => Ok(Some(if path.is_empty() { "/".into() } else { path })),
+        Err(Errno::ESTALE) => Ok(None),
+        Err(errno) => Err(connect::path_failure("the directory of a rule of `place auto`", errno.into())),
+    }
+}
+
+/// Whether a rule makes a unit of the directory at this path.
+pub(crate) async fn is_unit(client: &Client, cluster: &Cluster, path: &str) -> Result<bool> {
+    let deepest = cluster.rules.iter().map(|rule| rule.depth).max().unwrap_or(0);
+    for (depth, above) in (1..=deepest).zip(Path::new(path).ancestors().skip(1).filter_map(Path::to_str)) {
+        let ino = client.stat(above).await.map_err(|error| connect::path_failure(above, error))?.ino;
+        if let Some(rule) = cluster.rules.iter().find(|rule| rule.directory.ino == ino) {
+            return Ok(rule.depth == depth);
+        }
+    }
+    Ok(false)
+}
+
+/// Waits until clients have stopped following a rule that has changed.
+pub(crate) async fn await_clients(progress: &Progress) {
+    progress.step(format!("waiting {} s for mounts to learn where new directories go", PROPAGATION.as_secs()));
+    tokio::time::sleep(PROPAGATION).await;
+}
