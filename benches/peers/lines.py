@@ -40,9 +40,10 @@ ROUND_TRIP, FILES_PER_SECOND, FILE_BYTES = 0.14, 200, 4000
 # A flow has this long to find its rate, and is then measured for twice as long.
 RAMP_SECONDS = 4
 SINK = "import socket\nc = socket.create_server(('', 5001)).accept()[0]\nwhile c.recv(1 << 20): pass"
+# Connecting applies the route's congestion control, so the stream's own is set afterwards.
 SOURCE = f"""import socket, sys, time
-time.sleep(0.5); s = socket.socket(); s.setsockopt(6, socket.TCP_CONGESTION, sys.argv[1].encode())
-s.connect(('{FAR_ADDRESS}', 5001))
+time.sleep(0.5); s = socket.create_connection(('{FAR_ADDRESS}', 5001))
+s.setsockopt(6, socket.TCP_CONGESTION, sys.argv[1].encode())
 while True: s.sendall(bytes(1 << 20))"""
 
 
