@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cluster::{Cluster, Options, Part, eventually, run_ok};
@@ -37,7 +38,7 @@ fn first_unit(cluster: &Cluster, region: &str, parent: &str) -> String {
 }
 
 #[test]
-fn an_archive_unpacked_below_a_far_rule_costs_the_far_group_one_update() {
+fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file() {
     let cluster = Cluster::up(Options::default().separate());
     assert_eq!(json(&cluster, "place auto /us/work --create --dry-run")["dry_run"], true);
     assert_eq!(json(&cluster, "place list")["rules"], json!([]));
@@ -88,7 +89,14 @@ fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() 
         json(&cluster, &format!("explain {file}"))["content"].clone()
     };
     assert_eq!(copies(), json!([["eu", "ap"]]));
-    cluster.globalfs_ok(&["data", "set", "/us", "--add", "us"]);
+    // The command's first request for the topology, and so for the rules, times out.
+    let signal = |signal| cluster.nodes().values().for_each(|node| node.signal(signal));
+    signal(Signal::STOP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.globalfs_ok(&["data", "set", "/us", "--add", "us"]));
+        std::thread::sleep(Duration::from_secs(4));
+        signal(Signal::CONT);
+    });
     assert_eq!(copies(), json!([["us", "eu", "ap"]]));
     // A unit does not stand for its whole group.
     assert_eq!(json(&cluster, &format!("data set {unit} --regions eu"))["groups"], json!([]));

@@ -165,6 +165,11 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
     }
+    // Only the topology has the rules, and without them units would get no copies.
+    let cluster = &match cluster.is_topology_unknown {
+        true => cluster.clone().with_topology(&connect::topology::fetch(client).await?),
+        false => cluster.clone(),
+    };
     let groups = if plan.is_tree { Vec::new() } else { whole_groups(client, cluster, path, &attr).await? };
     let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
     let own = change.of_inode(&old, is_whole);
