@@ -135,7 +135,10 @@ fn cores() -> Result<Cores> {
     let group = GroupId::GLOBAL;
     let groups = BTreeMap::from([(group, vec![ReplicaId(1)])]);
     let mut now = Time(sim_engine::EPOCH_NS);
-    let mut member = Member::new(now, Config::new(group, ReplicaId(1), groups))?;
+    let mut member = Member::new(
+        now,
+        Config { founding_level: multicast::Level::NEWEST, ..Config::new(group, ReplicaId(1), groups) },
+    )?;
     let mut found = Cores::default();
     let settle = |member: &mut Member, now: Time, found: &mut Cores| -> Result<()> {
         loop {

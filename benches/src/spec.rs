@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
+/// The regions of the talk's first figure.
+pub const TALK_REGIONS: usize = 3;
+
 /// One application's operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -154,6 +157,8 @@ pub struct Point {
     pub rtt: String,
     /// Voters of each region's group, all in that region, on as many machines.
     pub voters: usize,
+    /// Each region has a learner of every group that has no voter there, as `globalfs init` has it.
+    pub follow: bool,
     /// Applications in each region, each with one operation under way.
     pub clients: usize,
     /// Mounts in each region, each on a machine of its own; applications are spread over them.
@@ -193,6 +198,7 @@ impl Default for Point {
             regions: 3,
             rtt: "geo3".into(),
             voters: 3,
+            follow: true,
             clients: 64,
             mounts: 4,
             ops: vec![Op::Create],
@@ -257,6 +263,9 @@ impl Point {
         if self.locality < 1.0 {
             words.push(format!("{} % local, else {}", percent(self.locality), self.elsewhere.name()));
         }
+        if !self.follow {
+            words.push("no following".into());
+        }
         if self.multi_group > 0.0 {
             words.push(format!("{} % multi-group", percent(self.multi_group)));
         }
@@ -297,6 +306,8 @@ pub enum Figure {
     Lag,
     /// Traffic between regions.
     Cost,
+    /// The two figures of the GlobalFS talk: throughput in three regions, and per region as regions are added.
+    Talk,
 }
 
 /// Settings that are run in all combinations.
@@ -321,6 +332,8 @@ pub struct Sweep {
     pub fault: Vec<Fault>,
     /// See [`Point::clients`].
     pub clients: Vec<usize>,
+    /// See [`Point::follow`].
+    pub follow: Vec<bool>,
 }
 
 /// An experiment as a file has it.
@@ -364,6 +377,7 @@ impl Experiment {
     pub fn points(&self) -> Result<Vec<Point>> {
         let sweep = &self.sweep;
         let mut points = vec![self.base.clone()];
+        points = each(points, &sweep.follow, |point, &follow| point.follow = follow);
         points = each(points, &sweep.fault, |point, &fault| point.fault = fault);
         points = each(points, &sweep.ordering, |point, &ordering| point.ordering = ordering);
         points = each(points, &sweep.multi_group, |point, &share| point.multi_group = share);
@@ -384,6 +398,9 @@ impl Experiment {
         points = each(points, &sweep.clients, |point, &clients| point.clients = clients);
         points = each(points, &sweep.regions, |point, &regions| point.regions = regions);
         points.retain(Point::is_possible);
+        if self.figure == Figure::Talk {
+            points.retain(|point| point.locality >= 1.0 || point.regions == TALK_REGIONS);
+        }
         points.dedup();
         points.iter().try_for_each(Point::check)?;
         Ok(points)

@@ -221,6 +221,10 @@ pub struct Outcome {
     /// The learner's lag, if there are far readers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
+    /// The entries that the slowest learner has applied, as a share of those that its group has committed meanwhile.
+    /// Well below 1, the throughput cannot last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub followed: Option<f64>,
     /// CPU per operation in microseconds, by the kind of thread.
     #[serde(default)]
     pub cpu_us_per_op: BTreeMap<ThreadKind, f64>,
@@ -405,6 +409,7 @@ impl Recorder {
             timeline,
             wide: WanTraffic { messages_per_op: each(self.wide_messages), bytes_per_op: each(self.wide_bytes) },
             lag,
+            followed: None,
             cpu_us_per_op: self.used_us.iter().map(|(&part, &used)| (part, each_us(used))).collect(),
             wakes_per_op: self.woken.iter().map(|(&part, &woken)| (part, each(woken))).collect(),
             events,

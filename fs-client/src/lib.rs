@@ -53,7 +53,9 @@ mod token;
 mod warmup;
 
 pub use client::feed::{ChangeBatch, Cursor, Feed, InvalidCursor};
-pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, NewFile, OpenOptions, Placed, Reader, User};
+pub use client::{
+    Client, ConnectOptions, Explanation, File, MoveProgress, NewFile, OpenOptions, Placed, Reader, TreeSize, User,
+};
 #[doc(hidden)]
 pub use config::{
     ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,

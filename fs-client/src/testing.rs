@@ -48,6 +48,8 @@ pub struct MemCluster {
     pub creation: Mutex<Creation>,
     /// The same.
     pub durability: Mutex<Durability>,
+    /// The level that clients are told; `None` for the newest.
+    pub level: Mutex<Option<Level>>,
     /// While set, updates fail as if no quorum answered.
     pub cut: AtomicBool,
     /// While set, reads are not answered.
@@ -122,6 +124,7 @@ impl MemCluster {
             fates: Mutex::default(),
             late: Mutex::default(),
             trips: Mutex::default(),
+            level: Mutex::default(),
         })
     }
 
@@ -398,7 +401,7 @@ impl Volume for MemVolume {
     }
 
     fn level(&self, _group: GroupId) -> Level {
-        Level::NEWEST
+        self.cluster.level.lock().unwrap_or(Level::NEWEST)
     }
 
     fn is_within_reach(&self, _group: GroupId) -> bool {

@@ -81,6 +81,8 @@ pub struct Timing {
     /// Minimum interval between appends to a spare voter (one beyond the quorum) under load. A longer interval costs
     /// less, but lets the voter lag more. Default 5.
     pub spare_ms: u64,
+    /// The same for a learner that has several appends under way, as a far one has under load. Default 20.
+    pub learner_ms: u64,
 }
 
 /// Resource limits. Together they bound a core's memory to roughly `log_tail_bytes + in_flight_bytes × 2 +
@@ -130,6 +132,7 @@ impl Default for Timing {
             progress_ms: 10,
             eager_ms: 2000,
             spare_ms: 5,
+            learner_ms: 20,
         }
     }
 }

@@ -83,3 +83,7 @@ pub const OLD_CALENDAR_LEVEL: Level = Level(6);
 pub const QUIET_LEVEL: Level = Level(6);
 /// The topology has the rules of `place auto`, which older programs would drop.
 pub const RULES_LEVEL: Level = Level(6);
+/// Inodes move in batches, and voters can be demoted and reordered.
+pub const MOVES_LEVEL: Level = Level(6);
+/// The topology marks the groups of `place set --survive`, which older programs would drop.
+pub const SURVIVAL_LEVEL: Level = Level(6);

@@ -54,7 +54,7 @@ impl Member {
 pub struct Membership {
     /// Grows with each change. Zero: as the configuration says.
     pub version: u64,
-    /// Each replica once. The first voter is the preferred primary.
+    /// Each replica once. The first voter that answers is the preferred primary.
     pub members: Vec<Member>,
 }
 
@@ -94,6 +94,16 @@ pub enum MemberChange {
         /// The new disk.
         incarnation: Incarnation,
     },
+    /// Makes a voter or a joining member a learner. Needs [`MOVES_LEVEL`](crate::levels::MOVES_LEVEL), as does the next.
+    Demote {
+        /// The member to demote.
+        replica: ReplicaId,
+    },
+    /// Puts a member first in the order of preference.
+    Prefer {
+        /// The member that is to lead whenever it can.
+        replica: ReplicaId,
+    },
 }
 
 impl MemberChange {
@@ -105,6 +115,8 @@ impl MemberChange {
             | MemberChange::AddVoter { replica, .. }
             | MemberChange::Promote { replica }
             | MemberChange::Remove { replica }
+            | MemberChange::Demote { replica }
+            | MemberChange::Prefer { replica }
             | MemberChange::Replace { replica, .. } => replica,
         }
     }
@@ -264,6 +276,19 @@ impl Membership {
                 for member in next.members.iter_mut().filter(|member| member.replica == replica) {
                     *member = Member { replica, incarnation, role };
                 }
+            }
+            MemberChange::Demote { .. } => {
+                if found?.role == MemberRole::Learner {
+                    return Err(ChangeRefused::AlreadyThere(replica));
+                }
+                next.set_role(replica, MemberRole::Learner);
+            }
+            MemberChange::Prefer { .. } => {
+                found?;
+                if at == Some(0) {
+                    return Err(ChangeRefused::AlreadyThere(replica));
+                }
+                next.members.sort_by_key(|member| member.replica != replica);
             }
         }
         // A joining member beyond the limit of voters could never be promoted.

@@ -30,6 +30,7 @@ mod replicas;
 mod request_log;
 mod server;
 mod storage;
+mod writers;
 
 pub use audit::AuditConfig;
 pub use collector::BlobDeleter;

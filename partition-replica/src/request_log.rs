@@ -103,6 +103,7 @@ pub fn request_name(request: &Request) -> &'static str {
         Request::Key { .. } => "key",
         Request::MakeRoom { .. } => "make room",
         Request::Traffic { .. } => "traffic",
+        Request::ReportWriters(_) | Request::Writers { .. } => "writers",
     }
 }
 
@@ -118,6 +119,7 @@ fn reply_name(reply: &Reply) -> &str {
         | Reply::Introduced { .. }
         | Reply::Key(..)
         | Reply::Room(_)
+        | Reply::Writers(_)
         | Reply::Members(_) => "ok",
         Reply::Operated(_) => "operated",
         Reply::NotPrimary { .. } => "not primary",

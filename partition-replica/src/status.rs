@@ -117,6 +117,9 @@ pub struct SessionStatus {
     pub label: String,
     /// The time since the last keep-alive.
     pub silence_ms: u64,
+    /// The client's version knows fewer levels than the node's.
+    #[serde(default)]
+    pub is_older: bool,
 }
 
 /// The periodic comparison of a region's bucket with the metadata.

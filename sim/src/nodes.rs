@@ -439,6 +439,8 @@ impl World {
             | Request::Introduce(_)
             | Request::Key { .. }
             | Request::Traffic { .. }
+            | Request::ReportWriters(_)
+            | Request::Writers { .. }
             | Request::MakeRoom { .. } => return,
         };
         match node.replicas.get_mut(&group) {

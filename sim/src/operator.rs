@@ -358,7 +358,9 @@ fn change_of(
         (3..=5, Some(MemberRole::Joining)) => MemberChange::Promote { replica },
         (3..=5, Some(MemberRole::Learner)) if voters < VOTERS_MAX => MemberChange::Promote { replica },
         (6.., Some(MemberRole::Learner | MemberRole::Joining)) => MemberChange::Remove { replica },
-        (4.., Some(MemberRole::Voter)) if may_shrink => MemberChange::Remove { replica },
+        (4..=5, Some(MemberRole::Voter)) if may_shrink => MemberChange::Demote { replica },
+        (6.., Some(MemberRole::Voter)) if may_shrink => MemberChange::Remove { replica },
+        (1..=2, Some(MemberRole::Voter)) => MemberChange::Prefer { replica },
         _ => return None,
     })
 }

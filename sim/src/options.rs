@@ -258,6 +258,36 @@ impl Options {
         }
     }
 
+    /// All groups are spread as by `place set --survive`, with the shipped timeouts, and one region dies.
+    #[must_use]
+    pub fn surviving(seed: u64) -> Options {
+        let (mut options, rnd) = (Options::draw(seed), &mut Rnd::new(seed, 10));
+        let counts = *rnd.pick(&[[2, 2, 1], [1, 1, 1]]);
+        let id = |region: usize, at: usize| ReplicaId((region * 10 + at + 1) as u32);
+        options.delays_us = vec![vec![100, 35_000, 70_000], vec![35_000, 100, 40_000], vec![70_000, 40_000, 100]];
+        options.nodes = (0..3).flat_map(|region| (0..counts[0]).map(move |at| (id(region, at), region))).collect();
+        for voters in options.groups.values_mut() {
+            let mut regions = [0, 1, 2];
+            rnd.shuffle(&mut regions);
+            let spread = regions.into_iter().zip(counts);
+            *voters = spread.flat_map(|(region, count)| (0..count).map(move |at| id(region, at))).collect();
+        }
+        options.clients.iter_mut().for_each(|region| *region = rnd.index(3));
+        let (at_ms, dead) = (rnd.range(3_000, 6_000), rnd.index(3));
+        let nodes = options.nodes.keys().copied().filter(|node| options.nodes[node] == dead).collect();
+        let disaster = Some(Disaster { at_ms, nodes, is_power_lost: true });
+        options.faults = Faults { jitter_percent: 10, disaster, ..Faults::default() };
+        options.mix = Mix { reads: 150, structure: 400, content: 500, think_ms: 50, ..options.mix };
+        Options {
+            operations: 60,
+            operators: Operators::default(),
+            faults_until_ms: at_ms + 6_000,
+            timing: Timing::default(),
+            limits: Limits::default(),
+            ..options
+        }
+    }
+
     /// Nothing goes wrong, in a small cluster.
     #[must_use]
     pub fn calm(seed: u64) -> Options {

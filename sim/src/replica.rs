@@ -320,6 +320,8 @@ impl Replica {
             | Request::Open(_)
             | Request::Holding(_)
             | Request::Traffic { .. }
+            | Request::ReportWriters(_)
+            | Request::Writers { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }

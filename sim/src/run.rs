@@ -66,6 +66,8 @@ pub struct Outcome {
     pub forced: u64,
     /// True if that has lost applied entries.
     pub has_lost_entries: bool,
+    /// For how long after a disaster some group had no primary, if all got one before the faults ended.
+    pub leaderless_ms: Option<u64>,
     /// The coverage of the linearizability search.
     pub searched: SearchStats,
     /// The trace, if it was asked for.
@@ -83,7 +85,11 @@ pub fn run(seed: u64, bug: Option<Bug>, readable: bool) -> Outcome {
 pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -> Outcome {
     let mut world = World::new(seed, options, bug, readable);
     world.trace.line(0, || format!("seed {seed}: {:#?}", world.options));
-    let ended = catch_unwind(AssertUnwindSafe(|| play(&mut world)));
+    let mut leaderless_ms = None;
+    let ended = catch_unwind(AssertUnwindSafe(|| {
+        leaderless_ms = await_primaries(&mut world)?;
+        play(&mut world)
+    }));
     let searched = ended.as_ref().ok().and_then(|ended| ended.as_ref().ok()).copied().unwrap_or_default();
     let verdict = match ended {
         Ok(Ok(_)) => Verdict::Clean,
@@ -109,6 +115,7 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
         copies: world.operator.copies_installed,
         forced: world.ledger.forks.len() as u64,
         has_lost_entries: world.ledger.has_lost_entries,
+        leaderless_ms,
         searched,
         lines: world.trace.into_lines(),
     }
@@ -117,6 +124,18 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
 fn words(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_else(|| "panic".to_owned())
+}
+
+/// Runs until all groups have a primary after the disaster, and returns how long that took.
+fn await_primaries(world: &mut World) -> Result<Option<u64>, Failure> {
+    let Some(at_ms) = world.options.faults.disaster.as_ref().map(|disaster| disaster.at_ms) else { return Ok(None) };
+    for now_ms in (at_ms + 1..world.options.faults_until_ms).step_by(10) {
+        world.run_until(now_ms * MS)?;
+        if world.options.groups.keys().all(|&group| world.primary_of(group).is_some()) {
+            return Ok(Some(now_ms - at_ms));
+        }
+    }
+    Ok(None)
 }
 
 fn play(world: &mut World) -> Result<SearchStats, Failure> {

@@ -29,6 +29,9 @@ pub struct Measurements {
     pub rtt: String,
     /// Voters of each region's group.
     pub voters: usize,
+    /// The regions follow each other. Older versions never simulated that.
+    #[serde(default)]
+    pub follow: bool,
     /// Bytes of a file.
     pub size: usize,
     /// All workloads, round after round.
@@ -76,6 +79,7 @@ impl Measurements {
             regions,
             rtt: rtt.to_owned(),
             voters,
+            follow: true,
             size,
             rounds: Vec::new(),
             samples: CostSamples::default(),
@@ -170,6 +174,7 @@ impl Measurements {
             regions: self.regions,
             rtt: self.rtt.clone(),
             voters: self.voters,
+            follow: self.follow,
             clients,
             mounts: 1,
             ops: vec![op],

@@ -56,6 +56,8 @@ pub struct RealPlan {
     pub ops: Vec<Op>,
     /// Voters of each region's group.
     pub voters: usize,
+    /// The cluster's regions follow each other.
+    pub follow: bool,
     /// The time limit per workload.
     pub time: Duration,
     /// Bytes of a file.
@@ -78,6 +80,7 @@ pub fn run(plan: &RealPlan, progress: &Progress) -> Result<Report> {
     let names = names(plan)?;
     let (cases, begun) = (cases(plan), Instant::now());
     let mut found = Measurements::new(plan.mounts.len(), &plan.rtt, plan.voters, plan.size);
+    found.follow = plan.follow;
     for round in 0..plan.rounds {
         let mut real = Vec::new();
         let outcome = one_round(plan, &names, &cases, round, &mut real, &stop, progress);
@@ -122,11 +125,11 @@ pub fn resimulate(plan: RepeatPlan, progress: &Progress) -> Result<Report> {
             "--measured: these directories contain only cost samples; add the output of a --real run",
         ));
     }
-    let how = |run: &Measurements| (run.regions, run.voters, run.size);
+    let how = |run: &Measurements| (run.regions, run.voters, run.follow, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
-            "--measured: the runs differ in regions, voters or file size",
+            "--measured: the runs differ in regions, voters, following or file size",
         ));
     }
     let stop = Arc::new(AtomicBool::new(false));

@@ -9,6 +9,9 @@ use crate::spec::{Experiment, Fault, Figure, Op, Ordering, Point, Scope, percent
 use crate::stats::Outcome;
 use crate::world::{CUT_MS, FAULT_AT_MS};
 
+/// A learner that applies less than this share of its group's entries falls ever further behind.
+const FOLLOWED_MIN: f64 = 0.9;
+
 /// A plot with its caption.
 pub struct Plot {
     /// The caption, as plain text.
@@ -17,7 +20,7 @@ pub struct Plot {
     pub html: String,
 }
 
-fn drawn(caption: impl Into<String>, html: String) -> Plot {
+pub(super) fn drawn(caption: impl Into<String>, html: String) -> Plot {
     Plot { caption: caption.into(), html }
 }
 
@@ -34,10 +37,11 @@ pub fn draw(part: &Section) -> Vec<Plot> {
         Figure::Timeline => timelines(part),
         Figure::Lag => lag(part),
         Figure::Cost => cost(part),
+        Figure::Talk => super::talk::draw(&part.outcomes),
     }
 }
 
-fn main_op(outcome: &Outcome) -> (Op, Scope) {
+pub(super) fn main_op(outcome: &Outcome) -> (Op, Scope) {
     let point = &outcome.point;
     let op = point.ops.first().copied().unwrap_or(Op::Create);
     let scope = if op == Op::Move {
@@ -68,13 +72,16 @@ fn beside(outcome: &Outcome, outcomes: &[Outcome]) -> String {
     if differs(&|other| other.rtt != point.rtt) {
         let _ = write!(words, ", {}", point.rtt);
     }
+    if !point.follow && differs(&|other| other.follow) {
+        words.push_str(", no following");
+    }
     if differs(&|other| other.multi_group != point.multi_group) {
         let _ = write!(words, ", {} % multi-group", percent(point.multi_group));
     }
     words
 }
 
-fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
+pub(super) fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
     let mut found = Vec::new();
     for value in values {
         if !found.contains(&value) {
@@ -349,7 +356,7 @@ fn cost(part: &Section) -> Vec<Plot> {
 pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, String)> {
     let mut found = Vec::new();
     match experiment.figure {
-        Figure::Normalised => {
+        Figure::Normalised | Figure::Talk => {
             let regions = outcomes.iter().map(|outcome| outcome.point.regions).max().unwrap_or(1);
             let local = |count: usize| {
                 outcomes.iter().filter(move |outcome| outcome.point.regions == count && outcome.point.locality >= 1.0)
@@ -358,12 +365,17 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
                 let one = local(1).find(|outcome| outcome.point.ops == many.point.ops);
                 let Some(share) = one.map(|one| many.per_region() / one.per_region().max(1e-9)) else { continue };
                 let op = main_op(many).0.name();
+                let how = if many.point.follow { "following" } else { "without following" };
+                let behind = many.followed.filter(|followed| *followed < FOLLOWED_MIN);
+                let behind =
+                    behind.map(|followed| format!("; a learner applies only {:.0} % of its log", followed * 100.0));
                 let text = format!(
-                    "{op}, all local: {regions} regions keep {:.1} % of one region's throughput per region (expected: \
-                     at least 97 %)",
-                    share * 100.0
+                    "{op}, all local, {how}: {regions} regions keep {:.1} % of one region's throughput per region{} \
+                     (expected: at least 90 %)",
+                    share * 100.0,
+                    behind.as_deref().unwrap_or_default()
                 );
-                found.push((share >= 0.97, text));
+                found.push((share >= 0.9 && behind.is_none(), text));
             }
         }
         Figure::Convoy => {
@@ -432,6 +444,7 @@ mod tests {
             timeline: Vec::new(),
             wide: WanTraffic::default(),
             lag: None,
+            followed: None,
             cpu_us_per_op: Default::default(),
             wakes_per_op: Default::default(),
             events: 1,

@@ -3,6 +3,7 @@
 mod figures;
 mod page;
 pub mod svg;
+mod talk;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -215,7 +216,7 @@ pub fn csv(report: &Report) -> String {
     let mut out = String::from(
         "experiment,regions,rtt,voters,clients_per_region,locality,elsewhere,multi_group,ordering,fault,far_readers,op,\
          scope,count,ops_per_s,ops_per_s_per_region,mean_ms,p50_ms,p95_ms,p99_ms,max_ms,wan_messages_per_op,\
-         wan_bytes_per_op\n",
+         wan_bytes_per_op,follow\n",
     );
     for part in &report.parts {
         for outcome in &part.outcomes {
@@ -223,7 +224,7 @@ pub fn csv(report: &Report) -> String {
                 let (settings, latency) = (settings(&outcome.point).join(","), &op.latency);
                 let _ = writeln!(
                     out,
-                    "{},{settings},{},{},{},{},{:.1},{},{},{},{},{},{},{}",
+                    "{},{settings},{},{},{},{},{:.1},{},{},{},{},{},{},{},{}",
                     part.experiment.name,
                     op.op.name(),
                     op.scope.name(),
@@ -236,7 +237,8 @@ pub fn csv(report: &Report) -> String {
                     latency.p99_ms,
                     latency.max_ms,
                     outcome.wide.messages_per_op,
-                    outcome.wide.bytes_per_op
+                    outcome.wide.bytes_per_op,
+                    outcome.point.follow
                 );
             }
         }
@@ -266,7 +268,7 @@ pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
             for outcome in &part.outcomes {
                 for op in &outcome.ops {
                     let mut key = settings(&outcome.point);
-                    key.extend([op.op.name().into(), op.scope.name().into()]);
+                    key.extend([op.op.name().into(), op.scope.name().into(), outcome.point.follow.to_string()]);
                     let what = format!(
                         "{}: {} ({} {})",
                         part.experiment.name,

@@ -7,7 +7,7 @@ use metadata::execute::namespace::Namespace;
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::wire::codec::decode_op;
 use metadata::wire::op::{FsOp, NewNode};
-use metadata::wire::protocol::{Event, Reply, Request, ToClient};
+use metadata::wire::protocol::{Event, Holding, Reply, Request, ToClient};
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::TimeNs;
 use metadata::{MemStore, Overlay};
@@ -17,7 +17,7 @@ use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Applied, Change, Config, Entry, Message, OrderState, Time, Writes};
 use partition_replica::Limits;
 use replica::{
-    Apply, ClientMessage, Connection, LogEvent, Output, ParkedReads, PendingRead, ReplicaConfig, ReplicaCore,
+    Apply, ClientMessage, Connection, Leases, LogEvent, Output, ParkedReads, PendingRead, ReplicaConfig, ReplicaCore,
     StateHeader, Subscriptions, Verdict,
 };
 
@@ -136,12 +136,7 @@ impl AppliedBatch {
     /// not include work that a real replica does not do.
     pub fn store_more(&self, cpu: &Cpu) -> f64 {
         let updates = self.updates.iter().filter_map(|command| decode_op(&command.payload).ok());
-        let more = updates.map(|update| match update {
-            // One update releases many inodes.
-            FsOp::ReleaseOrphans { inodes, .. } => inodes.len() as f64 * cpu.store_update,
-            update => cpu.store_update_of(kind(&update)) - cpu.store_update,
-        });
-        more.sum()
+        updates.map(|update| cpu.store_update_of(kind(&update)) - cpu.store_update).sum()
     }
 }
 
@@ -198,6 +193,7 @@ pub struct Member {
     header: StateHeader,
     subscriptions: Subscriptions<Link>,
     parked: ParkedReads<Ticket>,
+    leases: Leases,
     log: VecDeque<Entry>,
     mailbox: Mailbox,
     out: Outputs,
@@ -240,6 +236,7 @@ impl Member {
             store,
             subscriptions: Subscriptions::new(group, limits.interest_keys_max),
             parked: ParkedReads::new(limits.parked_reads_max),
+            leases: Leases::default(),
             log: VecDeque::new(),
             mailbox: Mailbox::default(),
             out: Outputs::default(),
@@ -311,6 +308,8 @@ impl Member {
             | Request::Open(_)
             | Request::Holding(_)
             | Request::Traffic { .. }
+            | Request::ReportWriters(_)
+            | Request::Writers { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }
@@ -499,8 +498,19 @@ impl Member {
     }
 
     /// Starts a session's stream.
-    pub fn subscribe(&mut self, session: SessionId, mount: usize) {
-        self.subscriptions.subscribe(session, Link(mount));
+    pub fn subscribe(&mut self, session: SessionId, ticket: Ticket) -> ToClient {
+        self.subscriptions.subscribe(session, ticket.mount);
+        reply(ticket, Reply::Session(self.header.position()))
+    }
+
+    /// Records a mount's report of its open files.
+    pub fn note_holding(&mut self, now: Time, holding: Holding) {
+        self.leases.note_holding(now, holding);
+    }
+
+    /// Decides who holds removed inodes.
+    pub fn decide(&mut self, now: Time) {
+        self.core.handle_housekeeping(now, &self.leases);
     }
 
     /// Trims the log entries that no member needs.

@@ -1,10 +1,12 @@
 //! The lab's cluster on [`sim_engine`]: machines whose CPUs, disks and links take the times of the cost table.
 //!
-//! Replicas run the shipped cores, and every message travels in its wire encoding. A node has a network thread, a log
+//! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. A node has a network thread, a log
 //! thread and a thread per replica, scheduled on its machine's CPUs and charged by [`crate::costs`]. It runs one flush
 //! at a time; writes that arrive meanwhile join the next.
 
+mod calls;
 mod cpu;
+mod layout;
 mod limits;
 mod member;
 mod mount;
@@ -36,6 +38,8 @@ const SETUP_MS_MAX: u64 = 600_000;
 /// Jobs that run with cold CPU caches after a sleep: the end of one operation and the start of the next.
 const COLD_JOBS: u32 = 2;
 const HOUSEKEEP_NS: u64 = 300 * MS;
+/// Each mount reports its open files, and each group decides on removed ones, once in this time.
+const TICK_NS: u64 = 1_000 * MS;
 const SWEEP_NS: u64 = 50 * MS;
 /// The time of the fault, from the start of the measurement.
 pub const FAULT_AT_MS: u64 = 10_000;
@@ -129,6 +133,8 @@ pub(crate) enum Event {
     Timer(usize),
     Begin(usize),
     Again(usize, u64),
+    Tick(usize),
+    Decide,
     Sweep,
     Housekeep,
     Fault,
@@ -190,9 +196,10 @@ pub struct World<'a> {
     threads: Vec<MemberThread>,
     /// The voters.
     groups: BTreeMap<GroupId, Vec<ReplicaId>>,
-    /// The learners of each group.
-    learners: BTreeMap<GroupId, Vec<ReplicaId>>,
+    /// The learners that their groups do not have yet.
     left_to_add: BTreeMap<GroupId, Vec<ReplicaId>>,
+    /// Each replica's applied index when the measurement began.
+    applied_before: Vec<u64>,
     /// Where an emulated network does its work, if the network is emulated.
     emulation: Option<ThreadId>,
     mounts: Vec<Mount>,
@@ -237,8 +244,11 @@ impl World<'_> {
                 return Err(failure);
             }
             if self.finished {
-                let measured = self.point.duration_ms * MS;
-                return Ok(Some(self.recorder.outcome(self.point, measured, self.queue.pushed())));
+                let (measured, followed) = (self.point.duration_ms * MS, self.followed());
+                return Ok(Some(Outcome {
+                    followed,
+                    ..self.recorder.outcome(self.point, measured, self.queue.pushed())
+                }));
             }
             if self.recorder.since.is_none() && self.now > SETUP_MS_MAX * MS {
                 return Err(Error::Broken("the cluster did not start".into()));
@@ -287,6 +297,16 @@ impl World<'_> {
                 if self.clients[client].attempt == attempt {
                     self.next_step(client);
                 }
+            }
+            Event::Tick(mount) => self.tick(mount),
+            Event::Decide => {
+                for member in 0..self.members.len() {
+                    if self.nodes[self.member_at[member].0].up {
+                        self.members[member].decide(Time(EPOCH_NS + self.now));
+                        self.wake(member);
+                    }
+                }
+                self.after(TICK_NS, Event::Decide);
             }
             Event::Sweep => self.sweep(),
             Event::Housekeep => {
@@ -412,11 +432,7 @@ impl World<'_> {
                     self.schedule_wake(member);
                 }
             }
-            Endpoint::Mount(mount) => {
-                for (to, bytes, load) in std::mem::take(&mut self.mounts[mount].outbox) {
-                    self.transmit(end, Endpoint::Node(to), bytes, load);
-                }
-            }
+            Endpoint::Mount(mount) => self.send_outbox(mount),
         }
     }
 
@@ -498,12 +514,25 @@ impl World<'_> {
         }
     }
 
+    /// See [`Outcome::followed`]. Groups with few entries say nothing.
+    fn followed(&self) -> Option<f64> {
+        let progress = |at: usize| (self.members[at].applied().0 - self.applied_before[at]) as f64;
+        let share = |(&(group, id), &at): (&(GroupId, ReplicaId), &usize)| {
+            let voters = &self.groups[&group];
+            let committed = voters.iter().map(|voter| progress(self.member_of[&(group, *voter)])).fold(0.0, f64::max);
+            (!voters.contains(&id) && committed >= 1_000.0)
+                .then(|| (progress(at) / committed * 1_000.0).round() / 1_000.0)
+        };
+        self.member_of.iter().filter_map(share).min_by(f64::total_cmp)
+    }
+
     fn measure(&mut self) {
         if self.recorder.since.is_some() {
             self.finished = true;
             return;
         }
         self.recorder.since = Some(self.now);
+        self.applied_before = self.members.iter().map(|member| member.applied().0).collect();
         self.after(self.point.duration_ms * MS, Event::Measure);
         if self.point.fault != Fault::None {
             self.after(FAULT_AT_MS * MS, Event::Fault);

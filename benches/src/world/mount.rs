@@ -1,16 +1,18 @@
-//! A model of mounts and their applications: sessions, clocks, and the requests that each operation makes.
+//! A model of the kernel and of `Fs`: the steps that each operation of an application takes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use client_core::route::Member;
+use client_core::session::{Session, SessionConfig};
 use metadata::wire::op::{Change, FsOp, NewNode, RenameMode, SetAttr, WriteAt};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
-use multicast::command::Command;
-use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
+use multicast::ids::{GroupId, ReplicaId, SessionId};
 
 use super::Payload;
+use super::calls::{Calling, InFlight};
 use super::cpu::ThreadId;
 use crate::rng::Rnd;
 use crate::spec::{Op, Scope};
@@ -19,111 +21,52 @@ use crate::spec::{Op, Scope};
 /// many.
 const NUMBERS_LOW: usize = 256;
 
-/// A request that has no answer yet.
-#[derive(Clone, Debug)]
-pub struct PendingRequest {
-    /// The index of the waiting client.
-    pub client: usize,
-    /// The client's attempt number.
-    pub attempt: u64,
-    /// The node that was asked.
-    pub node: ReplicaId,
-    /// The time of the request.
-    pub at: u64,
-    /// The session is opened in this group.
-    pub opens: Option<GroupId>,
-}
-
 /// One mount.
 pub(crate) struct Mount {
     /// Its region.
     pub region: usize,
     /// Its network thread.
     pub net: ThreadId,
-    /// Its session.
-    pub session: SessionId,
-    /// The session's causal clock.
-    pub clock: VectorClock,
-    /// Groups in which the session is open.
-    pub registered: BTreeSet<GroupId>,
-    /// Groups whose invalidation streams the mount subscribes to.
-    pub subscribed: BTreeSet<GroupId>,
-    /// The last known primary of each group.
-    pub primaries: BTreeMap<GroupId, ReplicaId>,
+    /// The shipped core: clock, routes, registrations and streams.
+    pub session: Session,
     /// Applications with a FUSE job queued or running.
     pub in_kernel: usize,
     /// Requests that the network thread is about to send: node, bytes, payload.
     pub outbox: Vec<(usize, usize, Payload)>,
     /// Requests under way.
-    pub requests: BTreeMap<u64, PendingRequest>,
-    next_request: u64,
-    next_sequence: u64,
-    open: BTreeSet<u64>,
+    pub requests: BTreeMap<u64, InFlight>,
+    pub next_request: u64,
+    /// How often the connection to each node was lost.
+    pub generations: BTreeMap<ReplicaId, u64>,
     /// Inode numbers that it may give to new files, by group.
     numbers: BTreeMap<GroupId, VecDeque<InodeId>>,
     /// Groups with a reservation of inode numbers in flight.
     asks_numbers: BTreeSet<GroupId>,
-    /// Inodes that this mount unlinks itself, and so knows not to have open.
-    removes: BTreeSet<InodeId>,
-    /// Inodes unlinked by other mounts that this one has yet to release, by group.
-    pub orphans: BTreeMap<GroupId, Vec<InodeId>>,
-    /// The background client that releases each group's orphans, and whether it is busy.
-    pub keepers: BTreeMap<GroupId, (usize, bool)>,
 }
 
 impl Mount {
-    /// A mount that has seen nothing.
+    /// A mount that has seen nothing, and knows the groups' voters.
     #[must_use]
-    pub fn new(number: usize, region: usize, net: ThreadId) -> Mount {
+    pub fn new(number: usize, region: usize, net: ThreadId, groups: Vec<(GroupId, Vec<Member>)>) -> Mount {
+        let config = SessionConfig {
+            id: SessionId(number as u64 + 1),
+            first_sequence: 1,
+            // The steps of an operation say which answers come from the cache, so its contents do not matter.
+            cache_entries_max: 256,
+            answers_from_cache: true,
+            silence_max_ms: u64::MAX,
+        };
         Mount {
             region,
             net,
-            session: SessionId(number as u64 + 1),
-            clock: VectorClock::new(),
-            registered: BTreeSet::new(),
-            subscribed: BTreeSet::new(),
-            primaries: BTreeMap::new(),
+            session: Session::new(config, groups, 0),
             in_kernel: 0,
             outbox: Vec::new(),
             requests: BTreeMap::new(),
             next_request: 1,
-            next_sequence: 1,
-            open: BTreeSet::new(),
+            generations: BTreeMap::new(),
             numbers: BTreeMap::new(),
             asks_numbers: BTreeSet::new(),
-            removes: BTreeSet::new(),
-            orphans: BTreeMap::new(),
-            keepers: BTreeMap::new(),
-        }
-    }
-
-    /// Registers a request and returns its number.
-    pub fn note(&mut self, pending: PendingRequest) -> u64 {
-        let request = self.next_request;
-        self.next_request += 1;
-        self.requests.insert(request, pending);
-        request
-    }
-
-    /// The command of an update.
-    pub fn command(&mut self, op: &FsOp) -> Command {
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        self.open.insert(sequence);
-        let clock = match op {
-            // Follows from nothing that other groups have done.
-            FsOp::ReleaseOrphans { home, .. } => self.clock.only(*home),
-            _ => self.clock.clone(),
-        };
-        if let FsOp::Unlink { target, .. } = op {
-            self.removes.insert(target.ino);
-        }
-        Command {
-            id: multicast::ids::CommandId { session: self.session, sequence },
-            acknowledged_below: self.open.first().copied().unwrap_or(sequence),
-            clock,
-            destinations: op.destinations(),
-            payload: metadata::wire::codec::encode_op(op),
         }
     }
 
@@ -137,19 +80,6 @@ impl Mount {
         let home = first.birth_group();
         self.asks_numbers.remove(&home);
         self.numbers.entry(home).or_default().extend((0..u64::from(count)).map(|number| InodeId(first.0 + number)));
-    }
-
-    /// Queues for release the orphans that other mounts have unlinked.
-    pub fn note_orphans(&mut self, home: GroupId, mut inodes: Vec<InodeId>) {
-        inodes.retain(|ino| !self.removes.remove(ino));
-        if !inodes.is_empty() {
-            self.orphans.entry(home).or_default().append(&mut inodes);
-        }
-    }
-
-    /// A command has its answer.
-    pub fn settled(&mut self, sequence: u64) {
-        self.open.remove(&sequence);
     }
 }
 
@@ -247,8 +177,6 @@ pub struct Operation {
     pub since: u64,
     /// Not an operation of the experiment: it makes a file that the next one needs.
     pub prepares: bool,
-    /// The command under way.
-    pub command: Option<Command>,
     /// Applied when the operation finishes.
     pub effect: FileEffect,
     /// The inode that the latest update returned.
@@ -269,7 +197,6 @@ impl Operation {
             steps: updates.into_iter().map(OpStep::Update).collect(),
             since: now,
             prepares: true,
-            command: None,
             effect: FileEffect::Nothing,
             inode: None,
             late: 0,
@@ -292,16 +219,14 @@ pub struct Client {
     pub wants: Option<(Op, Scope, GroupId)>,
     /// Counts attempts; answers to earlier ones come too late.
     pub attempt: u64,
-    /// Attempts of this step that failed.
-    pub failures: u32,
+    /// The call of the current step.
+    pub calling: Option<Calling>,
     /// The index among the region's applications.
     pub in_region: usize,
     /// The application only reads, from the learner in the far region.
     pub far_reader: bool,
     /// The application shares its directories with others.
     pub in_one_folder: bool,
-    /// Set if this is not an application but the background client that releases this group's orphans.
-    pub keeps: Option<GroupId>,
     /// The application's files, by group; operations use the last.
     files: BTreeMap<GroupId, Vec<File>>,
     moving_file: Option<File>,
@@ -323,11 +248,10 @@ impl Client {
             operation: None,
             wants: None,
             attempt: 0,
-            failures: 0,
+            calling: None,
             in_region: 0,
             far_reader: false,
             in_one_folder: false,
-            keeps: None,
             files: BTreeMap::new(),
             moving_file: None,
             number,
@@ -348,8 +272,8 @@ impl Client {
         let operation = |op, steps: Vec<OpStep>, effect, prepares| {
             let locks = locks(steps.first(), in_one_folder);
             let (steps, late) = through_the_kernel(op, group, steps, &locks);
-            let (command, inode, was_locked_out) = (None, None, false);
-            Operation { op, scope, steps, since: now, prepares, command, effect, inode, late, was_locked_out }
+            let (inode, was_locked_out) = (None, false);
+            Operation { op, scope, steps, since: now, prepares, effect, inode, late, was_locked_out }
         };
         let make = |name: &Bytes, dir: NodeRef| vec![OpStep::Make { dir, name: name.clone() }];
         if op == Op::Move {
@@ -544,6 +468,7 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
         | Done::Claimed(_)
         | Done::Account(..)
         | Done::Ledger(_)
+        | Done::Moved(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => None,
     }
@@ -553,21 +478,4 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
 #[must_use]
 pub fn root() -> NodeRef {
     NodeRef { ino: metadata::wire::types::InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mount_answers_for_files_that_others_have_removed() {
-        let mut mount = Mount::new(1, 0, 0);
-        let (home, dir) = (GroupId(1), root());
-        let target = NodeRef { ino: InodeId(7), kind: FileKind::File, home };
-        mount.command(&FsOp::Unlink { parent: dir, name: "own".into(), target, keep_open: false });
-        mount.note_orphans(home, vec![InodeId(7)]);
-        assert_eq!(mount.orphans, BTreeMap::new());
-        mount.note_orphans(home, vec![InodeId(7), InodeId(8)]);
-        assert_eq!(mount.orphans, [(home, vec![InodeId(7), InodeId(8)])].into());
-    }
 }

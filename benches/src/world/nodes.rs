@@ -30,12 +30,10 @@ impl World<'_> {
             (Payload::Request(bytes, _), Endpoint::Mount(mount), Endpoint::Node(node)) => {
                 self.requested(mount, node, &bytes)
             }
-            (Payload::ToClient(messages), Endpoint::Node(_), Endpoint::Mount(mount)) => {
+            (Payload::ToClient(messages), Endpoint::Node(node), Endpoint::Mount(mount)) => {
                 for bytes in messages {
                     match codec::decode_to_client(&bytes) {
-                        Ok(ToClient::Reply { request, body }) => self.replied(mount, request, body),
-                        Ok(ToClient::Event(event)) => self.handle_orphans(mount, event.group, event.orphans),
-                        Ok(ToClient::Levels(_) | ToClient::Vouchers(_)) => {}
+                        Ok(message) => self.hear(mount, self.nodes[node].id, message),
                         Err(error) => self.fail(Error::Broken(error.to_string())),
                     }
                 }
@@ -104,12 +102,20 @@ impl World<'_> {
             | Request::Subscribe { group, .. }
             | Request::Update { group, .. }
             | Request::Read { group, .. } => *group,
+            Request::Holding(holding) => {
+                let time = self.time();
+                return self.nodes[node]
+                    .members
+                    .iter()
+                    .for_each(|&at| self.members[at].note_holding(time, holding.clone()));
+            }
             Request::KeepAlive { .. }
             | Request::Status
             | Request::Members
             | Request::Open(_)
-            | Request::Holding(_)
             | Request::Traffic { .. }
+            | Request::ReportWriters(_)
+            | Request::Writers { .. }
             | Request::Operate(_)
             | Request::Introduce(_)
             | Request::Key { .. }
@@ -121,7 +127,10 @@ impl World<'_> {
             return self.fail(Error::Broken(format!("{id} received a request for {group}, which it does not host")));
         };
         match request.body {
-            Request::Subscribe { session, .. } => self.members[member].subscribe(session, mount),
+            Request::Subscribe { session, .. } => {
+                let reply = self.members[member].subscribe(session, ticket);
+                self.answer(node, mount, &[reply]);
+            }
             Request::Read { session, clock, op, .. } => {
                 let time = self.time();
                 match self.members[member].read(time, ticket, session, &clock, op) {
@@ -366,19 +375,13 @@ impl World<'_> {
         let region = self.nodes[self.member_at[at].0].region;
         if region == 0 && self.members[at].ordering().is_ready() {
             self.recorder.executed.insert(index, now);
-        } else if self.is_far(at) {
+        } else if region == self.point.regions - 1 {
             // Everything up to this index is executed here now; batches need not end alike.
             let later = self.recorder.executed.split_off(&(index + 1));
             for (_, executed) in std::mem::replace(&mut self.recorder.executed, later) {
                 self.recorder.lag.record(now.saturating_sub(executed));
             }
         }
-    }
-
-    /// True for the learner in the far region.
-    fn is_far(&self, at: usize) -> bool {
-        let far = self.learners.get(&GroupId(1)).and_then(|learners| learners.first());
-        far.is_some_and(|id| self.member_of.get(&(GroupId(1), *id)) == Some(&at))
     }
 
     /// The one-way delay between two regions, at least 10 µs.

@@ -3,17 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use client_core::route;
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::types::NodeRef;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
-use multicast::{ChangeRefused, Config, MemberChange, Timing};
+use multicast::{ChangeRefused, Config, Level, MemberChange, Timing};
 use sim_engine::{EventQueue, FifoLinks};
 
 use super::cpu::Machines;
+use super::layout::{Layout, group_of};
 use super::limits::apply_node_defaults;
 use super::member::Member;
 use super::mount::{Client, Mount, Operation, root};
-use super::{EPOCH_NS, Event, HOUSEKEEP_NS, MS, MemberThread, Node, World};
+use super::{EPOCH_NS, Event, HOUSEKEEP_NS, MS, MemberThread, Node, TICK_NS, World};
 use crate::costs::Calibration;
 use crate::distances::Distances;
 use crate::error::{Error, Result};
@@ -25,8 +27,6 @@ use crate::stats::Recorder;
 const LEARN_NS: u64 = 100 * MS;
 /// Threads of a mount that serve the kernel.
 const FUSE_THREADS: usize = 2;
-/// Regions with a voter of the global group, at most.
-const GLOBAL_VOTERS_MAX: usize = 5;
 
 /// Directories to make, one after the other, before applications begin.
 #[derive(Default)]
@@ -37,49 +37,8 @@ pub struct Script {
     now: Option<(Option<usize>, usize, GroupId)>,
 }
 
-type Voters = BTreeMap<GroupId, Vec<ReplicaId>>;
-
-fn node_id(region: usize, at: usize) -> ReplicaId {
-    ReplicaId((region * 10 + at + 1) as u32)
-}
-
-fn region_of(node: ReplicaId) -> usize {
-    (node.0 as usize - 1) / 10
-}
-
-/// As `globalfs init` has it: a group per region on its own nodes, and a global one with a voter in as many regions as
-/// make an odd number up to five.
-fn voters(point: &Point) -> Voters {
-    let mut groups = Voters::new();
-    let regions = point.regions.min(GLOBAL_VOTERS_MAX);
-    let mut global: Vec<ReplicaId> = (0..regions).map(|region| node_id(region, 0)).collect();
-    if global.len().is_multiple_of(2) {
-        match point.voters {
-            1 => drop(global.pop()),
-            _ => global.push(node_id(0, 1)),
-        }
-    }
-    groups.insert(GroupId::GLOBAL, global);
-    for region in 0..point.regions {
-        let own = (0..point.voters).map(|at| node_id(region, at)).collect();
-        groups.insert(group_of(region), own);
-    }
-    groups
-}
-
-/// The learners: with far readers, one on the last node of their region.
-fn learners(point: &Point) -> Voters {
-    let far = (point.far_readers > 0).then(|| (group_of(0), vec![node_id(point.regions - 1, point.voters - 1)]));
-    far.into_iter().collect()
-}
-
 /// The disk of a replica that is added later.
 const ADDED: Incarnation = Incarnation(1);
-
-/// The group of a region's subtree.
-pub(super) fn group_of(region: usize) -> GroupId {
-    GroupId(region as u16 + 1)
-}
 
 impl<'a> World<'a> {
     pub(super) fn new(point: &'a Point, costs: &'a Calibration, seed: u64) -> Result<World<'a>> {
@@ -87,6 +46,7 @@ impl<'a> World<'a> {
             return Err(Error::Invalid("the deterministic merge uses a separate model".into()));
         }
         let with_timeline = point.fault != Fault::None;
+        let layout = Layout::of(point)?;
         let mut world = World {
             point,
             costs,
@@ -102,9 +62,9 @@ impl<'a> World<'a> {
             member_at: Vec::new(),
             member_of: BTreeMap::new(),
             threads: Vec::new(),
-            groups: voters(point),
-            learners: learners(point),
-            left_to_add: learners(point),
+            groups: layout.voters.clone(),
+            left_to_add: layout.learners.clone(),
+            applied_before: Vec::new(),
             emulation: None,
             mounts: Vec::new(),
             clients: Vec::new(),
@@ -126,7 +86,7 @@ impl<'a> World<'a> {
         };
         let shared = point.one_machine.then(|| world.machines.add_machine(costs.machine.cpus));
         world.emulation = shared.map(|machine| world.machines.add_thread(machine));
-        world.add_nodes(shared, seed)?;
+        world.add_nodes(&layout, shared, seed)?;
         world.add_mounts(shared, seed);
         world.begin_script();
         Ok(world)
@@ -136,53 +96,48 @@ impl<'a> World<'a> {
         shared.unwrap_or_else(|| self.machines.add_machine(self.costs.machine.cpus))
     }
 
-    fn add_nodes(&mut self, shared: Option<usize>, seed: u64) -> Result<()> {
-        let groups = self.groups.clone();
-        for region in 0..self.point.regions {
-            for at in 0..self.point.voters {
-                let machine = self.machine(shared);
-                let (net, log) = (self.machines.add_thread(machine), self.machines.add_thread(machine));
-                let (id, number) = (node_id(region, at), self.nodes.len());
-                let disk = if shared.is_some() { 0 } else { number };
-                self.disks.resize(disk + 1, 0);
-                let mut members = Vec::new();
-                let learners = self.learners.clone();
-                let hosts = |group: &GroupId, members: &Voters| members.get(group).is_some_and(|all| all.contains(&id));
-                for &group in groups.keys().filter(|group| hosts(group, &groups) || hosts(group, &learners)) {
-                    let member = self.members.len();
-                    let mut config = Config::new(group, id, groups.clone());
-                    if hosts(&group, &learners) {
-                        config.incarnation = ADDED;
-                    }
-                    config.seed = Rnd::new(seed, 1_000 + member as u64).next();
-                    config.classic = self.point.ordering == Ordering::Classic;
-                    let has_one_region = groups[&group].iter().all(|voter| region_of(*voter) == region);
-                    apply_node_defaults(&mut config, has_one_region);
-                    // The preferred primary takes over quickly, so that results do not depend on the first election.
-                    config.timing.return_ms = 500;
-                    self.members.push(Member::new(multicast::Time(EPOCH_NS), config)?);
-                    let thread = self.machines.add_thread(machine);
-                    self.member_at.push((number, thread));
-                    self.member_of.insert((group, id), member);
-                    self.threads.push(MemberThread::default());
-                    members.push(member);
+    fn add_nodes(&mut self, layout: &Layout, shared: Option<usize>, seed: u64) -> Result<()> {
+        for &(id, region) in &layout.nodes {
+            let machine = self.machine(shared);
+            let (net, log) = (self.machines.add_thread(machine), self.machines.add_thread(machine));
+            let number = self.nodes.len();
+            let disk = if shared.is_some() { 0 } else { number };
+            self.disks.resize(disk + 1, 0);
+            let mut members = Vec::new();
+            for group in layout.hosted(id) {
+                let (member, voters) = (self.members.len(), &layout.voters[&group]);
+                let mut config = Config::new(group, id, layout.voters.clone());
+                if !voters.contains(&id) {
+                    config.incarnation = ADDED;
                 }
-                self.node_of.insert(id, number);
-                self.nodes.push(Node {
-                    id,
-                    region,
-                    up: true,
-                    net,
-                    log,
-                    members,
-                    unflushed: Vec::new(),
-                    flushing: Vec::new(),
-                    is_logging: false,
-                    disk,
-                    flushed: 0,
-                    burst: BTreeSet::new(),
-                });
+                config.seed = Rnd::new(seed, 1_000 + member as u64).next();
+                config.classic = self.point.ordering == Ordering::Classic;
+                config.founding_level = Level::NEWEST;
+                apply_node_defaults(&mut config, voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))));
+                // The preferred primary takes over quickly, so that results do not depend on the first election.
+                config.timing.return_ms = 500;
+                self.members.push(Member::new(multicast::Time(EPOCH_NS), config)?);
+                let thread = self.machines.add_thread(machine);
+                self.member_at.push((number, thread));
+                self.member_of.insert((group, id), member);
+                self.threads.push(MemberThread::default());
+                members.push(member);
             }
+            self.node_of.insert(id, number);
+            self.nodes.push(Node {
+                id,
+                region,
+                up: true,
+                net,
+                log,
+                members,
+                unflushed: Vec::new(),
+                flushing: Vec::new(),
+                is_logging: false,
+                disk,
+                flushed: 0,
+                burst: BTreeSet::new(),
+            });
         }
         for member in self.nodes.iter().flat_map(|node| node.members.clone()).collect::<Vec<_>>() {
             self.schedule_wake(member);
@@ -203,9 +158,9 @@ impl<'a> World<'a> {
                 _ if far => self.point.regions - 1,
                 _ => (number - 1) / self.point.mounts,
             };
-            let mut mount = Mount::new(number, region, net);
-            mount.primaries = self.groups.iter().map(|(&group, voters)| (group, voters[0])).collect();
-            self.mounts.push(mount);
+            let member = |&id: &ReplicaId| route::Member { id, local: self.nodes[self.node_of[&id]].region == region };
+            let groups = self.groups.iter().map(|(&group, voters)| (group, voters.iter().map(member).collect()));
+            self.mounts.push(Mount::new(number, region, net, groups.collect()));
             let fuse: Vec<_> = (0..FUSE_THREADS).map(|_| self.machines.add_thread(machine)).collect();
             let count = match number {
                 0 => 1,
@@ -227,17 +182,6 @@ impl<'a> World<'a> {
                 }
                 client.in_one_folder = self.point.one_folder;
                 self.clients.push(client);
-            }
-        }
-        for mount in 0..self.mounts.len() {
-            for &group in self.groups.keys() {
-                let client = self.clients.len();
-                self.mounts[mount].keepers.insert(group, (client, false));
-                // A background client makes no FUSE requests.
-                let (thread, random) = (self.mounts[mount].net, Rnd::new(seed, 1_000_000 + client as u64));
-                let mut keeper = Client::new(client, mount, thread, random);
-                keeper.keeps = Some(group);
-                self.clients.push(keeper);
             }
         }
     }
@@ -293,13 +237,13 @@ impl<'a> World<'a> {
         let node = NewNode::Directory { placement };
         let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home: group };
         // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in every
-        // group and must release orphans there. A single region uses an extra mount, as the cluster did on which the
+        // group. A single region uses an extra mount, as the cluster did on which the
         // cost table was measured.
         let mount = if self.point.regions > 1 { 1 + asks.unwrap_or(region) * self.point.mounts } else { 0 };
         // This mount must see the directories that the previous one created.
         let before = std::mem::replace(&mut self.clients[0].mount, mount);
-        let seen = self.mounts[before].clock.clone();
-        self.mounts[mount].clock.merge(&seen);
+        self.mounts[mount].session.depend(&self.mounts[before].session.progress().clock());
+        self.learn_members(mount);
         self.clients[0].operation = Some(Operation::auxiliary(Op::Mkdir, [op], self.now));
         self.next_step(0);
     }
@@ -321,8 +265,13 @@ impl<'a> World<'a> {
         // Wait until the preferred primaries are back and the progress reports caused by the setup have stopped.
         let quiet = 1_000 * MS + Timing::default().subscription_ms * MS;
         let spread = 20 * MS;
-        // Client 0 did the setup; the background clients come after the applications.
-        for client in 1..self.applications.iter().sum::<usize>() {
+        for mount in 0..self.mounts.len() {
+            let delay = self.random.below(TICK_NS);
+            self.after(delay, Event::Tick(mount));
+        }
+        self.after(TICK_NS, Event::Decide);
+        // Client 0 did the setup.
+        for client in 1..self.clients.len() {
             let delay = quiet + self.random.below(spread);
             self.after(delay, Event::Begin(client));
         }

@@ -1,27 +1,18 @@
-//! The mounts' side: choosing operations, routing requests, handling replies.
+//! The applications' side: choosing operations, and taking their steps.
 
-use metadata::wire::codec;
+use client_core::call::Call;
+use client_core::pending::Update;
 use metadata::wire::op::FsOp;
-use metadata::wire::outcome::{Done, OpError};
-use metadata::wire::protocol::{Position, Reply, Request, ToNode};
-use metadata::wire::types::InodeId;
-use metadata::wire::validate::BATCH_MAX;
-use multicast::ids::{GroupId, ReplicaId};
+use metadata::wire::outcome::Done;
+use metadata::wire::protocol::Reply;
+use multicast::ids::{GroupId, LogIndex, VectorClock};
 
-use super::mount::{Lock, OpStep, Operation, PendingRequest, inode_of, write};
-use super::setup::group_of;
-use super::{Endpoint, Event, Job, MS, Payload, SWEEP_NS, World};
+use super::layout::group_of;
+use super::mount::{Lock, OpStep, Operation, inode_of, write};
+use super::{Event, Job, MS, World};
 use crate::error::Error;
 use crate::spec::{Op, Scope};
 
-/// Pauses between attempts double from the first to the second.
-const PAUSE_NS: (u64, u64) = (10 * MS, 200 * MS);
-/// The time after which a mount gives up on a silent node: 600 ms, checked every 200 ms.
-const SILENCE_NS: u64 = 700 * MS;
-/// The timeout of one attempt.
-const ATTEMPT_NS: u64 = 8_000 * MS;
-/// The time for which a mount collects orphans before it releases them.
-const ORPHAN_PAUSE_NS: u64 = 50 * MS;
 /// Outcomes that applications of the lab never cause.
 const UNEXPECTED: &str = "a benchmark operation was refused";
 
@@ -34,9 +25,6 @@ impl World<'_> {
         let region = self.mounts[self.clients[at].mount].region;
         if self.stopped[region] {
             return;
-        }
-        if let Some(home) = self.clients[at].keeps {
-            return self.release_orphans(at, home);
         }
         if self.clients[at].wants.is_none() {
             let wants = self.choose(at, region);
@@ -59,28 +47,6 @@ impl World<'_> {
             scope: client.wants.map_or(Scope::Local, |(_, scope, _)| scope),
             ..operation
         });
-        self.next_step(at);
-    }
-
-    /// Queues orphans and schedules their release after a pause, to batch them.
-    pub(crate) fn handle_orphans(&mut self, mount: usize, home: GroupId, orphans: Vec<InodeId>) {
-        let mount = &mut self.mounts[mount];
-        mount.note_orphans(home, orphans);
-        if let Some((keeper, is_busy)) = mount.keepers.get_mut(&home)
-            && mount.orphans.contains_key(&home)
-            && !std::mem::replace(is_busy, true)
-        {
-            let keeper = *keeper;
-            self.after(ORPHAN_PAUSE_NS, Event::Begin(keeper));
-        }
-    }
-
-    /// Releases the queued orphans: the lab's mounts never hold one open.
-    fn release_orphans(&mut self, at: usize, home: GroupId) {
-        let orphans = self.mounts[self.clients[at].mount].orphans.remove(&home).unwrap_or_default();
-        let batches = orphans.chunks(BATCH_MAX);
-        let updates = batches.map(|inodes| FsOp::ReleaseOrphans { home, inodes: inodes.to_vec() });
-        self.clients[at].operation = Some(Operation::auxiliary(Op::Unlink, updates, self.now));
         self.next_step(at);
     }
 
@@ -201,6 +167,9 @@ impl World<'_> {
 
     /// A mount asks a node for the next step.
     pub(crate) fn call(&mut self, at: usize) {
+        if self.clients[at].calling.is_some() {
+            return self.attempt(at);
+        }
         let (size, mount) = (self.point.size, self.clients[at].mount);
         let Some(operation) = &mut self.clients[at].operation else { return };
         if let Some(OpStep::Make { dir, name }) = operation.steps.front().cloned() {
@@ -217,216 +186,53 @@ impl World<'_> {
             None | Some(OpStep::Kernel { .. } | OpStep::Lock(_) | OpStep::Unlock(_)) => {}
             Some(OpStep::Make { .. } | OpStep::Fill) => self.fail(Error::Broken("there is no file to fill".into())),
             Some(OpStep::Read(group, op)) => {
-                let node = self.reader(at, group);
-                self.subscribe(mount, group, node);
-                let (session, mut clock) = (self.mounts[mount].session, self.mounts[mount].clock.clone());
-                if self.clients[at].far_reader {
-                    clock = self.far_clock(at, clock);
-                }
-                let body = Request::Read { group, session, clock, linearizable: false, op };
-                self.request(at, node, None, body);
+                let behind = self.far_clock(at);
+                self.begin_call(at, Call::read(group, op, false, behind));
             }
-            Some(OpStep::Update(op)) => self.update(at, &op),
-        }
-    }
-
-    /// A far reader's clock. Every second reader has learned of the newest update from its writer, out of band.
-    fn far_clock(&mut self, at: usize, mut clock: multicast::ids::VectorClock) -> multicast::ids::VectorClock {
-        while self.tokens.front().is_some_and(|&(arrives, _)| arrives <= self.now) {
-            if let Some((_, index)) = self.tokens.pop_front() {
-                self.token = self.token.max(index);
+            Some(OpStep::Update(op)) => {
+                let update = Update::new(op);
+                let coordinator = self.mounts[mount].session.coordinator(&update.destinations);
+                self.begin_call(at, Call::update(coordinator.unwrap_or(GroupId::GLOBAL), update));
             }
         }
-        if at.is_multiple_of(2) {
-            clock.advance(group_of(0), multicast::ids::LogIndex(self.token));
+    }
+
+    /// Every second far reader has learned of the newest update from its writer, out of band.
+    fn far_clock(&mut self, at: usize) -> Option<VectorClock> {
+        if !self.clients[at].far_reader || !at.is_multiple_of(2) {
+            return None;
         }
-        clock
-    }
-
-    fn update(&mut self, at: usize, op: &FsOp) {
-        let mount = self.clients[at].mount;
-        let destinations = op.destinations();
-        let unknown = destinations.iter().map(|destination| destination.group);
-        let unknown = unknown.into_iter().find(|group| !self.mounts[mount].registered.contains(group));
-        if let Some(group) = unknown {
-            let node = self.primary(at, group);
-            let body = Request::OpenSession { group, session: self.mounts[mount].session, label: String::new() };
-            return self.request(at, node, Some(group), body);
+        while let Some(&(_, index)) = self.tokens.front().filter(|(arrives, _)| *arrives <= self.now) {
+            self.token = self.token.max(index);
+            self.tokens.pop_front();
         }
-        let known = self.clients[at].operation.as_ref().and_then(|operation| operation.command.clone());
-        let command = known.unwrap_or_else(|| self.mounts[mount].command(op));
-        let group = self.coordinator(at, command.groups());
-        if let Some(operation) = &mut self.clients[at].operation {
-            operation.command = Some(command.clone());
-        }
-        let node = self.primary(at, group);
-        self.request(at, node, None, Request::Update { group, command });
+        let mut clock = VectorClock::new();
+        clock.advance(group_of(0), LogIndex(self.token));
+        Some(clock)
     }
 
-    /// A group whose primary is in the region, else one with a voter there, else the first.
-    fn coordinator(&self, at: usize, groups: impl Iterator<Item = GroupId>) -> GroupId {
-        let mount = &self.mounts[self.clients[at].mount];
-        let is_near =
-            |id: &ReplicaId| self.node_of.get(id).is_some_and(|&node| self.nodes[node].region == mount.region);
-        let groups: Vec<GroupId> = groups.collect();
-        let own = groups.iter().find(|group| mount.primaries.get(*group).is_some_and(is_near));
-        let near = || groups.iter().find(|group| self.groups[*group].iter().any(is_near));
-        own.or_else(near).or(groups.first()).copied().unwrap_or(GroupId::GLOBAL)
-    }
-
-    fn primary(&self, at: usize, group: GroupId) -> ReplicaId {
-        let (client, voters) = (&self.clients[at], &self.groups[&group]);
-        let known = self.mounts[client.mount].primaries.get(&group).copied();
-        known.unwrap_or_else(|| voters[client.failures as usize % voters.len()])
-    }
-
-    /// As mounts choose: the primary if it is near, else a replica that is, else the primary.
-    fn reader(&self, at: usize, group: GroupId) -> ReplicaId {
-        let client = &self.clients[at];
-        let region = self.mounts[client.mount].region;
-        let learners = self.learners.get(&group).into_iter().flatten();
-        let near: Vec<ReplicaId> = self.groups[&group]
-            .iter()
-            .chain(learners)
-            .copied()
-            .filter(|id| self.nodes[self.node_of[id]].region == region && self.nodes[self.node_of[id]].up)
-            .collect();
-        let primary = self.primary(at, group);
-        match near.len() {
-            0 => primary,
-            _ if near.contains(&primary) && client.failures == 0 => primary,
-            len => near[client.failures as usize % len],
-        }
-    }
-
-    fn subscribe(&mut self, mount: usize, group: GroupId, node: ReplicaId) {
-        if self.mounts[mount].subscribed.insert(group) {
-            let body = Request::Subscribe { group, session: self.mounts[mount].session };
-            let bytes = codec::encode_to_node(&ToNode { request: 0, body });
-            let to = Endpoint::Node(self.node_of[&node]);
-            self.transmit(Endpoint::Mount(mount), to, bytes.len(), Payload::Request(bytes, false));
-        }
-    }
-
-    fn request(&mut self, at: usize, node: ReplicaId, opens: Option<GroupId>, body: Request) {
-        let client = &self.clients[at];
-        let (mount, attempt) = (client.mount, client.attempt);
-        let is_read = matches!(body, Request::Read { .. });
-        let request = self.mounts[mount].note(PendingRequest { client: at, attempt, node, at: self.now, opens });
-        let bytes = codec::encode_to_node(&ToNode { request, body });
-        let load = (self.node_of[&node], bytes.len(), Payload::Request(bytes, is_read));
-        self.mounts[mount].outbox.push(load);
-    }
-
-    /// Handles a node's reply.
-    pub(crate) fn replied(&mut self, mount: usize, request: u64, body: Reply) {
-        let Some(pending) = self.mounts[mount].requests.remove(&request) else { return };
-        let at = pending.client;
-        if self.clients[at].attempt != pending.attempt {
-            return;
-        }
-        match body {
-            Reply::Session(position) => {
-                let Some(group) = pending.opens else { return };
-                self.advance_clock(mount, group, &position);
-                self.mounts[mount].registered.insert(group);
-                self.mounts[mount].primaries.insert(group, pending.node);
-                let reader = self.reader(at, group);
-                self.subscribe(mount, group, reader);
-                self.next_step(at);
-            }
-            Reply::Updated { outcome, position, .. } => self.updated(at, &pending, outcome, &position),
-            Reply::Read { result, position } => self.was_read(at, result, &position),
-            Reply::NotPrimary { group, primary } => {
-                let known = self.mounts[mount].primaries.get(&group).copied();
-                match primary {
-                    Some(primary) => self.mounts[mount].primaries.insert(group, primary),
-                    None => self.mounts[mount].primaries.remove(&group),
-                };
-                if primary.is_some() && primary != known && primary != Some(pending.node) {
-                    self.next_step(at);
-                } else {
-                    self.retry(at);
-                }
-            }
-            Reply::Unavailable { .. } | Reply::Behind { .. } => self.retry(at),
-            Reply::UnknownSession { group } => {
-                self.mounts[mount].registered.remove(&group);
-                self.next_step(at);
-            }
-            other => self.fail(Error::Broken(format!("a mount received an unexpected reply: {other:?}"))),
-        }
-    }
-
-    fn retry(&mut self, at: usize) {
-        let client = &mut self.clients[at];
-        client.failures += 1;
-        let pause = (PAUSE_NS.0 << client.failures.min(10)).min(PAUSE_NS.1);
-        let attempt = client.attempt;
-        self.after(pause, Event::Again(at, attempt));
-    }
-
-    fn advance_clock(&mut self, mount: usize, group: GroupId, position: &Position) {
-        let clock = &mut self.mounts[mount].clock;
-        clock.merge(&position.dependencies);
-        clock.advance(group, position.index);
-    }
-
-    fn updated(
-        &mut self,
-        at: usize,
-        pending: &PendingRequest,
-        outcome: metadata::wire::outcome::Outcome,
-        position: &Position,
-    ) {
-        let mount = self.clients[at].mount;
+    /// The call of an application's current step has its answer from `group`.
+    pub(super) fn answered(&mut self, at: usize, group: GroupId, reply: Reply) {
+        let (mount, is_far_reader) = (self.clients[at].mount, self.clients[at].far_reader);
+        let arrives = self.now + self.one_way(0, self.point.regions - 1);
         let Some(operation) = &mut self.clients[at].operation else { return };
-        let Some(command) = operation.command.take() else { return };
-        match &outcome {
-            Ok(Done::Reserved { first, count }) => self.mounts[mount].add_numbers(*first, *count),
-            Ok(done) => operation.inode = inode_of(done).or(operation.inode),
-            Err(error) => {
-                let why = format!("{UNEXPECTED}: {:?}: {error:?}", operation.op);
+        match reply {
+            Reply::Updated { outcome: Ok(Done::Reserved { first, count }), .. } => {
+                self.mounts[mount].add_numbers(first, count)
+            }
+            Reply::Updated { outcome: Ok(done), position, .. } => {
+                operation.inode = inode_of(&done).or(operation.inode);
+                if self.point.far_readers > 0 && group == group_of(0) {
+                    self.tokens.push_back((arrives, position.index.0));
+                }
+            }
+            Reply::Read { result, .. } if result.is_ok() || is_far_reader => {}
+            other => {
+                let why = format!("{UNEXPECTED}: {:?}: {other:?}", operation.op);
                 return self.fail(Error::Broken(why));
             }
         }
         operation.steps.pop_front();
-        self.mounts[mount].settled(command.id.sequence);
-        // The position refers to the coordinating group's log.
-        let group = self.coordinator(at, command.groups());
-        self.mounts[mount].primaries.insert(group, pending.node);
-        // Releasing an orphan is invisible to applications, so it does not advance the clock.
-        if self.clients[at].keeps.is_none() {
-            self.advance_clock(mount, group, position);
-            if self.point.far_readers > 0 && group == group_of(0) {
-                let arrives = self.now + self.one_way(0, self.point.regions - 1);
-                self.tokens.push_back((arrives, position.index.0));
-            }
-        }
-        self.clients[at].failures = 0;
-        self.next_step(at);
-    }
-
-    fn was_read(&mut self, at: usize, result: metadata::wire::read::ReadResult, position: &Position) {
-        let mount = self.clients[at].mount;
-        let far = self.clients[at].far_reader;
-        let Some(operation) = &mut self.clients[at].operation else { return };
-        match result {
-            Ok(_) => {}
-            Err(OpError::Moved { .. } | OpError::Errno(_)) if far => {}
-            Err(error) => {
-                let why = format!("{UNEXPECTED}: {:?}: {error:?}", operation.op);
-                return self.fail(Error::Broken(why));
-            }
-        }
-        let group = match operation.steps.pop_front() {
-            Some(OpStep::Read(group, _)) => group,
-            _ => return,
-        };
-        if !far {
-            self.advance_clock(mount, group, position);
-        }
-        self.clients[at].failures = 0;
         self.next_step(at);
     }
 
@@ -434,11 +240,6 @@ impl World<'_> {
         let Some(operation) = self.clients[at].operation.take() else { return };
         if at == 0 {
             return self.made_dir(operation.inode);
-        }
-        if let Some(home) = self.clients[at].keeps {
-            let mount = self.clients[at].mount;
-            self.mounts[mount].keepers.insert(home, (at, false));
-            return self.handle_orphans(mount, home, Vec::new());
         }
         let client = &mut self.clients[at];
         // These operations invalidate the kernel's cache.
@@ -467,30 +268,5 @@ impl World<'_> {
             _ => 0,
         };
         self.after(pause, Event::Begin(at));
-    }
-
-    /// Requests to nodes that do not answer are given up, when a mount would.
-    pub(crate) fn sweep(&mut self) {
-        let now = self.now;
-        let mut lost = Vec::new();
-        for (number, mount) in self.mounts.iter().enumerate() {
-            for (&request, pending) in &mount.requests {
-                let node = &self.nodes[self.node_of[&pending.node]];
-                let unreachable = !node.up || self.is_cut(mount.region, node.region);
-                let patience =
-                    if unreachable { self.down_since.max(pending.at) + SILENCE_NS } else { pending.at + ATTEMPT_NS };
-                if now >= patience {
-                    lost.push((number, request));
-                }
-            }
-        }
-        for (mount, request) in lost {
-            let Some(pending) = self.mounts[mount].requests.remove(&request) else { continue };
-            self.mounts[mount].primaries.retain(|_, primary| *primary != pending.node);
-            if self.clients[pending.client].attempt == pending.attempt {
-                self.retry(pending.client);
-            }
-        }
-        self.after(SWEEP_NS, Event::Sweep);
     }
 }

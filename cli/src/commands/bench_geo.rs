@@ -19,7 +19,7 @@ use crate::output::{Table, say, say_all};
 use crate::progress;
 
 /// Options that conflict with `--experiment` and `--measured`, whose files have these settings.
-const SET_BY_EXPERIMENTS: [&str; 12] = [
+const SET_BY_EXPERIMENTS: [&str; 13] = [
     "regions",
     "rtt",
     "ops",
@@ -29,6 +29,7 @@ const SET_BY_EXPERIMENTS: [&str; 12] = [
     "multi_group",
     "classic",
     "voters",
+    "no_follow",
     "clients",
     "duration",
     "real",
@@ -39,6 +40,7 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
 /// Options of `bench geo`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
+  globalfs bench geo --experiment talk --out talk          the figures of the GlobalFS talk
   globalfs bench geo --experiment b --out b                throughput per region at 1, 3, 6 and 9 regions
   globalfs bench geo --experiment a,c,d,e,f,g --out all    the other built-in experiments
   globalfs bench geo --regions 1,3 --ops create --rtt 80ms --locality 1,0.9 --out mine
@@ -48,7 +50,7 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
   globalfs bench geo --measured checked --calibration calibration.toml --out again
 
 Experiments: a throughput by operation, b regions, c latency by distance, d multi-group commands, e faults, f far \
-readers, g what crosses the wide area, small. A simulation runs the real ordering and namespace code in virtual time; \
+readers, g what crosses the wide area, talk, small. A simulation runs the real ordering, namespace and session code in virtual time; \
 the same seed gives the same numbers. With --real the workloads run on mounts of a cluster, one per region in the \
 order of --rtt, and the report compares them with the simulation. Operations: read, reread, stat, create, write, \
 mkdir, chmod, rename, unlink, move.")]
@@ -83,6 +85,9 @@ pub struct GeoArgs {
     /// Voters of each region's group: 1, 3 or 5
     #[arg(long, default_value_t = 3, value_name = "N")]
     voters: usize,
+    /// The regions have no learners of each other's groups, as after `init --no-follow`
+    #[arg(long)]
+    no_follow: bool,
     /// Applications in each region
     #[arg(long, default_value_t = 64, value_name = "N")]
     clients: usize,
@@ -180,6 +185,7 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
             rtt: args.rtt.first().cloned().unwrap_or_default(),
             ops: ops(args)?,
             voters: args.voters,
+            follow: !args.no_follow,
             time: args.duration.0,
             size: args.size.0 as usize,
             calibration,
@@ -209,6 +215,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
         elsewhere,
         ordering: if args.classic { Ordering::Classic } else { Ordering::ConflictAware },
         voters: args.voters,
+        follow: !args.no_follow,
         clients: args.clients,
         duration_ms: u64::try_from(args.duration.0.as_millis()).unwrap_or(u64::MAX),
         ..Point::default()

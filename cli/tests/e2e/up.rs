@@ -293,7 +293,7 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
     let mounts = mounts.map(|mount| mount.to_str().unwrap().to_owned()).join(",");
     let place = out.to_str().unwrap();
     let asked = ["--rtt", "geo3", "--voters", "1", "--ops", "write,stat", "--duration", "1s", "--out", place];
-    let arguments = [&["bench", "geo", "--real", &mounts], &asked[..]].concat();
+    let arguments = [&["bench", "geo", "--no-follow", "--real", &mounts], &asked[..]].concat();
     // It lets everything come to rest several times.
     succeeded(&arguments, &cluster.globalfs_within(Duration::from_secs(300), &arguments));
     let report: Value = serde_json::from_slice(&fs::read(out.join("report.json")).unwrap()).unwrap();

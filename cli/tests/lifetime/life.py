@@ -31,6 +31,8 @@ class Life:
         self.protections: Protections = {}
         # Copies of the nodes' machines.
         self.image: list[Node] = []
+        # Some tree is to outlive its region, so a rename may be refused.
+        self.has_borders = False
         self.step = ""
         self.failures: list[tuple[str, Failure]] = []
 
@@ -115,7 +117,7 @@ class Life:
             return [
                 one
                 for one, strength in before.items()
-                if self.protections.get(one, 0) < strength
+                if protections.strength_of(one, self.protections) < strength
                 and one.kind not in intended
                 and not protections.is_mentioned(one, strength, said)
             ]

@@ -31,6 +31,15 @@ def observe(operator: Machine) -> Protections:
     return {protection: strength for protection, strength in found.items() if strength}
 
 
+def strength_of(protection: Protection, found: Protections) -> int:
+    """A directory's policy is not listed if it equals that of its parent."""
+    listed = {one.subject for one in found if one.kind == "policy"}
+    subject = protection.subject
+    while protection.kind == "policy" and subject not in listed and "/" in subject:
+        subject = subject.rpartition("/")[0]
+    return found.get(protection._replace(subject=subject), 0)
+
+
 def is_mentioned(protection: Protection, strength: int, said: str) -> bool:
     """A number is mentioned by its former value, because the new one does not show that anything was lowered."""
     days = strength // 86400

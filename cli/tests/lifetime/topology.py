@@ -27,6 +27,30 @@ def place_an_area_automatically(life: Life) -> None:
     life.operator.run("place auto", life.random.choice(AREAS), *options, codes=ANY_CODE)
 
 
+@step(0.7, is_slow=True)
+def follow_the_advice(life: Life) -> None:
+    for move in life.operator.ask("place advise")["moves"]:
+        if move["path"] in AREAS:
+            life.operator.run("place set", move["path"], "--group", move["to"])
+            life.check_tree(move["path"])
+
+
+@step(is_slow=True)
+def move_a_group(life: Life) -> None:
+    group = life.random.choice(sorted(set(life.cluster.groups()) - {"global"}))
+    life.operator.run("group move", group, "--to", life.random.choice(life.cluster.regions()), "--yes")
+    life.operator.insist("place apply")
+    life.check_tree("")
+
+
+@step(is_slow=True)
+def let_a_tree_outlive_its_region(life: Life) -> None:
+    top, regions = life.random.choice(["/ap", "/eu"]), life.random.sample(life.cluster.regions(), 3)
+    life.has_borders = True
+    life.operator.run("place set", top, "--survive", ",".join(regions))
+    life.check_tree(top)
+
+
 @step(0.5, lowers=("policy",))
 def create_and_delete_a_group(life: Life) -> None:
     """Tries the earlier ones too, which may refuse because they have files or history."""

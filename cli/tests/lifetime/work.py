@@ -1,5 +1,6 @@
 """Steps of the people and programs that use the volume."""
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -105,7 +106,12 @@ def move_and_remove_files(life: Life) -> None:
             target = life.random.choice([target, *life.model.sure(area_of(target))])
         life.site.note(f"{mount.name}: mv {path} {target}, and fsync the directory")
         mount.local(target).parent.mkdir(exist_ok=True)
-        mount.local(path).rename(mount.local(target))
+        try:
+            mount.local(path).rename(mount.local(target))
+        except OSError as error:
+            if error.errno == errno.EXDEV and life.has_borders and area_of(target) != area:
+                continue
+            raise
         fsync(mount.local(target).parent)
         life.model.files[target] = life.model.files.pop(path)
     life.check_tree(area)

@@ -23,6 +23,19 @@ pub fn escaped(path: &[u8]) -> String {
     path.utf8_chunks().map(|chunk| chunk.valid().chars().map(one).collect::<String>() + &hex(chunk.invalid())).collect()
 }
 
+/// One word of a command that is shown for the user to run in a shell.
+pub fn shell_word(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter)) {
+        return word.to_owned();
+    }
+    let quoted = |letter: char| match letter {
+        '\'' => r"'\''".to_owned(),
+        _ if letter.is_control() => format!(r"'$'\u{:04x}''", u32::from(letter)),
+        _ => letter.into(),
+    };
+    format!("'{}'", String::from_iter(word.chars().map(quoted)))
+}
+
 /// Removes user, password and query from each URL.
 pub fn without_secrets(text: &str) -> String {
     let mut parts = text.split("://");

@@ -281,6 +281,7 @@ impl Call {
             | Reply::Introduced { .. }
             | Reply::Key(..)
             | Reply::Room(_)
+            | Reply::Writers(_)
             | Reply::Operated(_) => {
                 return Err(CallError::Refused(node, format!("unexpected type of reply about group {}", self.group)));
             }

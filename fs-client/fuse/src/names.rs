@@ -93,6 +93,7 @@ impl FuseFilesystem {
         let work = async move {
             let from = (fs.table().directory(aliases.inode(parent.0)), &name);
             let to = (fs.table().directory(aliases.inode(newparent.0)), &newname);
+            fs.names().check_border(from.0, to.0).await?;
             fs.names().rename(from, to, mode).await?;
             aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
             Ok(())
@@ -119,6 +120,7 @@ impl FuseFilesystem {
         let work = async move {
             fs.names().complete_nameless(InodeId(ino.0)).await?;
             let node = fs.writes().settled_node(InodeId(ino.0)).await?;
+            fs.names().check_link_border(node, fs.table().directory(dir)).await?;
             let attr = fs.names().link(node, fs.table().directory(dir), &name).await?;
             pages.prepare_size(&fs, attr.ino, attr.size).await;
             Ok(attr)

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use metadata::wire::op::{NewNode, SetAttr};
-use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, NodeRef};
+use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef};
 use tokio::runtime::Handle;
 
 use super::Client;
@@ -125,21 +125,29 @@ impl Client {
 
     /// Fails with `ESTALE` if the file is removed or replaced meanwhile. The flag is true for a new file.
     async fn find_and_hold(&self, path: &str, options: OpenOptions) -> Result<(File, Arc<Attr>, bool)> {
-        let (attr, is_new) = self.find_or_create(path, options).await?;
+        let (dir, attr, is_new) = self.find_or_create(path, options).await?;
         check_is_file(&attr)?;
         if !is_new {
             self.check_access(&attr, options.access).await.map_err(gone_as_stale)?;
         }
-        Ok((self.hold(attr.node(), options.access).await.map_err(gone_as_stale)?, attr, is_new))
+        let file = self.hold(attr.node(), options.access).await.map_err(gone_as_stale)?;
+        // The file's updates count for this directory.
+        self.fs.table.note_name(attr.ino, dir, path.rsplit('/').next().unwrap_or_default().as_bytes());
+        Ok((file, attr, is_new))
     }
 
-    async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(Arc<Attr>, bool)> {
-        let Some(mode) = options.create else { return Ok((self.walk(path).await?, false)) };
+    /// The directory, the file, and whether that is new.
+    async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(InodeId, Arc<Attr>, bool)> {
+        let Some(mode) = options.create else {
+            return self.walk_with_parent(path.as_bytes()).await.map(|(dir, attr)| (dir, attr, false));
+        };
         let (parent, name) = self.parent_of(path).await?;
         match self.create(&parent, &name, NewNode::File, mode).await? {
-            CreateOutcome::New(attr) => Ok((Arc::new(attr), true)),
+            CreateOutcome::New(attr) => Ok((parent.ino, Arc::new(attr), true)),
             CreateOutcome::Taken(_) if options.is_exclusive => Err(Errno::EEXIST.into()),
-            CreateOutcome::Taken(node) => Ok((self.fs.attrs().attr(node).await.map_err(gone_as_stale)?, false)),
+            CreateOutcome::Taken(node) => {
+                Ok((parent.ino, self.fs.attrs().attr(node).await.map_err(gone_as_stale)?, false))
+            }
         }
     }
 

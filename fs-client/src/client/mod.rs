@@ -29,7 +29,7 @@ use paths::root;
 pub use config_file::ConnectOptions;
 pub use file::{File, OpenOptions};
 pub(crate) use paths::names_of;
-pub use placement::{Explanation, Placed};
+pub use placement::{Explanation, Placed, TreeSize};
 pub use relocation::MoveProgress;
 pub use user::User;
 pub use whole_files::{NewFile, Reader};
@@ -65,7 +65,7 @@ impl Client {
         let volume: Arc<dyn Volume> = engine.clone();
         let (has_contents, fs) = (store.is_some(), Fs::start(volume, &config, store));
         if has_contents {
-            engine.spawn_traffic_reporter(fs.traffic.clone());
+            engine.spawn_traffic_reporter(&fs);
         }
         engine.resume();
         if config.is_mirror && config.tenancy.is_none() {

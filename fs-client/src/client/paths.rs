@@ -59,7 +59,8 @@ impl Client {
         self.open(path, OpenOptions::read_only()).await?.read_at(0, usize::MAX).await
     }
 
-    /// Renames atomically, also between regions, and replaces the target as rename(2) does.
+    /// Renames atomically, also between regions, and replaces the target as rename(2) does. Fails with `EXDEV` at the
+    /// border of a subvolume, or of a tree that is to outlive any region.
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (from, from_name) = self.parent_of(from).await?;
         let (to, to_name) = self.parent_of(to).await?;
@@ -77,6 +78,7 @@ impl Client {
                 self.check_access(&moved, WRITE).await?;
             }
         }
+        self.fs.names().check_border(from_node, to_node).await?;
         Ok(self.fs.names().rename((from_node, &from_name), (to_node, &to_name), RenameMode::Replace).await?)
     }
 
@@ -98,13 +100,18 @@ impl Client {
     }
 
     pub(super) async fn walk(&self, path: impl AsRef<[u8]>) -> Result<Arc<Attr>> {
-        let mut attr = self.fs.attrs().attr(root()).await?;
-        for name in names_of(path.as_ref())? {
+        Ok(self.walk_with_parent(path.as_ref()).await?.1)
+    }
+
+    /// Also returns the directory of the last name.
+    pub(super) async fn walk_with_parent(&self, path: &[u8]) -> Result<(InodeId, Arc<Attr>)> {
+        let (mut parent, mut attr) = (InodeId::ROOT, self.fs.attrs().attr(root()).await?);
+        for name in names_of(path)? {
             check_is_directory(&attr)?;
             self.check_access(&attr, SEARCH).await?;
-            attr = self.fs.names().lookup(attr.node(), &name).await?;
+            (parent, attr) = (attr.ino, self.fs.names().lookup(attr.node(), &name).await?);
         }
-        Ok(attr)
+        Ok((parent, attr))
     }
 
     /// The directory that holds the path's last name, which the user may search, and that name.

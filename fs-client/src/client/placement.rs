@@ -4,9 +4,12 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 use metadata::wire::copies::InodePolicy;
+use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{FsOp, NewNode};
+use metadata::wire::read::ListEntry;
 use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
@@ -31,6 +34,20 @@ pub struct Placed {
     pub placement: GroupId,
     /// Where the directory itself lives.
     pub home: GroupId,
+}
+
+/// What a move of a tree would do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct TreeSize {
+    /// The inodes that would move.
+    pub inodes: u64,
+    /// The files that would stay, because they have names outside the tree.
+    pub kept: u64,
+    /// The depth of its directories.
+    pub levels: u32,
+    /// False if the count has stopped at its limit.
+    pub is_whole: bool,
 }
 
 /// The facts about a path from which `globalfs explain` derives costs.
@@ -79,7 +96,49 @@ impl Client {
     /// Prepares a directory for its placement on `group`, and if it `moves` all below it: each inode's own data policy
     /// gets the regions of its present group's policy that the new group lacks. Returns all such regions.
     pub async fn keep_group_policies(&self, path: &str, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
-        let top = self.own_directory(path).await?;
+        self.keep_policies(vec![self.own_directory(path).await?], group, moves).await
+    }
+
+    /// Moves files, each with all its names, and keeps their groups' policies as [`Client::keep_group_policies`] does.
+    #[doc(hidden)]
+    pub async fn move_files(&self, files: Vec<NamedInode>, group: GroupId) -> Result<MoveProgress> {
+        let nodes = files.iter().map(|file| file.node).filter(|node| node.kind == FileKind::File);
+        self.keep_policies(nodes.collect(), group, true).await?;
+        Ok(relocation::move_files(&self.fs, files, group).await?)
+    }
+
+    /// Counts what a move of the tree to `group` would move, until `limit` entries are seen.
+    #[doc(hidden)]
+    pub async fn tree_size(&self, top: NodeRef, group: Option<GroupId>, limit: u64) -> Result<TreeSize> {
+        let moves = |node: &NodeRef| u64::from(Some(node.home) != group);
+        let mut size = TreeSize { inodes: moves(&top), ..TreeSize::default() };
+        let (mut level, mut seen, mut unseen_names) = (vec![top], 0, BTreeMap::new());
+        while !level.is_empty() {
+            size.levels += 1;
+            let list = |dir| self.fs.names().list_all(dir, true);
+            let mut listings = stream::iter(std::mem::take(&mut level)).map(list).buffer_unordered(READS_AT_ONCE / 8);
+            while let Some(entries) = listings.next().await {
+                if seen >= limit {
+                    return Ok(size);
+                }
+                for ListEntry { dirent: node, attr, .. } in policies::unless_gone(entries)? {
+                    seen += 1;
+                    level.extend((node.kind == FileKind::Directory).then_some(node));
+                    let links = attr.filter(|attr| attr.kind != FileKind::Directory).map_or(1, |attr| attr.nlink);
+                    if links > 1 && moves(&node) > 0 {
+                        let unseen: &mut u32 = unseen_names.entry(node.ino).or_insert(links);
+                        *unseen = unseen.saturating_sub(1);
+                    } else {
+                        size.inodes += moves(&node);
+                    }
+                }
+            }
+        }
+        size.kept = unseen_names.values().filter(|unseen| **unseen > 0).count() as u64;
+        Ok(TreeSize { inodes: size.inodes + unseen_names.len() as u64 - size.kept, is_whole: true, ..size })
+    }
+
+    async fn keep_policies(&self, tops: Vec<NodeRef>, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
         // Only the tree's groups are asked: any other may be down.
         let known = tokio::sync::Mutex::new(BTreeMap::<GroupId, Vec<u16>>::new());
         let regions_of = async |group: GroupId| {
@@ -106,8 +165,8 @@ impl Client {
             writes.set_inode_policy(node, &InodePolicy { regions: regions.into_iter().collect(), sync: own.sync }).await
         };
         match moves {
-            true => _ = policies::set_trees(&self.fs, vec![top], &keep, 0, &mut |_, _| {}).await?,
-            false => keep(top).await?,
+            true => _ = policies::set_trees(&self.fs, tops, &keep, 0, &mut |_, _| {}).await?,
+            false => _ = try_join_all(tops.into_iter().map(keep)).await?,
         }
         Ok(std::mem::take(&mut kept.lock()))
     }

@@ -1,28 +1,41 @@
 //! Moves the contents of a directory to another group.
 //!
-//! Each inode moves by a command of its own, so nobody waits for more than the one inode that they use, and an
-//! interruption leaves nothing to clean up. Moves of different names commute, even in one directory. Many are therefore
-//! in flight, and share round trips and log writes.
+//! Inodes move in batches, each by one command, so an interruption leaves nothing to clean up. Batches commute, even in
+//! one directory, so several are in flight. What a batch cannot take moves by itself, as everything does below
+//! [`MOVES_LEVEL`].
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use metadata::wire::moves::{MOVED_INODES_MAX, MOVED_NAMES_MAX, NamedInode};
 use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Done, Fact, OpError};
 use metadata::wire::read::ListEntry;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
+use multicast::DESTINATIONS_MAX;
 use multicast::ids::GroupId;
+use multicast::levels::MOVES_LEVEL;
 use tokio::task::JoinSet;
 
+use super::policies::unless_gone;
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, log_errno};
 
-/// Steps in flight. More would only lengthen the queues in which other clients' updates wait.
-const STEPS_MAX: usize = 128;
-/// Listings in flight; each holds a whole directory.
-const LISTINGS_MAX: usize = 16;
+/// Other clients' updates wait while a group executes a batch.
+const BATCH_INODES: usize = MOVED_INODES_MAX / 2;
+/// Batches and single moves in flight: enough to keep two groups busy that are 140 ms apart. A cut leaves them locked.
+const BATCHES_MAX: usize = 32;
+const SINGLES_MAX: usize = 128;
+/// Listings in flight, of directories that have fitted into a batch.
+const LISTINGS_MAX: usize = 128;
+/// The listing of any other directory counts as so many, because it may be of any size.
+const LARGE_LISTING: usize = 8;
 /// No further directory is listed while this many entries wait.
 const WAITING_MAX: usize = 100_000;
+/// The inodes of a batch that was refused so often move singly.
+const REFUSALS_MAX: u32 = 3;
 
 /// How far the move of a tree has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,30 +46,47 @@ pub struct MoveProgress {
     pub done: u64,
     /// Inodes moved to the group.
     pub moved: u64,
-    /// Inodes left in another group, because they have several names or locks, or are too large for one step.
+    /// Inodes left in another group, because they have names outside the tree or locks, or are too large for one step.
     pub kept: u64,
 }
 
 /// The result of one task.
 enum Step {
-    Listed {
-        dir: NodeRef,
-        entries: Vec<ListEntry>,
-    },
-    /// `node` has its present home.
-    Tried {
-        node: NodeRef,
-        fate: Fate,
-    },
+    Listed { dir: NodeRef, weight: usize, entries: Vec<ListEntry> },
+    Single(NamedInode, Fate),
+    Batch(Vec<(NamedInode, Fate)>),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Moved,
     WasThere,
     Kept,
     /// Removed or renamed since it was listed.
     Gone,
+    /// Its batch was full.
+    Postponed,
+    /// It needs a move of its own.
+    Apart,
+}
+
+/// A move to one group.
+struct Mover<'a> {
+    fs: &'a Arc<Fs>,
+    to: GroupId,
+    progress: MoveProgress,
+    /// Each with the weight of its listing.
+    unlisted: Vec<(NodeRef, usize)>,
+    /// By the groups of their batches, the inodes' home first.
+    waiting: BTreeMap<Vec<GroupId>, VecDeque<NamedInode>>,
+    apart: VecDeque<NamedInode>,
+    /// The inodes that are waiting, in flight or kept, each with its further names.
+    further_names: BTreeMap<InodeId, Vec<(NodeRef, Bytes)>>,
+    kept: Vec<NamedInode>,
+    steps: JoinSet<FsResult<Step>>,
+    batches: usize,
+    singles: usize,
+    listings: usize,
 }
 
 /// Moves everything below `top`, which is placed on `to` already, and adds it to `progress`. A directory is placed
@@ -65,73 +95,223 @@ pub(crate) async fn move_below(
     fs: &Arc<Fs>,
     top: NodeRef,
     to: GroupId,
-    mut progress: MoveProgress,
+    progress: MoveProgress,
     mut report: impl FnMut(MoveProgress),
 ) -> FsResult<MoveProgress> {
-    let mut unlisted: Vec<NodeRef> = Vec::new();
-    let mut waiting: VecDeque<(NodeRef, Bytes, NodeRef)> = VecDeque::new();
-    // In flight or kept. Attempts under an inode's other names would queue up behind each other, in vain.
-    let mut tried: HashSet<InodeId> = HashSet::new();
-    let (mut steps, mut listings) = (JoinSet::new(), 1);
-    let mut step = Step::Listed { dir: top, entries: fs.names().list(top).await? };
-    loop {
+    let mut mover = Mover::new(fs, to, progress);
+    mover.add_listing(top, fs.names().list(top).await?);
+    mover.run(&mut report).await?;
+    // Only now are all names of a file known.
+    for mut file in std::mem::take(&mut mover.kept) {
+        file.names.extend(mover.further_names.remove(&file.node.ino).unwrap_or_default());
+        // A listing may have seen an entry twice.
+        file.names.sort_by(|(dir, name), (other_dir, other)| (dir.ino, name).cmp(&(other_dir.ino, other)));
+        file.names.dedup();
+        (mover.progress.kept, mover.progress.done) = (mover.progress.kept - 1, mover.progress.done - 1);
+        mover.add(file);
+    }
+    mover.run(&mut report).await
+}
+
+/// Moves files, each with all its names.
+pub(crate) async fn move_files(fs: &Arc<Fs>, files: Vec<NamedInode>, to: GroupId) -> FsResult<MoveProgress> {
+    let mut mover = Mover::new(fs, to, MoveProgress { found: files.len() as u64, ..MoveProgress::default() });
+    files.into_iter().for_each(|file| mover.add(file));
+    mover.run(&mut drop).await
+}
+
+impl<'a> Mover<'a> {
+    fn new(fs: &'a Arc<Fs>, to: GroupId, progress: MoveProgress) -> Self {
+        let (unlisted, waiting, apart, further_names, kept, steps) = Default::default();
+        Mover {
+            fs,
+            to,
+            progress,
+            unlisted,
+            waiting,
+            apart,
+            further_names,
+            kept,
+            steps,
+            batches: 0,
+            singles: 0,
+            listings: 0,
+        }
+    }
+
+    async fn run(&mut self, report: &mut impl FnMut(MoveProgress)) -> FsResult<MoveProgress> {
+        loop {
+            self.spawn();
+            report(self.progress);
+            let Some(finished) = self.steps.join_next().await else { return Ok(self.progress) };
+            self.finish(finished.unwrap_or(Err(Errno::EIO))?);
+            // Listings that have arrived together share a batch.
+            while let Some(finished) = self.steps.try_join_next() {
+                self.finish(finished.unwrap_or(Err(Errno::EIO))?);
+            }
+        }
+    }
+
+    fn spawn(&mut self) {
+        let waiting = self.apart.len() + self.waiting.values().map(VecDeque::len).sum::<usize>();
+        while self.listings < LISTINGS_MAX
+            && waiting < WAITING_MAX
+            && let Some((dir, weight)) = self.unlisted.pop()
+        {
+            let fs = self.fs.clone();
+            self.listings += weight;
+            self.steps.spawn(async move {
+                Ok(Step::Listed { dir, weight, entries: unless_gone(fs.names().list(dir).await)? })
+            });
+        }
+        while self.batches < BATCHES_MAX
+            && let Some((groups, batch)) = self.take_batch()
+        {
+            self.batches += 1;
+            self.steps.spawn(move_batch(self.fs.clone(), groups, batch, self.to));
+        }
+        while self.singles < SINGLES_MAX
+            && let Some(inode) = self.apart.pop_front()
+        {
+            self.singles += 1;
+            self.steps.spawn(move_single(self.fs.clone(), inode, self.to));
+        }
+    }
+
+    fn take_batch(&mut self) -> Option<(Vec<GroupId>, Vec<NamedInode>)> {
+        self.waiting.retain(|_, queue| !queue.is_empty());
+        let (groups, queue) = self.waiting.iter_mut().max_by_key(|(_, queue)| queue.len())?;
+        // Half of the slots are kept for full batches while listings are on their way.
+        if queue.len() < BATCH_INODES && self.listings > 0 && self.batches >= BATCHES_MAX / 2 {
+            return None;
+        }
+        let mut names = 0;
+        let fits = |inode: &&NamedInode| {
+            names += inode.names.len();
+            names <= MOVED_NAMES_MAX
+        };
+        let count = queue.iter().take(BATCH_INODES).take_while(fits).count();
+        Some((groups.clone(), queue.drain(..count).collect()))
+    }
+
+    fn finish(&mut self, step: Step) {
         match step {
-            Step::Listed { dir, entries } => {
-                listings -= 1;
-                progress.found += entries.len() as u64;
-                for ListEntry { name, dirent: node, .. } in entries {
-                    match node.kind {
-                        // Directories go first, so that the total is known early.
-                        FileKind::Directory => waiting.push_front((dir, name, node)),
-                        _ if node.home == to => progress.done += 1,
-                        _ => waiting.push_back((dir, name, node)),
-                    }
-                }
+            Step::Listed { dir, weight, entries } => {
+                self.listings -= weight;
+                self.add_listing(dir, entries);
             }
-            Step::Tried { node, fate } => {
-                progress.done += 1;
-                progress.moved += u64::from(fate == Fate::Moved);
-                progress.kept += u64::from(fate == Fate::Kept);
-                if fate != Fate::Kept {
-                    tried.remove(&node.ino);
+            Step::Single(inode, fate) => {
+                self.singles -= 1;
+                self.note(inode, fate, LARGE_LISTING);
+            }
+            Step::Batch(fates) => {
+                self.batches -= 1;
+                fates.into_iter().for_each(|(inode, fate)| self.note(inode, fate, 1));
+            }
+        }
+    }
+
+    fn add_listing(&mut self, dir: NodeRef, entries: Vec<ListEntry>) {
+        self.progress.found += entries.len() as u64;
+        for ListEntry { name, dirent: node, .. } in entries {
+            if node.home == self.to && node.kind != FileKind::Directory {
+                self.progress.done += 1;
+                continue;
+            }
+            match self.further_names.entry(node.ino) {
+                Entry::Vacant(entry) => {
+                    entry.insert(Vec::new());
+                    self.add(NamedInode { node, names: vec![(dir, name)] });
                 }
-                if node.kind == FileKind::Directory && fate != Fate::Gone {
-                    unlisted.push(node);
+                Entry::Occupied(mut entry) => {
+                    entry.get_mut().push((dir, name));
+                    self.progress.done += 1;
                 }
             }
         }
-        while steps.len() < STEPS_MAX {
-            if listings < LISTINGS_MAX
-                && waiting.len() < WAITING_MAX
-                && let Some(dir) = unlisted.pop()
-            {
-                listings += 1;
-                steps.spawn(list(fs.clone(), dir));
-            } else if let Some((parent, name, node)) = waiting.pop_front() {
-                match tried.insert(node.ino) {
-                    true => _ = steps.spawn(move_entry(fs.clone(), parent, name, node, to)),
-                    false => progress.done += 1,
-                }
-            } else {
-                break;
-            }
+    }
+
+    fn add(&mut self, inode: NamedInode) {
+        let mut others = BTreeSet::from_iter(inode.names.iter().map(|(dir, _)| dir.home).chain([self.to]));
+        others.remove(&inode.node.home);
+        if inode.names.len() > MOVED_NAMES_MAX || others.len() >= DESTINATIONS_MAX {
+            return self.note(inode, Fate::Kept, 0);
         }
-        report(progress);
-        let Some(finished) = steps.join_next().await else { return Ok(progress) };
-        step = finished.unwrap_or(Err(Errno::EIO))?;
+        if inode.node.home == self.to {
+            return self.apart.push_back(inode);
+        }
+        let queue = self.waiting.entry([inode.node.home].into_iter().chain(others).collect()).or_default();
+        // Directories go first, so that the total is known early.
+        if inode.node.kind == FileKind::Directory { queue.push_front(inode) } else { queue.push_back(inode) }
+    }
+
+    fn note(&mut self, inode: NamedInode, fate: Fate, listing_weight: usize) {
+        let node = match fate {
+            Fate::Postponed => return self.add(inode),
+            Fate::Apart => return self.apart.push_back(inode),
+            Fate::Moved | Fate::WasThere => NodeRef { home: self.to, ..inode.node },
+            Fate::Kept | Fate::Gone => inode.node,
+        };
+        self.progress.done += 1;
+        self.progress.moved += u64::from(fate == Fate::Moved);
+        self.progress.kept += u64::from(fate == Fate::Kept);
+        if node.kind == FileKind::Directory && fate != Fate::Gone {
+            self.unlisted.push((node, listing_weight));
+        }
+        if fate == Fate::Kept && node.kind != FileKind::Directory {
+            self.kept.push(inode);
+        } else {
+            self.further_names.remove(&node.ino);
+        }
     }
 }
 
-async fn list(fs: Arc<Fs>, dir: NodeRef) -> FsResult<Step> {
-    let entries = match fs.names().list(dir).await {
-        // Removed meanwhile.
-        Err(Errno::ENOENT | Errno::ESTALE) => Vec::new(),
-        entries => entries?,
-    };
-    Ok(Step::Listed { dir, entries })
+async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInode>, to: GroupId) -> FsResult<Step> {
+    let mut fates = Vec::new();
+    for &group in &groups {
+        // This reports the group's level.
+        fs.volume.open_session(group).await.map_err(|error| log_errno(&error))?;
+    }
+    let is_possible = groups.iter().all(|group| fs.volume.level(*group) >= MOVES_LEVEL);
+    for _ in 0..REFUSALS_MAX {
+        if inodes.is_empty() || !is_possible {
+            break;
+        }
+        let op = FsOp::MoveInodes { inodes: inodes.clone(), to };
+        match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
+            Ok(Done::Moved(moved)) => {
+                let (mut left, is_any) = (moved.iter().peekable(), !moved.is_empty());
+                for inode in inodes.drain(..) {
+                    let fate = match left.next_if_eq(&&inode.node.ino) {
+                        Some(_) => Fate::Moved,
+                        None if is_any && left.peek().is_none() => Fate::Postponed,
+                        None if inode.node.kind == FileKind::Directory => Fate::Apart,
+                        None => Fate::Kept,
+                    };
+                    fates.push((inode, fate));
+                }
+                moved.into_iter().for_each(|ino| fs.table.moved(ino, to));
+            }
+            // Without facts, a journal has had to give up its leases.
+            Err(OpError::Stale(facts)) => {
+                let name_of =
+                    |fact| if let Fact::Name { parent, name, .. } = fact { Some((parent, name)) } else { None };
+                let changed = BTreeSet::from_iter(facts.into_iter().filter_map(name_of));
+                let has_changed = |inode: &mut NamedInode| {
+                    inode.names.iter().any(|(dir, name)| changed.contains(&(dir.ino, name.clone())))
+                };
+                fates.extend(inodes.extract_if(.., has_changed).map(|inode| (inode, Fate::Apart)));
+            }
+            _ => break,
+        }
+    }
+    fates.extend(inodes.into_iter().map(|inode| (inode, Fate::Apart)));
+    Ok(Step::Batch(fates))
 }
 
-async fn move_entry(fs: Arc<Fs>, parent: NodeRef, name: Bytes, node: NodeRef, to: GroupId) -> FsResult<Step> {
+/// Moves whatever the inode's first name stands for by now.
+async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId) -> FsResult<Step> {
+    let (node, (parent, name)) = (inode.node, &inode.names[0]);
     let moving = async {
         if node.kind == FileKind::Directory {
             fs.names().set_placement(node, to).await?;
@@ -140,20 +320,20 @@ async fn move_entry(fs: Arc<Fs>, parent: NodeRef, name: Bytes, node: NodeRef, to
             return Ok(false);
         }
         // The listing is almost always still right, which saves a lookup. The general way sorts out any refusal.
-        let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
+        let op = FsOp::MoveInode { parent: *parent, name: name.clone(), node, to };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(_) => Ok(true),
-            Err(_) => fs.names().move_inode(parent, &name, to).await,
+            Err(_) => fs.names().move_inode(*parent, name, to).await,
         }
     };
-    let (fate, home) = match moving.await {
-        Ok(true) => (Fate::Moved, to),
-        Ok(false) => (Fate::WasThere, to),
-        Err(Errno::EMLINK | Errno::EBUSY) => (Fate::Kept, node.home),
-        Err(Errno::ENOENT | Errno::ESTALE) => (Fate::Gone, node.home),
+    let fate = match moving.await {
+        Ok(true) => Fate::Moved,
+        Ok(false) => Fate::WasThere,
+        Err(Errno::EMLINK | Errno::EBUSY) => Fate::Kept,
+        Err(Errno::ENOENT | Errno::ESTALE) => Fate::Gone,
         Err(errno) => return Err(errno),
     };
-    Ok(Step::Tried { node: NodeRef { home, ..node }, fate })
+    Ok(Step::Single(inode, fate))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use metadata::wire::subvolume::{Amount, Label, Room};
 use metadata::wire::types::{BlobId, InodeId, NodeRef};
 use metadata::wire::validate::BATCH_MAX;
 use metadata::wire::values::Topology;
+use metadata::wire::writers::Writers;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, TOPOLOGY_LEVEL};
@@ -41,6 +42,12 @@ impl Client {
     #[doc(hidden)]
     pub async fn node_directory(&self, node: ReplicaId) -> Result<Directory> {
         self.engine.node_directory(node).await
+    }
+
+    /// The updates that clients have reported to a node within so many seconds; `None` if its version keeps none.
+    #[doc(hidden)]
+    pub async fn node_writers(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
+        self.engine.writers_at(node, seconds).await
     }
 
     /// Executes a raw update, for maintenance such as the collection of blobs.

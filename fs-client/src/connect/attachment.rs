@@ -50,6 +50,8 @@ impl Attachment {
 
     /// Tenants may not name a group, so their directories inherit.
     fn learn_rules(&self, cluster: &Cluster) {
+        let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
+        self.client.fs().names().set_surviving_groups(surviving.map(|group| group.id).collect());
         let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());
         let own = |rule: &Rule| UnitRule { depth: rule.depth, group: rule.groups.get(&self.region).copied() };
         self.client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());

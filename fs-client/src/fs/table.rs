@@ -202,7 +202,7 @@ impl Table {
         self.handover.record_permanently(Record::Top(*self.top.get_or_init(|| ino)));
     }
 
-    pub(super) fn label(&self, ino: InodeId) -> Option<Label> {
+    pub(crate) fn label(&self, ino: InodeId) -> Option<Label> {
         self.shard(ino).entries.get(&ino.0)?.label
     }
 
@@ -322,7 +322,7 @@ impl Table {
     }
 
     /// The directory in which the kernel has last found an inode.
-    pub(super) fn parent(&self, ino: InodeId) -> Option<InodeId> {
+    pub(crate) fn parent(&self, ino: InodeId) -> Option<InodeId> {
         self.shard(ino).entries.get(&ino.0)?.name.as_ref().map(|(dir, _)| *dir)
     }
 

@@ -262,6 +262,8 @@ fn about(request: &Request) -> (&'static str, Option<u16>) {
         | Request::Open(_)
         | Request::Holding(_)
         | Request::Traffic { .. }
+        | Request::ReportWriters(_)
+        | Request::Writers { .. }
         | Request::Status
         | Request::Members
         | Request::Introduce(_)

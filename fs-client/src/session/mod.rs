@@ -18,6 +18,7 @@ mod regions;
 mod resuming;
 pub(crate) mod traffic;
 pub mod volume;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -69,6 +70,7 @@ pub struct Engine {
     past: past::Past,
     rounds: quota::Rounds,
     confirmed: regions::Confirmed,
+    update_counts: writers::UpdateCounts,
     /// See [`ClockToken::cluster`].
     cluster: [u8; 6],
 }
@@ -127,7 +129,7 @@ impl Engine {
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
         let (past, cluster) = (past::Past::new(&config), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
-        let (reach, rounds, confirmed) = Default::default();
+        let (reach, rounds, confirmed, update_counts) = Default::default();
         let engine = Arc::new(Engine {
             dispatcher,
             links,
@@ -138,6 +140,7 @@ impl Engine {
             past,
             rounds,
             confirmed,
+            update_counts,
             cluster,
         });
         engine.spawn_keep_alive();
@@ -237,6 +240,9 @@ impl Engine {
                 closing.spawn(async move { link.call(request, Expect::Other, until).await });
             }
         }
+        if let Some((link, report)) = self.writers_report() {
+            closing.spawn(async move { link.call(report, Expect::Other, until).await });
+        }
         // A group that does not answer closes the session when its lease ends.
         while closing.join_next().await.is_some() {}
         for link in self.links.all() {
@@ -266,7 +272,11 @@ impl Volume for Engine {
         if update.destinations.iter().any(|destination| destination.group == GroupId::RESERVED) {
             return Box::pin(std::future::ready(past::settle(&update.op)));
         }
-        Box::pin(self.settle_within_quota(update))
+        Box::pin(async move {
+            let outcome = self.settle_within_quota(update).await?;
+            self.update_counts.note(&update.op);
+            Ok(outcome)
+        })
     }
 
     fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {

@@ -128,6 +128,8 @@ fn ordinary(message: &ToNode) -> Option<Vec<ToClient>> {
         | Request::Open(_)
         | Request::Holding(_)
         | Request::Traffic { .. }
+        | Request::ReportWriters(_)
+        | Request::Writers { .. }
         | Request::Operate(_)
         | Request::Introduce(_)
         | Request::Key { .. }

@@ -1,13 +1,19 @@
-//! Reports a client's throughput to a node, for the console and the metrics. A report that is lost is not repeated.
+//! Reports a client's throughput and its updates to a node, for the console, the metrics and `place advise`. A report
+//! that is lost is not repeated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use client_core::session::Expect;
-use metadata::wire::protocol::{DIALECT_OF_TRAFFIC, Request};
+use metadata::wire::protocol::{DIALECT_OF_TRAFFIC, DIALECT_OF_WRITERS, Reply, Request};
+use metadata::wire::writers::Writers;
+use multicast::ids::ReplicaId;
 
 use super::Engine;
+use super::link::Link;
+use crate::error::{Error, Result};
+use crate::fs::Fs;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -29,12 +35,17 @@ impl Traffic {
 }
 
 impl Engine {
-    pub(crate) fn spawn_traffic_reporter(self: &Arc<Self>, traffic: Arc<Traffic>) {
+    pub(crate) fn spawn_traffic_reporter(self: &Arc<Self>, fs: &Arc<Fs>) {
+        self.update_counts.start(Arc::downgrade(fs));
+        let traffic = fs.traffic.clone();
         let (engine, mut reported) = (Arc::downgrade(self), None::<Instant>);
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 let Some(engine) = engine.upgrade() else { return };
+                if let Some((link, report)) = engine.writers_report() {
+                    link.post(report, Expect::Other);
+                }
                 let config = &engine.config;
                 let [read_bytes, written_bytes] =
                     [&traffic.read, &traffic.written].map(|count| count.swap(0, Ordering::Relaxed));
@@ -43,13 +54,36 @@ impl Engine {
                 if read_bytes == 0 && written_bytes == 0 && !is_due {
                     continue;
                 }
-                let usable = engine.links.all().into_iter().filter(|link| link.dialect() >= Some(DIALECT_OF_TRAFFIC));
-                if let Some(link) = usable.min_by_key(|link| (!link.may_be_up(), link.node.region != config.region)) {
+                if let Some(link) = engine.nearest_link(DIALECT_OF_TRAFFIC) {
                     let (session, label) = (engine.core().id(), config.label.clone());
                     link.post(Request::Traffic { session, label, read_bytes, written_bytes }, Expect::Other);
                     reported = Some(Instant::now());
                 }
             }
         });
+    }
+
+    /// Takes the counts of updates, if there are any and a node that knows such reports.
+    pub(super) fn writers_report(&self) -> Option<(Arc<Link>, Request)> {
+        let report = self.update_counts.take(&self.config.region, self.config.tenancy.is_some())?;
+        Some((self.nearest_link(DIALECT_OF_WRITERS)?, Request::ReportWriters(report)))
+    }
+
+    fn nearest_link(&self, dialect: u16) -> Option<Arc<Link>> {
+        let usable = self.links.all().into_iter().filter(|link| link.dialect() >= Some(dialect));
+        usable.min_by_key(|link| (!link.may_be_up(), link.node.region != self.config.region))
+    }
+
+    /// The reports that a node has received within so many seconds; `None` if its version keeps none.
+    pub(crate) async fn writers_at(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
+        // This connects, which settles the dialect.
+        self.ask_node(node, Request::Members).await?;
+        if self.link(node)?.dialect() < Some(DIALECT_OF_WRITERS) {
+            return Ok(None);
+        }
+        match self.ask_node(node, Request::Writers { seconds }).await? {
+            Reply::Writers(writers) => Ok(Some(writers)),
+            _ => Err(Error::Refused { node: node.to_string(), why: "no counts of updates".into() }),
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use super::entries::Entries;
 use super::members::Transfer;
 use super::{ReadPurpose, Replicator, Role};
+use crate::config::Timing;
 use crate::core::{DeferrableInputs, FollowerStatus};
 use crate::ids::{Ballot, Incarnation, LogIndex, ReplicaId};
 use crate::membership::{Member, MemberRole};
@@ -15,6 +16,9 @@ use crate::time::Time;
 
 /// A follower with more than the window divided by this under way has a backlog: by default 32 KiB.
 const BACKLOG_SHARE: usize = 256;
+/// With so many appends under way, a learner gets larger and fewer ones: each costs both sides a packet and a turn, and
+/// the learner a flush.
+const LEARNER_APPENDS: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
@@ -27,8 +31,8 @@ pub(super) struct Primary {
     pub(super) handing_over: Option<(ReplicaId, Time)>,
     /// Since when a new commit index has been waiting to be sent along with further entries.
     commit_unsent_since: Option<Time>,
-    /// Since when the preferred primary is up to date.
-    preferred_since: Option<Time>,
+    /// The preferred primary, and since when it is up to date.
+    preferred_since: Option<(ReplicaId, Time)>,
     /// The local durable index, and since when it has been stuck behind the commit index.
     flushed: (LogIndex, Time),
     /// Reading entries back from disk failed; no retry until the next heartbeat.
@@ -127,9 +131,12 @@ impl Follower {
         log.position(before).or(Some(self.anchor).filter(|anchor| anchor.index == before))
     }
 
-    fn gather(&mut self, last: LogIndex, now: Time, spare_ms: u64) {
-        let until = self.served.map(|served| served.after_ms(spare_ms));
-        self.gathering = until.filter(|&until| self.is_spare && self.next <= last && until > now);
+    fn gather(&mut self, last: LogIndex, now: Time, timing: &Timing) {
+        // A writer that does one thing at a time, and reads it back from its learner, never waits for this.
+        let is_busy_learner = self.member.role == MemberRole::Learner && self.unacknowledged.len() >= LEARNER_APPENDS;
+        let pause_ms = if is_busy_learner { timing.learner_ms } else { timing.spare_ms };
+        let until = self.served.map(|served| served.after_ms(pause_ms));
+        self.gathering = until.filter(|&until| (self.is_spare || is_busy_learner) && self.next <= last && until > now);
     }
 
     fn restart_at(&mut self, next: LogIndex) {
@@ -329,7 +336,7 @@ impl Replicator {
         };
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
-            follower.gather(last, self.now, self.timing.spare_ms);
+            follower.gather(last, self.now, &self.timing);
             follower.gathering = follower.gathering.filter(|_| !is_handing_over);
         }
         let should_send_commit = primary.should_send_commit(self.committed, last, self.now);
@@ -513,23 +520,26 @@ impl Replicator {
         self.maintain_membership();
     }
 
-    /// The first voter of the list is where the operator wants the primary.
+    /// The operator wants the primary on the first voter of the list that can lead: an election may choose the farthest.
     fn hand_over_if_due(&mut self) {
         let last = self.entries.last().index;
         let (now, return_ms, heartbeat_ms) = (self.now, self.timing.return_ms, self.timing.heartbeat_ms);
-        let Some(preferred) = self.membership().voters().next().map(|voter| voter.replica) else { return };
+        let (me, membership) = (self.me, self.memberships.latest());
         let Role::Primary(primary) = &mut self.role else { return };
-        let mut followers = primary.followers.iter();
-        let Some(follower) = followers.find(|follower| follower.member.replica == preferred) else { return };
-        let is_up_to_date =
-            now.ms_since(follower.heard) < 3 * heartbeat_ms && follower.matched.0 + HAND_OVER_LAG_MAX >= last.0;
-        if !is_up_to_date || return_ms == 0 {
+        let is_up_to_date = |follower: &Follower| {
+            now.ms_since(follower.heard) < 3 * heartbeat_ms && follower.matched.0 + HAND_OVER_LAG_MAX >= last.0
+        };
+        let can_lead =
+            |voter: &ReplicaId| primary.followers.iter().any(|one| one.member.replica == *voter && is_up_to_date(one));
+        let preferred = membership.voters().map(|voter| voter.replica).take_while(|voter| *voter != me).find(can_lead);
+        let Some(preferred) = preferred.filter(|_| return_ms > 0) else {
             primary.preferred_since = None;
             return;
-        }
-        let since = *primary.preferred_since.get_or_insert(now);
+        };
+        primary.preferred_since.take_if(|(known, _)| *known != preferred);
+        let (_, since) = *primary.preferred_since.get_or_insert((preferred, now));
         if now.ms_since(since) >= return_ms {
-            primary.preferred_since = Some(now);
+            primary.preferred_since = Some((preferred, now));
             let ballot = primary.ballot;
             self.send(preferred, Message::TakeOver { ballot });
         }

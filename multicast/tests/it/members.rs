@@ -1,6 +1,7 @@
 //! Members that come and go, lost disks, copies of states, hand-over: each trap set up by hand.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use multicast::command::{Command, Destination, Key, Mode};
@@ -92,6 +93,58 @@ fn hand_over_prefers_the_most_advanced() {
     assert!(executes(&mut sim, A, &write(1, &[A]), 50));
     assert_eq!(sim.hand_over(old), Some(replica(&sim, 2).1));
     assert_eq!(sim.hand_over(second), None, "a follower cannot hand over");
+}
+
+#[test]
+fn the_first_voter_that_lives_comes_to_lead() {
+    let mut sim = cluster(&[3], 0, |_| {});
+    let [first, second, third] = [0, 1, 2].map(|at| replica(&sim, at));
+    change(&mut sim, A, MemberChange::Prefer { replica: third.1 });
+    sim.run_for_ms(5_000);
+    assert_eq!(sim.primary(A), Some(third));
+    sim.crash(third);
+    sim.run_for_ms(8_000);
+    assert_eq!(sim.hand_over(first), Some(second.1));
+    sim.run_for_ms(1_000);
+    assert_eq!(sim.primary(A), Some(second));
+    sim.run_for_ms(5_000);
+    assert_eq!(sim.primary(A), Some(first));
+}
+
+#[test]
+fn a_demoted_primary_hands_over_and_follows() {
+    let mut sim = cluster(&[1], 1, |_| {});
+    let [old, new] = [0, 1].map(|at| replica(&sim, at));
+    assert!(sim.change_members(old, MemberChange::Demote { replica: old.1 }).is_err(), "it is the only voter");
+    add_voter(&mut sim, new);
+    sim.change_members(old, MemberChange::Demote { replica: old.1 }).unwrap();
+    sim.run_for_ms(200);
+    assert_eq!(sim.primary(A), Some(new));
+    assert!(executes(&mut sim, A, &write(1, &[A]), 500));
+    assert_eq!(sim.core(old).order().applied(), sim.core(new).order().applied());
+    sim.crash(old);
+    assert!(executes(&mut sim, A, &write(2, &[A]), 500), "it has no vote");
+}
+
+#[test]
+fn a_far_learner_gets_few_appends_under_load() {
+    let mut sim = cluster(&[1], 1, |options| (options.near_us, options.steady) = (50_000, true));
+    let [primary, learner] = [0, 1].map(|at| replica(&sim, at));
+    add_learner(&mut sim, learner);
+    let appends = Arc::new(AtomicU64::new(0));
+    let counted = appends.clone();
+    sim.filter = Some(Box::new(move |_, _, message| {
+        let has_entries = matches!(message, Message::Append { entries, .. } if !entries.is_empty());
+        counted.fetch_add(has_entries.into(), Ordering::Relaxed);
+        false
+    }));
+    for sequence in 1..=500 {
+        sim.submit(primary, &write(sequence, &[A]));
+        sim.run_for_ms(2);
+    }
+    sim.run_for_ms(200);
+    assert_eq!(sim.core(learner).order().applied(), sim.core(primary).order().applied());
+    assert!(appends.load(Ordering::Relaxed) < 70, "{appends:?}");
 }
 
 #[test]

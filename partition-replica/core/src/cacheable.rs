@@ -23,6 +23,7 @@ pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
         | Done::Claimed(_)
         | Done::Account(..)
         | Done::Ledger(_)
+        | Done::Moved(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => None,
         // Includes unlinked inodes: this client and others may still read and write them through open files.
@@ -59,6 +60,7 @@ pub fn forget_directories(done: &mut Done) {
         | Done::Claimed(_)
         | Done::Account(..)
         | Done::Ledger(_)
+        | Done::Moved(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => {}
         Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {

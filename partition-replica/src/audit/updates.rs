@@ -83,7 +83,10 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
                 .flat_map(Done::inodes)
                 .map(|attr| attr.ino)
                 .filter(|ino| outline.nodes.iter().all(|node| node.ino != *ino));
-            let inodes = created.chain(outline.nodes.iter().map(|node| node.ino)).map(|ino| ino.0).collect();
+            let inodes = match &result {
+                Ok(Done::Moved(moved)) => moved.iter().map(|ino| ino.0).collect(),
+                _ => created.chain(outline.nodes.iter().map(|node| node.ino)).map(|ino| ino.0).collect(),
+            };
             let (group, index, session, names) = (group.0, entry.index.0, session.to_string(), names.collect());
             let line = Line {
                 time,
@@ -127,7 +130,9 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::SetXattr { name, .. } => ("setxattr", json!({ "name": String::from_utf8_lossy(name) })),
         FsOp::RemoveXattr { name, .. } => ("removexattr", json!({ "name": String::from_utf8_lossy(name) })),
         FsOp::Rewrite(_) => plain("compact"),
-        FsOp::SetPlacement { placement: to, .. } | FsOp::MoveInode { to, .. } => ("place", json!({ "group": to })),
+        FsOp::SetPlacement { placement: to, .. } | FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => {
+            ("place", json!({ "group": to }))
+        }
         FsOp::SetData { regions, .. } => ("policy", json!({ "regions": regions })),
         FsOp::SetInodeData { policy, .. } => ("policy", json!(policy)),
         FsOp::SetTopology { .. } => plain("topology"),

@@ -106,6 +106,7 @@ pub(crate) struct NodeContext {
     /// The sessions' owners, for the status.
     pub labels: SessionLabels,
     pub traffic: Mutex<crate::status::TrafficStatus>,
+    pub writers: Mutex<crate::writers::WriterHistory>,
     pub wal: Arc<Wal>,
     pub state: StateDb,
     pub clock: Clock,
@@ -194,6 +195,7 @@ impl Node {
             leases: Arc::new(Mutex::new(Leases::default())),
             labels: SessionLabels::default(),
             traffic: Mutex::default(),
+            writers: Mutex::default(),
             wal,
             state,
             clock,

@@ -151,6 +151,8 @@ fn reply_bytes(request: &Request) -> usize {
         | Request::Open(_)
         | Request::Holding(_)
         | Request::Traffic { .. }
+        | Request::ReportWriters(_)
+        | Request::Writers { .. }
         | Request::Introduce(_)
         | Request::Key { .. }
         | Request::MakeRoom { .. }
@@ -169,6 +171,8 @@ fn kind(request: &Request) -> (RequestClass, GroupId) {
         | Request::Open(_)
         | Request::Holding(_)
         | Request::Traffic { .. }
+        | Request::ReportWriters(_)
+        | Request::Writers { .. }
         | Request::Status
         | Request::Members
         | Request::Introduce(_)
@@ -185,7 +189,7 @@ fn unavailable(group: GroupId, why: &str) -> Reply {
 fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst: &mut Burst) {
     match request {
         Request::OpenSession { group, session, label } => {
-            let label = shared.labels.on_open(session, ticket.client().name(), &label);
+            let label = shared.labels.on_open(session, ticket.client(), &label);
             tracing::info!(%group, %session, label, peer = ticket.client().name(), "opening a session");
             shared.audit.note(|| {
                 let (identity, session) = (ticket.client().identity(), session.to_string());
@@ -205,7 +209,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             });
         }
         Request::KeepAlive { session } => {
-            shared.labels.on_keep_alive(session, ticket.client().name());
+            shared.labels.on_keep_alive(session, ticket.client());
             shared.leases.lock().note(session, shared.clock.now());
             ticket.client().send_levels(&shared.replicas);
             ticket.reply(Reply::Alive);
@@ -269,9 +273,25 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             ticket.reply(Reply::Alive);
         }
         Request::Traffic { session, label, read_bytes, written_bytes } => {
-            shared.labels.on_open(session, ticket.client().name(), &label);
+            shared.labels.on_open(session, ticket.client(), &label);
             shared.traffic.lock().add(read_bytes, written_bytes);
             ticket.reply(Reply::Alive);
+        }
+        Request::ReportWriters(report) => {
+            let is_tenants = ticket.client().admission().is_some();
+            shared.writers.lock().add(shared.clock.uptime_ms() / 1000, &report, is_tenants);
+            ticket.reply(Reply::Alive);
+        }
+        Request::Writers { seconds } => {
+            let shared = shared.clone();
+            let Some(permit) = shared.clients.report() else {
+                return ticket.reply(unavailable(GroupId::GLOBAL, "too many status requests are in progress"));
+            };
+            tokio::task::spawn_blocking(move || {
+                let sum = shared.writers.lock().sum(shared.clock.uptime_ms() / 1000, seconds);
+                ticket.reply(Reply::Writers(sum));
+                drop(permit);
+            });
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
         Request::Operate(operation) => {

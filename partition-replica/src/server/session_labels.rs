@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use multicast::ids::SessionId;
+use multicast::ids::{Level, SessionId};
 use parking_lot::Mutex;
 
+use super::client::Client;
 use crate::status::{SessionStatus, UnfinishedStatus};
 
 /// Most sessions remembered. A client that invents more only evicts other sessions' labels.
@@ -20,6 +21,14 @@ struct SessionOwner {
     client: String,
     label: String,
     heard: Instant,
+    is_older: bool,
+}
+
+impl SessionOwner {
+    fn new(client: &Client, label: String) -> SessionOwner {
+        let is_older = !client.knows(Level::NEWEST);
+        SessionOwner { client: client.name().to_owned(), label, heard: Instant::now(), is_older }
+    }
 }
 
 /// A bounded map from sessions to their owners.
@@ -30,17 +39,20 @@ pub struct SessionLabels {
 
 impl SessionLabels {
     /// Records the client and label of a new session. Returns the truncated label.
-    pub fn on_open(&self, session: SessionId, client: &str, label: &str) -> String {
+    pub fn on_open(&self, session: SessionId, client: &Client, label: &str) -> String {
         let label: String = label.chars().take(LABEL_CHARS_MAX).collect();
-        self.put(session, SessionOwner { client: client.to_owned(), label: label.clone(), heard: Instant::now() });
+        self.put(session, SessionOwner::new(client, label.clone()));
         label
     }
 
     /// Records the client of a session that is unknown here; another node may have its label.
-    pub fn on_keep_alive(&self, session: SessionId, client: &str) {
-        let is_known = self.sessions.lock().get_mut(&session).map(|owner| owner.heard = Instant::now()).is_some();
+    pub fn on_keep_alive(&self, session: SessionId, client: &Client) {
+        // A reload keeps the session, and may change the version.
+        let renew =
+            |owner: &mut SessionOwner| (owner.heard, owner.is_older) = (Instant::now(), !client.knows(Level::NEWEST));
+        let is_known = self.sessions.lock().get_mut(&session).map(renew).is_some();
         if !is_known {
-            self.put(session, SessionOwner { client: client.to_owned(), label: String::new(), heard: Instant::now() });
+            self.put(session, SessionOwner::new(client, String::new()));
         }
     }
 
@@ -67,6 +79,7 @@ impl SessionLabels {
             client: owner.client.clone(),
             label: owner.label.clone(),
             silence_ms: owner.heard.elapsed().as_millis() as u64,
+            is_older: owner.is_older,
         };
         let mut all: Vec<_> =
             self.sessions.lock().iter().filter(|(_, owner)| !owner.label.is_empty()).map(status).collect();
@@ -90,18 +103,18 @@ mod tests {
 
     #[test]
     fn command_is_named_after_its_session_s_client_however_many_there_are() {
-        let labels = SessionLabels::default();
-        labels.on_keep_alive(SessionId(0xb), "eu");
-        assert_eq!(labels.on_open(SessionId(0xa), "us", &"x".repeat(300)).len(), LABEL_CHARS_MAX);
-        labels.on_keep_alive(SessionId(0xa), "us");
+        let (labels, client) = (SessionLabels::default(), &Client::test(1));
+        labels.on_keep_alive(SessionId(0xb), client);
+        assert_eq!(labels.on_open(SessionId(0xa), client, &"x".repeat(300)).len(), LABEL_CHARS_MAX);
+        labels.on_keep_alive(SessionId(0xa), client);
         let of = |session: u64| UnfinishedStatus { session: SessionId(session).to_string(), ..Default::default() };
         let mut commands = [of(0xa), of(0xb), of(0xc)];
         labels.name(&mut commands);
         let [a, b, c] = &commands;
-        assert_eq!((a.client.as_deref(), a.label.as_deref()), (Some("us"), Some(&*"x".repeat(LABEL_CHARS_MAX))));
-        assert_eq!((b.client.as_deref(), b.label.as_deref(), c.client.as_deref()), (Some("eu"), None, None));
+        assert_eq!((a.client.as_deref(), a.label.as_deref()), (Some("test"), Some(&*"x".repeat(LABEL_CHARS_MAX))));
+        assert_eq!((b.client.as_deref(), b.label.as_deref(), c.client.as_deref()), (Some("test"), None, None));
         for session in 0..2 * SESSIONS_MAX as u64 {
-            labels.on_keep_alive(SessionId(1 << 40 | session), "many");
+            labels.on_keep_alive(SessionId(1 << 40 | session), client);
         }
         assert_eq!(labels.sessions.lock().len(), SESSIONS_MAX);
     }

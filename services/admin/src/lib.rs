@@ -25,6 +25,7 @@ pub mod place;
 pub mod profile;
 pub mod region;
 pub mod rules;
+mod spread;
 pub mod status;
 pub mod subvolume;
 pub mod tenant;

@@ -58,7 +58,7 @@ pub(crate) async fn directory_path(
 
 /// A directory that once lived in `dir.home`. A deleted group has taken its forwarding rows along, so the others are
 /// asked in turn.
-async fn locate(client: &Client, cluster: &Cluster, dir: NodeRef) -> Result<Arc<Attr>, Errno> {
+pub(crate) async fn locate(client: &Client, cluster: &Cluster, dir: NodeRef) -> Result<Arc<Attr>, Errno> {
     if cluster.deleted_groups.is_empty() {
         return client.fs().attrs().attr(dir).await;
     }

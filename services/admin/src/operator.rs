@@ -1,5 +1,7 @@
 //! The steps of membership changes. After an interruption, each step is either found done or safely repeated.
 
+mod voters;
+
 use std::time::Duration;
 
 use cluster::config::{Cluster, Group, Node};
@@ -10,7 +12,7 @@ use fs_client::Client;
 use fs_client::connect::client_failure;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
-use multicast::ids::{GroupId, Incarnation, ReplicaId};
+use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
@@ -378,6 +380,17 @@ impl Operator<'_> {
             Some(is_deleted) => Ok(is_deleted),
             None => self.remove(group, old).await,
         }
+    }
+
+    /// Fails below the level that `what` needs.
+    pub(crate) async fn require_level(&self, group: GroupId, level: Level, what: &str) -> Result {
+        if self.client.level(group).await.map_err(client_failure)? >= level {
+            return Ok(());
+        }
+        Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{what} needs level {level}: run `globalfs upgrade finish` first"),
+        ))
     }
 
     /// Removes the member and deletes its replica. Returns false if the node is unreachable, so that the replica

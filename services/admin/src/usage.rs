@@ -9,7 +9,8 @@ use cluster::text::plain;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::spill::Spill;
 use metadata::check::{CrossCheck, ScanFact};
-use metadata::wire::types::{BlobId, InodeId};
+use metadata::wire::moves::NamedInode;
+use metadata::wire::types::{BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use partition_replica::inspect;
 
@@ -40,6 +41,12 @@ pub struct Usage {
     pub paths: Vec<String>,
     /// For [`Location::Blobs`], the paths of each blob's files.
     pub by_blob: BTreeMap<BlobId, Vec<String>>,
+    /// For [`Location::Group`], the number of files with several names.
+    pub(crate) linked_count: u64,
+    /// For [`Location::Group`], the number of inodes that are removed, but not yet deleted.
+    pub(crate) nameless_count: u64,
+    /// The first of the files with several names, each with all of them.
+    pub(crate) linked: Vec<NamedInode>,
 }
 
 impl Usage {
@@ -90,7 +97,11 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
     let is_wanted = |blob: &BlobId| matches!(location, Location::Blobs(all) if all.contains(blob));
     let (mut last, mut references) = (None, BTreeSet::new());
-    for group in &operator.cluster.groups {
+    let (mut linked, mut linked_count, mut nameless_count) = (BTreeMap::<InodeId, NamedInode>::new(), 0, 0);
+    // A group's own files must be known before their names come.
+    let mut groups = Vec::from_iter(&operator.cluster.groups);
+    groups.sort_by_key(|group| location != Location::Group(group.id));
+    for group in groups {
         let unseen = |why: &str| {
             let problem = match location {
                 Location::Blobs(_) => format!("cannot scan group {}: {why}", group.name),
@@ -113,7 +124,22 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                     references.extend((references.len() < PATHS_MAX).then_some((*blob, *ino)));
                     Some(*ino)
                 }
-                ScanFact::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
+                &ScanFact::Inode { ino, kind, nlink, .. } if location == Location::Group(group.id) => {
+                    if kind != FileKind::Directory && nlink > 1 {
+                        let node = NodeRef { ino, kind, home: group.id };
+                        linked.extend(
+                            (linked.len() < PATHS_MAX).then_some((ino, NamedInode { node, names: Vec::new() })),
+                        );
+                        linked_count += 1;
+                    }
+                    nameless_count += u64::from(nlink == 0);
+                    Some(ino)
+                }
+                ScanFact::Name { dir, name, node } => {
+                    let dir = NodeRef { ino: *dir, kind: FileKind::Directory, home: group.id };
+                    linked.entry(node.ino).and_modify(|file| file.names.push((dir, name.clone())));
+                    None
+                }
                 _ => None,
             };
             // A file's extents arrive consecutively.
@@ -133,5 +159,6 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
     for (blob, ino) in references {
         by_blob.entry(blob).or_default().extend(paths.get(&ino).cloned());
     }
-    Ok(Usage { count, by_blob, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
+    let paths = paths.into_values().collect::<BTreeSet<String>>().into_iter().collect();
+    Ok(Usage { count, by_blob, paths, linked_count, nameless_count, linked: linked.into_values().collect() })
 }

@@ -25,6 +25,7 @@ use metadata::wire::types::{BlobId, NodeRef};
 use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
+pub use self::overwrites::run_surviving;
 use crate::rng::Rnd;
 use collector::Collector;
 use failover::{Failover, Step};

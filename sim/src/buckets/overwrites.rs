@@ -66,6 +66,7 @@ struct World {
     queue: EventQueue<Event>,
     rnd: Rnd,
     bug: Option<BucketBug>,
+    survives: bool,
     groups: Groups,
     file: NodeRef,
     policy: InodePolicy,
@@ -79,7 +80,15 @@ struct World {
 }
 
 pub(super) fn run(seed: u64, bug: Option<BucketBug>) -> Checked<Coverage> {
-    let mut world = World::new(Rnd::new(seed, 2), bug)?;
+    play(World::new(Rnd::new(seed, 2), bug, false)?)
+}
+
+/// Plays one seed with a file under `place set --survive`, whose writer must also go on after any other region's death.
+pub fn run_surviving(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
+    play(World::new(Rnd::new(seed, 2), bug, true)?)
+}
+
+fn play(mut world: World) -> Checked<Coverage> {
     while let Some((at, event)) = world.queue.pop_until(RUN_NS) {
         (world.now, world.groups.now) = (at, at.max(world.groups.now));
         world.handle(event).map_err(|what| format!("amid overwrites, at {} ms: {what}", at / MS))?;
@@ -88,14 +97,18 @@ pub(super) fn run(seed: u64, bug: Option<BucketBug>) -> Checked<Coverage> {
 }
 
 impl World {
-    fn new(mut rnd: Rnd, bug: Option<BucketBug>) -> Checked<World> {
+    fn new(mut rnd: Rnd, bug: Option<BucketBug>, survives: bool) -> Checked<World> {
         let (regions, sync) = *rnd.pick(&[(&[0, 1][..], 1), (&[0, 1, 2], 1), (&[1], 1), (&[0, 1, 2, 3], 2)]);
+        let (regions, sync) = if survives { (&REGIONS[..3], 1) } else { (regions, sync) };
         let policy = InodePolicy { regions: regions.to_vec(), sync };
         let mut layouts = vec![vec![LOCAL], vec![LOCAL, LOCAL, 3], vec![0, 1, 2]];
         // A policy of one region cannot keep a log from being only in that one.
         layouts.extend(regions.contains(&LOCAL).then(|| vec![1]));
-        let home = rnd.pick(&layouts).clone();
-        let other = rnd.pick(&[vec![LOCAL], vec![3], vec![3], vec![1, 2, 3]]).clone();
+        let mut others = [vec![LOCAL], vec![3], vec![3], vec![1, 2, 3]];
+        if survives {
+            (layouts, others[1]) = (vec![vec![0, 1, 2], vec![0, 0, 1, 1, 2], vec![1, 1, 2, 2, 0]], vec![1]);
+        }
+        let (home, other) = (rnd.pick(&layouts).clone(), rnd.pick(&others).clone());
         let mut groups = Groups::new(1024)?;
         let (name, node) = ("file".into(), NewNode::File);
         let create = FsOp::Create { parent: ROOT, name, node, mode: 0o644, uid: 0, gid: 0, home: ROOT.home };
@@ -111,6 +124,7 @@ impl World {
             queue,
             rnd,
             bug,
+            survives,
             groups,
             file: attr.node(),
             policy,
@@ -145,7 +159,7 @@ impl World {
                 self.soon(Event::Foreign);
             }
             Event::Death => {
-                let region = *self.rnd.pick(&REGIONS);
+                let region = *self.rnd.pick(if self.survives { &REGIONS[..3] } else { &REGIONS[..] });
                 self.dead.push(region);
                 self.coverage.regions_lost += 1;
             }
@@ -309,8 +323,11 @@ impl World {
             self.coverage.synced_after_loss += u64::from(!self.dead.is_empty());
             self.rest();
         } else if self.now > since + DEADLINE_NS {
-            if !self.dead.iter().any(|region| policy.contains(region)) {
-                return Err(format!("fsync fails, although all regions of its policy live; dead are {:?}", self.dead));
+            if self.survives || !self.dead.iter().any(|region| policy.contains(region)) {
+                return Err(format!(
+                    "fsync fails, although enough regions of its policy live; dead are {:?}",
+                    self.dead
+                ));
             }
             self.rest();
         }

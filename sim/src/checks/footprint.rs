@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{Change, FsOp, RenameMode, WriteAt};
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::publish::Publish;
@@ -263,6 +264,18 @@ impl Operation {
             FsOp::SetPlacement { dir, placement } => {
                 self.needs(Register::Entries(dir.ino), Test::AtLeast(0));
                 self.does(Register::Placement(dir.ino), Effect::Set(Value::Is(u64::from(placement.0))));
+            }
+            FsOp::MoveInodes { inodes, to } => {
+                for NamedInode { node, names } in inodes {
+                    names
+                        .iter()
+                        .for_each(|(dir, name)| self.needs(Register::Name(dir.ino, name.clone()), is(node.ino)));
+                    if is_dir(node)
+                        && done.is_none_or(|done| matches!(done, Done::Moved(moved) if moved.contains(&node.ino)))
+                    {
+                        self.does(Register::Placement(node.ino), Effect::Set(Value::Is(u64::from(to.0))));
+                    }
+                }
             }
             FsOp::MoveInode { parent, name, node, .. } => {
                 self.needs(Register::Name(parent.ino, name.clone()), is(node.ino));

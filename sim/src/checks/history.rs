@@ -232,6 +232,7 @@ fn is_told(executed: &Outcome, told: &Outcome) -> bool {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => {}
         }

@@ -9,6 +9,7 @@ use metadata::Store;
 use metadata::wire::codec;
 use metadata::wire::compaction::Rewrite;
 use metadata::wire::journal::Batch;
+use metadata::wire::moves::names_of;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Done, Outcome};
 use metadata::wire::read::{ReadOp, ReadResult};
@@ -331,6 +332,9 @@ impl Ledger {
         if let (FsOp::MoveInode { node, .. }, Ok(_)) = (&op, &outcome) {
             self.moved.entry((entry.group, node.ino)).or_default().push(entry.index);
         }
+        if let Ok(Done::Moved(moved)) = &outcome {
+            moved.iter().for_each(|ino| self.moved.entry((entry.group, *ino)).or_default().push(entry.index));
+        }
         let execution = Execution {
             group: entry.group,
             index: entry.index,
@@ -401,6 +405,10 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
             inodes.extend(target.map(|target| target.ino));
             names.push((from_parent.ino, from_name.clone()));
             names.push((to_parent.ino, to_name.clone()));
+        }
+        FsOp::MoveInodes { inodes: batch, .. } => {
+            inodes.extend(batch.iter().map(|inode| inode.node.ino));
+            names.extend(names_of(batch).map(|(dir, name)| (dir.ino, name.clone())));
         }
         FsOp::MoveInode { parent, name, node, .. } => {
             inodes.push(node.ino);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use metadata::wire::access::AccessChange;
 use metadata::wire::compaction::Rewrite;
+use metadata::wire::moves::{NamedInode, names_of};
 use metadata::wire::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::publish::Publish;
@@ -191,6 +192,16 @@ impl Model {
                 expect(self.name(parent.ino, name) == Some(node.ino), "a nonexistent inode was moved")?;
                 expect(attr.home == *to, "an inode moved to the wrong group")?;
                 self.settle(attr);
+                Ok(())
+            }
+            (FsOp::MoveInodes { inodes, to }, Done::Moved(moved)) => {
+                for NamedInode { node, names } in inodes.iter().filter(|inode| moved.contains(&inode.node.ino)) {
+                    let are_its = names.iter().all(|(dir, name)| self.name(dir.ino, name) == Some(node.ino));
+                    let known =
+                        self.nodes.get_mut(&node.ino).filter(|known| are_its && known.names as usize == names.len());
+                    let known = known.ok_or("an inode moved with other names than its own")?;
+                    (known.home, known.placement) = (*to, *to);
+                }
                 Ok(())
             }
             (FsOp::Access(_), _) => {
@@ -446,6 +457,10 @@ impl Operands {
                     RenameMode::Exchange => named.present.push((to_parent.ino, to_name.clone())),
                     RenameMode::Replace | RenameMode::Whiteout { .. } => {}
                 }
+            }
+            FsOp::MoveInodes { inodes, .. } => {
+                named.dirs.extend(names_of(inodes).map(|(dir, _)| *dir));
+                named.nodes.extend(inodes.iter().map(|inode| inode.node));
             }
             FsOp::MoveInode { parent, name, node, .. } => {
                 named.dirs.push(*parent);

@@ -47,6 +47,7 @@ pub enum OpKind {
     Unprotect,
     Publish,
     Access,
+    MoveInodes,
 }
 
 impl OpKind {
@@ -96,6 +97,7 @@ impl OpKind {
             FsOp::Unprotect { .. } => OpKind::Unprotect,
             FsOp::Publish(_) => OpKind::Publish,
             FsOp::Access(_) => OpKind::Access,
+            FsOp::MoveInodes { .. } => OpKind::MoveInodes,
         }
     }
 }
@@ -134,6 +136,7 @@ impl Application {
             OpKind::Unprotect => self.unprotect().await,
             OpKind::Publish => self.publish(None).await,
             OpKind::Access => self.change_access().await,
+            OpKind::MoveInodes => self.move_inodes().await,
         }
     }
 }

@@ -136,6 +136,7 @@ impl Application {
             match self.below(10) {
                 0..=5 => self.rename().await,
                 6 => self.place().await,
+                7 if self.mix.any_kind > 0 && self.chance(500) => self.move_inodes().await,
                 7 => self.move_inode().await,
                 8 => self.link().await,
                 _ => self.make_directory().await,

@@ -5,10 +5,11 @@ use client_core::compaction::{Regions, Scope, plan};
 use metadata::wire::access::AccessChange;
 use metadata::wire::compaction::{Rewrite, Wear};
 use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
+use metadata::wire::moves::{NamedInode, names_of};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, Content, FileKind};
+use metadata::wire::types::{BlobId, Content, FileKind, NodeRef};
 use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
@@ -43,6 +44,37 @@ impl Application {
             all.departed = all.departed.wrapping_add(moves.departed);
         }
         blobs.first().map(|_| all)
+    }
+
+    /// Moves what some names of two directories stand for in one batch, each inode with the names that were found.
+    pub(super) async fn move_inodes(&self) {
+        let (to, mut inodes) = (self.some_group(), Vec::<NamedInode>::new());
+        for dir in [self.some_dir(), self.some_dir()] {
+            for name in (0..self.mix.names).map(|letter| Bytes::from(vec![b'a' + letter as u8])) {
+                let Some(Some(node)) = self.lookup(dir, &name).await else { continue };
+                let name = (self.at_home(dir), name);
+                let is_known = names_of(&inodes).any(|known| (known.0.ino, &known.1) == (dir.ino, &name.1));
+                // The check of linearizability cannot guess which of several directories a lost reply has listed.
+                let is_directory = |node: &NodeRef| node.kind == FileKind::Directory;
+                let is_further = is_directory(&node) && inodes.iter().any(|inode| is_directory(&inode.node));
+                if is_known
+                    || is_further
+                    || node.home == to
+                    || inodes.first().is_some_and(|first| first.node.home != node.home)
+                {
+                    continue;
+                }
+                match inodes.iter_mut().find(|inode| inode.node.ino == node.ino) {
+                    Some(inode) => inode.names.push(name),
+                    None => inodes.push(NamedInode { node, names: vec![name] }),
+                }
+            }
+        }
+        let parents = Vec::from_iter(names_of(&inodes).map(|(dir, _)| dir.ino));
+        inodes.retain(|inode| !parents.contains(&inode.node.ino));
+        if !inodes.is_empty() {
+            self.update(&mut RetryHints::default(), FsOp::MoveInodes { inodes, to }).await;
+        }
     }
 
     /// Copies a directory's entries to another group in steps. Then it moves the directory, cancels the transfer, or

@@ -5,4 +5,5 @@ mod buckets;
 mod journals;
 mod seeds;
 mod support;
+mod survival;
 mod tenants;

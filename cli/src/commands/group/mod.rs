@@ -3,6 +3,7 @@
 mod founding;
 mod list;
 mod recover;
+mod relocate;
 mod skip;
 
 use std::time::Duration;
@@ -34,6 +35,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
   globalfs group create sa --on sa-1         a new group
   globalfs group add-learner eu us-2         us-2 gets a replica of group eu
   globalfs group replace eu eu-2 eu-4        eu-4 votes in place of eu-2
+  globalfs group move eu --to ap             all of eu's voters move to ap
   globalfs group recover eu --from ap-1      a quorum of eu's disks is permanently lost
   globalfs group skip eu --entry 5712        no replica of eu can execute that entry
 
@@ -67,7 +69,9 @@ Each region with `follow = true` then gets a learner of every group that has no 
     Create(founding::CreateArgs),
     /// Delete an empty group; if it is not empty, list its files
     #[command(after_help = "Examples:
-  globalfs place set /mnt/globalfs/sa --group eu && globalfs group delete sa")]
+  globalfs place set /mnt/globalfs/sa --group eu && globalfs group delete sa
+
+Files that have stayed because of their hard links move to the group of one of their names.")]
     Delete(founding::DeleteArgs),
     /// Add a non-voting replica, from which mounts in its region read
     #[command(after_help = "Examples:
@@ -103,6 +107,9 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
         #[command(flatten)]
         options: ChangeOptions,
     },
+    /// Move a whole group to another region, by changing its voters
+    #[command(after_help = relocate::HELP)]
+    Move(relocate::MoveArgs),
     /// Make one replica the only voter of a group that has permanently lost a quorum of its disks
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverArgs),
@@ -175,6 +182,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
             Action::Replace { group, old, new, options } => {
                 replace(&operator(Some(options)), group, old, new, options).await
             }
+            Action::Move(args) => relocate::run(&operator(None), &file, args).await,
             Action::Recover(args) => recover::run(&operator(None), args).await,
             Action::Skip(args) => skip::run(&operator(None), args).await,
         }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use admin::operator::Operator;
+use admin::place::advise;
 use admin::status::{
     self, GroupView, NodeReport, alarms, clocks, copies, entries_behind, halts, lag, metrics, primary_name,
 };
@@ -73,6 +74,8 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
                 let files =
                     tokio::time::timeout(args.timeout.0, usage::files_of(&operator, &client_options, &failed)).await;
                 say_all(&as_tables(&cluster, &nodes, &groups, &files.unwrap_or_default()));
+                let moves = tokio::time::timeout(args.timeout.0, advise::notable(client, &cluster, &nodes)).await;
+                say_all(&remarks::misplaced(&moves.unwrap_or_default()));
             }
         }
         Ok(verdict(&cluster, &nodes, &groups))
@@ -120,7 +123,7 @@ fn as_tables(
     for alarm in outage.alarms(cluster) {
         text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
     }
-    for alarm in alarms::missing_keys(nodes) {
+    for alarm in alarms::missing_keys(nodes).into_iter().chain(status::survival::alarms(cluster, nodes, groups)) {
         let colour = if alarm.is_problem { red } else { yellow };
         text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));
     }

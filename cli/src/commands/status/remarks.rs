@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin::names::{node_name, region_name};
+use admin::place::advise::Move;
 use admin::status::alarms::Alarm;
 use admin::status::lag::Lag;
 use admin::status::{
@@ -16,6 +17,7 @@ use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::{MissingCopies, ReplicaRole, ScrubStatus};
 
+use crate::commands::place::advise::duration;
 use crate::output::{red, yellow};
 
 /// Shorter lags are not worth a line.
@@ -199,6 +201,17 @@ pub fn lags(cluster: &Cluster, lags: &[Lag<'_>]) -> String {
     let lines: String =
         lags.iter().filter(|lag| lag.time >= LAG_SHOWN_MIN.min(cluster.timeouts.lag)).map(line).chain(lost).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
+}
+
+/// One line for each directory whose move would save much waiting.
+pub fn misplaced(moves: &[Move]) -> String {
+    let line = |Move { tree, to, saves_seconds, .. }: &Move| {
+        let (path, saved) = (cluster::text::plain(&tree.path), duration(*saves_seconds));
+        yellow(&format!(
+            "\n{path} would have saved {saved} of waiting in the last hour on group {to}: see `globalfs place advise`"
+        ))
+    };
+    if moves.is_empty() { String::new() } else { String::from_iter(moves.iter().map(line)) + "\n" }
 }
 
 /// One line that names the groups with a single voter.

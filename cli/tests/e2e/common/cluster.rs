@@ -358,11 +358,16 @@ impl Cluster {
 
     /// As [`Cluster::globalfs`], with patience for what measures.
     pub fn globalfs_within(&self, limit: Duration, arguments: &[&str]) -> Output {
+        run(self.command(arguments), limit)
+    }
+
+    /// The `globalfs` command for this cluster, not yet started.
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary());
         command.args(arguments).env("GLOBALFS_CONFIG", self.data().join("cluster.toml")).stdin(Stdio::null());
         // A test's mounts leave nothing in the machine's default cache, and find nothing there.
         command.env("GLOBALFS_CACHE_SIZE", "0");
-        run(command, limit)
+        command
     }
 
     /// As [`Cluster::globalfs`], and it must succeed.

@@ -92,6 +92,8 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
     let cluster = Cluster::up(Options { extra: vec![format!("--console={port}")], ..Options::wan("geo3-fast") });
     fs::create_dir(cluster.path("us", "us").join(MARKUP)).unwrap();
     cluster.globalfs_ok(&["place", "set", &format!("/us/{MARKUP}"), "--group", "eu"]);
+    cluster.sync_all();
+    (0..300).for_each(|number| fs::write(cluster.path("ap", format!("us/{MARKUP}/{number}")), "").unwrap());
     cluster.globalfs_ok(&["subvolume", "create", "/us/team", "--bytes", "10MiB"]);
     cluster.globalfs_ok(&["snapshot", "create", "/", "monday"]);
     cluster.globalfs_ok(&[
@@ -128,12 +130,15 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
         ("mirrors", "eu-c1"),
         ("snapshots", "monday"),
         ("mounts", "mnt/us pid"),
+        ("placements", "eu → ap"),
         ("placements", MARKUP),
     ] {
         browser.click(&format!("nav a[href='#{view}']"));
         browser.await_text(text);
     }
     assert_eq!(browser.ask("window.wasRun ?? document.images.length"), 0);
+    let arrows = browser.ask("[...document.querySelectorAll('.traffic polygon')].map(one => one.textContent).join()");
+    assert!(arrows.as_str().unwrap().contains("updates from ap to eu"), "{arrows}");
     browser.await_text("round trip");
     browser.click("summary");
     assert_eq!(browser.ask("document.querySelector('details').open"), false);

@@ -195,7 +195,14 @@ fn groups(source: &Source<'_>, raw: Vec<Spanned<file::Group>>, nodes: &[(Node, b
         }
         let voters = voters(source, section, &raw, nodes)?;
         let name = raw.name.into_inner();
-        groups.push(Group { id: GroupId(id as u16), name, voters, founded: None, is_closing: false });
+        groups.push(Group {
+            id: GroupId(id as u16),
+            name,
+            voters,
+            founded: None,
+            survives: Vec::new(),
+            is_closing: false,
+        });
     }
     Ok(groups)
 }

@@ -176,6 +176,8 @@ pub struct Group {
     pub voters: Vec<String>,
     /// The founding disk and level, if the group is in the topology.
     pub founded: Option<Founded>,
+    /// The regions over which `place set --survive` has spread the voters, the leading one first; usually none.
+    pub survives: Vec<String>,
     /// The group is being deleted and accepts no new placements.
     pub is_closing: bool,
 }

@@ -159,7 +159,7 @@ pub struct NodeEntry {
 }
 
 /// A group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupEntry {
     /// The name.
     pub name: String,
@@ -170,6 +170,9 @@ pub struct GroupEntry {
     pub disk: Option<String>,
     /// The level at which the group was founded.
     pub level: u16,
+    /// See [`Group::survives`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub survives: Vec<String>,
     /// The group is being deleted.
     #[serde(default)]
     pub closing: bool,
@@ -280,7 +283,7 @@ impl Topology {
         for group in &file.groups {
             if next.groups.iter().all(|known| known.name != group.name) {
                 let (name, voters) = (group.name.clone(), group.voters.clone());
-                let group = GroupEntry { name, voters, disk: None, level: level.0, closing: false, removed: false };
+                let group = GroupEntry { name, voters, level: level.0, ..GroupEntry::default() };
                 next.groups.push(group);
             }
         }
@@ -358,6 +361,7 @@ impl Cluster {
                 name: entry.name.clone(),
                 voters: entry.voters.clone(),
                 founded: Some(Founded { disk, level: Level(entry.level) }),
+                survives: entry.survives.clone(),
                 is_closing: entry.closing,
             };
             (group, entry.removed)
@@ -490,8 +494,7 @@ mod tests {
             voters: vec!["us-1".into()],
             disk: Some("2f".into()),
             level: 2,
-            closing: false,
-            removed: false,
+            ..GroupEntry::default()
         });
         grown.regions[1].removed = true;
         grown.groups[2].removed = true;

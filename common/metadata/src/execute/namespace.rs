@@ -435,6 +435,7 @@ impl<'s> Namespace<'s> {
             FsOp::MoveInode { parent, name, node, to } => {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
+            FsOp::MoveInodes { inodes, to } => Some(self.apply_moves(inodes, *to, &agreement)?),
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // `run_alone` executes all other operations.
             _ => None,
@@ -468,6 +469,7 @@ impl<'s> Namespace<'s> {
             FsOp::Publish(publish) => self.check_publish(publish, &mut part)?,
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
+            FsOp::MoveInodes { inodes, to } => self.check_moves(inodes, *to, &mut part)?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
             // `run_alone` executes all other operations.
             _ => {}
@@ -518,6 +520,7 @@ impl<'s> Namespace<'s> {
             | FsOp::Rename { .. }
             | FsOp::StageMove { .. }
             | FsOp::Batch(_)
+            | FsOp::MoveInodes { .. }
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
         let before = self.command.undo.take().unwrap_or_default();

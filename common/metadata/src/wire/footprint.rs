@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::wire::birth::{Birth, BirthShard};
 use crate::wire::compaction::Rewrite;
 use crate::wire::journal::Batch;
+use crate::wire::moves::names_of;
 use crate::wire::op::{FsOp, RenameMode};
 use crate::wire::read::ReadOp;
 use crate::wire::types::{FileKind, InodeId, NodeRef};
@@ -119,6 +120,17 @@ impl Footprint {
         }
     }
 
+    /// An inode moves to another group.
+    fn moved(&mut self, node: NodeRef, to: GroupId) {
+        for group in [node.home, to] {
+            self.whole(group, node.ino);
+            if node.kind == FileKind::Directory {
+                self.touch(group, key_parent(node.ino), Mode::Write);
+                self.touch(group, key_transfer(node.ino), Mode::Write);
+            }
+        }
+    }
+
     /// An inode is renamed. A non-directory may move to the new name's group. A directory keeps its home, and updates
     /// inside it are not blocked.
     fn renamed(&mut self, node: NodeRef, to_parent: NodeRef, reparents: bool) {
@@ -197,13 +209,11 @@ impl FsOp {
             }
             FsOp::MoveInode { parent, name, node, to } => {
                 footprint.entry(*parent, name);
-                for group in [node.home, *to] {
-                    footprint.whole(group, node.ino);
-                    if node.kind == FileKind::Directory {
-                        footprint.touch(group, key_parent(node.ino), Mode::Write);
-                        footprint.touch(group, key_transfer(node.ino), Mode::Write);
-                    }
-                }
+                footprint.moved(*node, *to);
+            }
+            FsOp::MoveInodes { inodes, to } => {
+                names_of(inodes).for_each(|(parent, name)| footprint.entry(*parent, name));
+                inodes.iter().for_each(|inode| footprint.moved(inode.node, *to));
             }
             FsOp::StageMove { dir, to, .. } => {
                 // While a step is on its way no entry may change; but readers need not wait.

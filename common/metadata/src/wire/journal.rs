@@ -11,6 +11,7 @@ use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
+use crate::wire::moves::names_of;
 use crate::wire::op::{FsOp, NewNode, RenameMode};
 use crate::wire::outcome::OpError;
 use crate::wire::read::ReadOp;
@@ -165,6 +166,9 @@ impl FsOp {
                 outline.names.iter().map(|name| name.parent).chain(outline.nodes).collect()
             }
             FsOp::MoveInode { parent, node, .. } => smallvec![*parent, *node],
+            FsOp::MoveInodes { inodes, .. } => {
+                names_of(inodes).map(|(parent, _)| *parent).chain(inodes.iter().map(|inode| inode.node)).collect()
+            }
             FsOp::Lock { .. }
             | FsOp::ReleaseOrphans { .. }
             | FsOp::Collected { .. }

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
-    ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, NAMELESS_LEVEL,
-    NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
+    ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, MOVES_LEVEL,
+    NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL,
+    WRITE_AND_SET_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,7 @@ use crate::wire::compaction::{Rewrite, Wear};
 use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::wire::history::{CatalogChange, Retention};
 use crate::wire::journal::Batch;
+use crate::wire::moves::NamedInode;
 use crate::wire::publish::Publish;
 use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
 use crate::wire::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
@@ -556,6 +558,17 @@ pub enum FsOp {
     Publish(Publish),
     /// Changes the [access document](crate::wire::access::Access), in the global group.
     Access(Box<AccessChange>),
+    /// As many [`FsOp::MoveInode`] in one step, also for files with several names. A directory is placed on its new home.
+    ///
+    /// A name that has changed refuses the whole batch, and is in the refusal. An inode that cannot move is left out,
+    /// and so are all from the first that exceeds the batch's size; [`Done::Moved`](crate::wire::outcome::Done::Moved)
+    /// lists the others.
+    MoveInodes {
+        /// They all have one home.
+        inodes: Vec<NamedInode>,
+        /// Their new home.
+        to: GroupId,
+    },
 }
 
 impl FsOp {
@@ -576,6 +589,7 @@ impl FsOp {
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
             FsOp::Access(_) => ACCESS_LEVEL,
+            FsOp::MoveInodes { .. } => MOVES_LEVEL,
             FsOp::Publish(_) => PUBLISH_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,

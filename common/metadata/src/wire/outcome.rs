@@ -181,6 +181,8 @@ pub enum Done {
     Account(GroupId, Box<Account>),
     /// A ledger after its change.
     Ledger(Box<Ledger>),
+    /// The inodes of a batch that have moved, in its order.
+    Moved(Vec<InodeId>),
 }
 
 impl Done {
@@ -197,6 +199,7 @@ impl Done {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => &[],
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
@@ -214,6 +217,7 @@ impl Done {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
@@ -231,6 +235,7 @@ impl Done {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
@@ -247,6 +252,7 @@ impl Done {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => {}
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {

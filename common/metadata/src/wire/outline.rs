@@ -86,6 +86,9 @@ impl FsOp {
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => {
                 Outline { nodes: smallvec![*node], ..joint() }
             }
+            FsOp::MoveInodes { inodes, .. } => {
+                Outline { nodes: inodes.iter().map(|inode| inode.node).collect(), ..joint() }
+            }
             FsOp::SetAttr { node, .. }
             | FsOp::Write { node, .. }
             | FsOp::WriteAndSet { node, .. }

@@ -14,6 +14,7 @@ use crate::wire::outcome::{Done, Outcome};
 use crate::wire::read::{ReadOp, ReadResult};
 use crate::wire::subvolume::{Amount, Label, Room};
 use crate::wire::types::InodeId;
+use crate::wire::writers::Writers;
 
 /// Version of these messages; the channel's hello compares it.
 pub const CLIENT_PROTOCOL_VERSION: u16 = 6;
@@ -26,6 +27,8 @@ pub const DIALECT_OF_MIRRORS: u16 = 4;
 pub const DIALECT_OF_HOLDINGS: u16 = 5;
 /// From this dialect on a node knows [`Request::Traffic`].
 pub const DIALECT_OF_TRAFFIC: u16 = 5;
+/// From this dialect on a node knows [`Request::ReportWriters`].
+pub const DIALECT_OF_WRITERS: u16 = 6;
 /// From this dialect on a survey tells past versions of files from present ones.
 pub const DIALECT_OF_PAST_PIECES: u16 = 6;
 
@@ -143,6 +146,13 @@ pub enum Request {
         read_bytes: u64,
         /// Bytes written.
         written_bytes: u64,
+    },
+    /// A client's updates since its last report. This and the next need [`DIALECT_OF_WRITERS`].
+    ReportWriters(Writers),
+    /// The sum of the reports that this node has received.
+    Writers {
+        /// How far to look back.
+        seconds: u64,
     },
 }
 
@@ -308,4 +318,6 @@ pub enum Reply {
     Key(KeyVersion, Secret),
     /// To `MakeRoom`.
     Room(Room),
+    /// To `Writers`.
+    Writers(Writers),
 }

@@ -10,6 +10,7 @@ use crate::wire::compaction::{MovedRange, RANGES_MAX, Rewrite};
 use crate::wire::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
+use crate::wire::moves;
 use crate::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::wire::outcome::Errno;
 use crate::wire::publish::{FinalAttributes, Publish, STAMP_BYTES_MAX};
@@ -138,6 +139,13 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             directory(*parent)?;
             entry_name(name)?;
             if node.home == *to { Err(Errno::Invalid) } else { Ok(()) }
+        }
+        FsOp::MoveInodes { inodes, to } => {
+            if !moves::is_well_formed(inodes) || inodes.iter().any(|inode| inode.node.home != inodes[0].node.home) {
+                return Err(Errno::Malformed);
+            }
+            moves::names_of(inodes).try_for_each(|(parent, name)| directory(*parent).and(entry_name(name)))?;
+            if inodes[0].node.home == *to { Err(Errno::Invalid) } else { Ok(()) }
         }
     }
 }

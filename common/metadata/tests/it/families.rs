@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use metadata::wire::footprint::{key_births, key_home, key_inode};
+use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
@@ -1309,6 +1310,75 @@ mod placement {
 
     fn move_op(parent: NodeRef, entry: &str, node: NodeRef, to: u16) -> FsOp {
         FsOp::MoveInode { parent, name: name(entry), node, to: GroupId(to) }
+    }
+
+    fn named(node: NodeRef, names: &[(NodeRef, &str)]) -> NamedInode {
+        NamedInode { node, names: names.iter().map(|(dir, entry)| (*dir, name(entry))).collect() }
+    }
+
+    #[test]
+    fn a_batch_moves_what_it_has_all_names_of_and_leaves_the_rest() {
+        let mut cluster = cluster(3);
+        let dir = cluster.mkdir_on(S, ROOT, "d", 1);
+        let sub = cluster.mkdir(S, dir, "s");
+        let [plain, linked, shared, locked] = ["p", "l", "h", "k"].map(|entry| cluster.mkfile(S, dir, entry));
+        for (node, entry) in [(linked, "l"), (shared, "h")] {
+            cluster.submit(S, &FsOp::Link { node, parent: ROOT, name: name(entry) }).unwrap();
+        }
+        let range = LockRange { start: 0, end: 1 };
+        cluster
+            .submit(S, &FsOp::Lock { node: locked, owner: 1, flock: false, range, kind: Some(LockKind::Read), pid: 3 })
+            .unwrap();
+        let inodes = vec![
+            named(sub, &[(dir, "s")]),
+            named(shared, &[(dir, "h")]),
+            named(linked, &[(dir, "l"), (ROOT, "l")]),
+            named(locked, &[(dir, "k")]),
+            named(plain, &[(dir, "p")]),
+        ];
+        let outcome = cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(2) });
+        assert_eq!(outcome, Ok(Done::Moved(vec![sub.ino, linked.ino, plain.ino])));
+        let names = [(dir, "s"), (dir, "l"), (ROOT, "l"), (dir, "p"), (dir, "h"), (ROOT, "h"), (dir, "k")];
+        assert_eq!(names.map(|(dir, entry)| cluster.lookup(dir, entry).unwrap().home.0), [2, 2, 2, 2, 1, 1, 1]);
+        assert_eq!(cluster.attr(NodeRef { home: GroupId(2), ..sub }).placement, GroupId(2));
+        cluster.check();
+    }
+
+    #[test]
+    fn a_batch_ends_at_its_size() {
+        let mut cluster = cluster(2);
+        let mut inodes = Vec::new();
+        for entry in (0..20).map(|at| format!("f{at}")) {
+            let (node, value) = (cluster.mkfile(S, ROOT, &entry), Bytes::from(vec![1; 50_000]));
+            cluster
+                .submit(S, &FsOp::SetXattr { node, name: name("user.x"), value, condition: XattrCondition::Any })
+                .unwrap();
+            inodes.push(named(node, &[(ROOT, &entry)]));
+        }
+        let first = Done::Moved(inodes[..10].iter().map(|inode| inode.node.ino).collect());
+        assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(1) }), Ok(first));
+        cluster.check();
+    }
+
+    #[test]
+    fn a_changed_name_or_a_malformed_batch_moves_nothing() {
+        let mut cluster = cluster(3);
+        let (dir, far) = (cluster.mkdir(S, ROOT, "d"), cluster.mkdir_on(S, ROOT, "far", 1));
+        let [one, other] = ["a", "b"].map(|entry| cluster.mkfile(S, dir, entry));
+        let (good, before) = (named(one, &[(dir, "a")]), cluster.stores.clone());
+        let mut submit = |inodes| cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(2) });
+        let fact = Fact::Name { parent: dir.ino, name: name("c"), dirent: None };
+        assert_eq!(submit(vec![good.clone(), named(other, &[(dir, "c")])]), Err(OpError::Stale(vec![fact])));
+        for bad in [
+            good.clone(),
+            named(other, &[]),
+            named(other, &[(dir, "b"), (dir, "b")]),
+            named(dir, &[(ROOT, "d")]),
+            named(far, &[(ROOT, "far")]),
+        ] {
+            assert_eq!(submit(vec![good.clone(), bad]), errno(Errno::Malformed));
+        }
+        assert_eq!(cluster.stores, before);
     }
 
     #[test]

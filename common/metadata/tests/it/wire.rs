@@ -23,6 +23,7 @@ use metadata::wire::history::{
     Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot, Touched, TouchedPage,
 };
 use metadata::wire::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
+use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
 };
@@ -38,6 +39,7 @@ use metadata::wire::subvolume::{
 };
 use metadata::wire::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::wire::values::Source;
+use metadata::wire::writers::{Site, Writers};
 use multicast::Moment;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -657,6 +659,21 @@ fn activity_formats() -> Vec<Bytes> {
     vec![encode_op(&op), read.unwrap().into(), answer.unwrap().into()]
 }
 
+fn placement_formats() -> Vec<Bytes> {
+    let file = NodeRef { ino: InodeId(300), kind: FileKind::File, home: GroupId(1) };
+    let inodes = vec![NamedInode { node: file, names: vec![(ROOT, name("a")), (ROOT, name("b"))] }];
+    let (mut writers, directories) = (Writers::default(), vec![InodeId(2), InodeId(300)]);
+    writers.add(Site { directories, region: "ap".into(), group: GroupId(1), confined_to: None }, 300);
+    let requests = [Request::ReportWriters(writers.clone()), Request::Writers { seconds: 300 }]
+        .map(|body| encode_to_node(&ToNode { request: 1, body }));
+    let changes = [MemberChange::Demote { replica: ReplicaId(3) }, MemberChange::Prefer { replica: ReplicaId(3) }]
+        .map(|change| postcard::to_allocvec(&change).unwrap().into());
+    let moved =
+        [encode_op(&FsOp::MoveInodes { inodes, to: GroupId(2) }), encode_outcome(&Ok(Done::Moved(vec![file.ino])))];
+    let reply = encode_to_client(&ToClient::Reply { request: 1, body: Reply::Writers(writers) });
+    [&requests[..], &changes, &moved, &[reply]].concat()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -766,6 +783,9 @@ fn golden() -> String {
     }
     for bytes in activity_formats() {
         writeln!(text, "activity {}", hex(&bytes)).unwrap();
+    }
+    for bytes in placement_formats() {
+        writeln!(text, "placement {}", hex(&bytes)).unwrap();
     }
     text
 }

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
-use metadata::wire::op::{NewNode, RenameMode};
+use metadata::wire::op::{NewNode, RenameMode, XattrCondition};
 use metadata::wire::types::Attr;
+use multicast::Level;
 
 use super::*;
 use crate::fs::{CreateOutcome, NewEntry};
@@ -53,48 +54,78 @@ async fn left_behind(cluster: &Arc<MemCluster>) -> u64 {
     left
 }
 
+fn count(cluster: &MemCluster, kind: &str) -> u64 {
+    cluster.trips().iter().filter(|trip| trip.split(' ').next() == Some(kind)).count() as u64
+}
+
 #[tokio::test]
-async fn files_move_many_at_a_time_with_one_request_each() {
+async fn a_tree_moves_with_few_requests() {
     let cluster = MemCluster::new(2);
     tree(&client(&cluster)).await;
-    cluster.trips();
-    let (before, mut most_ahead) = (cluster.counts().0, 0);
-    let note = |progress: MoveProgress| most_ahead = most_ahead.max(cluster.counts().0 - before - progress.done);
-    let progress = move_all(&cluster, note).await.unwrap();
+    let before = cluster.counts().0;
+    let progress = move_all(&cluster, drop).await.unwrap();
     assert_eq!(progress, MoveProgress { found: ENTRIES, done: ENTRIES, moved: ENTRIES, kept: 0 });
-    assert!(most_ahead > 16, "only {most_ahead} updates were in flight");
-    let trips = cluster.trips();
-    let count = |kind: &str| trips.iter().filter(|trip| trip.starts_with(kind)).count() as u64;
-    assert_eq!((count("MoveInode"), count("Lookup")), (ENTRIES, 0));
+    assert_eq!(cluster.counts().0 - before, 2 * DIRECTORIES + 1);
     assert_eq!(left_behind(&cluster).await, 0);
 }
 
 #[tokio::test]
-async fn repeated_move_sends_only_what_an_interrupted_one_has_left() {
+async fn below_the_level_files_move_with_one_request_each() {
+    let cluster = MemCluster::new(2);
+    *cluster.level.lock() = Some(Level(MOVES_LEVEL.0 - 1));
+    tree(&client(&cluster)).await;
+    cluster.trips();
+    let progress = move_all(&cluster, drop).await.unwrap();
+    assert_eq!(progress, MoveProgress { found: ENTRIES, done: ENTRIES, moved: ENTRIES, kept: 0 });
+    assert_eq!(count(&cluster, "MoveInode"), ENTRIES);
+    assert_eq!(left_behind(&cluster).await, 0);
+}
+
+#[tokio::test]
+async fn repeated_move_takes_what_an_interrupted_one_has_left() {
     let cluster = MemCluster::new(2);
     tree(&client(&cluster)).await;
-    cluster.doom([Answer::Answered; 300].into_iter().chain([Answer::AnswerLost]));
+    cluster.doom([Answer::Answered, Answer::AnswerLost]);
     assert_eq!(move_all(&cluster, drop).await, Err(Errno::ETIMEDOUT));
     let left = left_behind(&cluster).await;
     assert!(0 < left && left < ENTRIES, "{left}");
-    cluster.trips();
     assert_eq!(move_all(&cluster, drop).await.unwrap().moved, left);
-    assert_eq!(cluster.trips().iter().filter(|trip| trip.starts_with("MoveInode")).count() as u64, left);
     assert_eq!(left_behind(&cluster).await, 0);
 }
 
 #[tokio::test]
-async fn file_with_many_names_is_tried_once_and_kept() {
+async fn file_with_many_names_moves_if_all_are_in_the_tree() {
     let cluster = MemCluster::new(2);
     let fs = client(&cluster);
-    let file = make(&fs, ROOT, "file", NewNode::File).await;
+    let top = make(&fs, ROOT, "top", NewNode::Directory { placement: None }).await;
+    let below = make(&fs, top, "below", NewNode::Directory { placement: None }).await;
+    let (inside, shared) =
+        (make(&fs, top, "inside", NewNode::File).await, make(&fs, top, "shared", NewNode::File).await);
     for link in 0..FILES {
-        fs.names().link(file, ROOT, &link.to_string().into()).await.unwrap();
+        fs.names().link(inside, below, &link.to_string().into()).await.unwrap();
     }
-    let before = cluster.counts().0;
-    let progress = move_all(&cluster, drop).await.unwrap();
-    assert_eq!(progress, MoveProgress { found: FILES + 1, done: FILES + 1, moved: 0, kept: 1 });
-    assert_eq!(cluster.counts().0 - before, 2, "one update as listed, and one after a lookup");
+    fs.names().link(shared, ROOT, &"outside".into()).await.unwrap();
+    let progress = move_below(&client(&cluster), top, TO, MoveProgress::default(), drop).await.unwrap();
+    assert_eq!(progress, MoveProgress { found: FILES + 3, done: FILES + 3, moved: 2, kept: 1 });
+
+    let names = vec![(top, "shared".into()), (ROOT, "outside".into())];
+    let progress = move_files(&client(&cluster), vec![NamedInode { node: shared, names }], TO).await.unwrap();
+    assert_eq!((progress.moved, progress.kept), (1, 0));
+    assert_eq!(left_behind(&cluster).await, 1, "only the top");
+}
+
+#[tokio::test]
+async fn large_inodes_take_several_batches() {
+    let cluster = MemCluster::new(2);
+    let fs = client(&cluster);
+    for file in 0..40 {
+        let (node, value) = (make(&fs, ROOT, &file.to_string(), NewNode::File).await, vec![1; 60 << 10].into());
+        let op = FsOp::SetXattr { node, name: "user.large".into(), value, condition: XattrCondition::Any };
+        fs.volume.update(op).await.unwrap().unwrap();
+    }
+    cluster.trips();
+    assert_eq!(move_all(&cluster, drop).await.unwrap().moved, 40);
+    assert_eq!(count(&cluster, "MoveInodes"), 5);
 }
 
 #[tokio::test]
@@ -105,9 +136,11 @@ async fn names_that_have_changed_since_the_listing_are_followed_or_skipped() {
     let (replaced, renamed) =
         (make(&fs, ROOT, "name", NewNode::File).await, make(&fs, ROOT, "other", NewNode::File).await);
     fs.names().rename((ROOT, &other), (ROOT, &name), RenameMode::Replace).await.unwrap();
-    let gone = move_entry(fs.clone(), ROOT, other, renamed, TO).await;
-    assert!(matches!(gone, Ok(Step::Tried { fate: Fate::Gone, .. })));
-    let followed = move_entry(fs.clone(), ROOT, name, replaced, TO).await;
-    assert!(matches!(followed, Ok(Step::Tried { fate: Fate::Moved, .. })));
+    let still = make(&fs, ROOT, "still", NewNode::File).await;
+    let listed = [(renamed, other), (replaced, name), (still, "still".into())];
+    let listed = listed.map(|(node, name)| NamedInode { node, names: vec![(ROOT, name)] });
+    cluster.trips();
+    let progress = move_files(&fs, listed.into(), TO).await.unwrap();
+    assert_eq!((progress.done, progress.moved, count(&cluster, "MoveInodes")), (3, 2, 2));
     assert_eq!(left_behind(&cluster).await, 0);
 }

@@ -136,10 +136,15 @@ impl Names<'_> {
 
     /// All entries of a directory.
     pub async fn list(self, dir: NodeRef) -> FsResult<Vec<ListEntry>> {
+        self.list_all(dir, false).await
+    }
+
+    /// With `plus`, entries that live in the directory's group have their attributes.
+    pub(crate) async fn list_all(self, dir: NodeRef, plus: bool) -> FsResult<Vec<ListEntry>> {
         let mut all: Vec<ListEntry> = Vec::new();
         loop {
             let after = all.last().map_or(0, |entry| entry.cookie);
-            let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus: false };
+            let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus };
             let ReadAnswer::Entries { entries, end } = self.fs.ask(dir, op).await? else { return Err(Errno::EIO) };
             let none = entries.is_empty();
             all.extend(entries);

@@ -1,5 +1,6 @@
 //! Lookups, listings and changes of names.
 
+mod borders;
 mod dirs;
 pub(super) mod entries;
 pub(super) mod facts;
@@ -13,10 +14,11 @@ mod removals;
 mod sorted;
 mod units;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metadata::wire::types::InodeId;
+use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -46,6 +48,7 @@ pub(super) struct State {
     catch_ups: newest::CatchUps,
     prefetcher: prefetch::Prefetcher,
     unit_rules: Mutex<BTreeMap<InodeId, UnitRule>>,
+    surviving_groups: Mutex<BTreeSet<GroupId>>,
 }
 
 impl State {
@@ -57,6 +60,7 @@ impl State {
             catch_ups: newest::CatchUps::default(),
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
             unit_rules: Mutex::default(),
+            surviving_groups: Mutex::default(),
         }
     }
 

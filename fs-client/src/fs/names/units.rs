@@ -25,6 +25,10 @@ impl Names<'_> {
     /// The group of a new directory in `parent`, if the nearest rule above it gives one. A group that is down gives way
     /// to the inherited one. That is decided before anything is sent, so no outcome is in doubt.
     pub(super) async fn group_of_unit(self, parent: NodeRef) -> Option<GroupId> {
+        // A unit would be down with its region.
+        if self.is_surviving(parent.home) {
+            return None;
+        }
         let rules = &self.state.unit_rules;
         let deepest = rules.lock().values().filter(|rule| rule.group.is_some()).map(|rule| rule.depth).max()?;
         let (mut dir, mut depth) = (parent, 1);

@@ -186,8 +186,9 @@ impl Writes<'_> {
         let placement = self.fs.table.placement(parent.ino).unwrap_or(above.placement);
         let lives_there = placement == parent.home && above.placement == parent.home;
         let is_removed = above.nlink == 0;
-        // With a default ACL, the group decides the file's permissions.
-        if above.xattrs > 0 && self.fs.attrs().has_default_acl_cached(parent) != Some(false) {
+        // With a default ACL, the group decides the file's permissions. A data policy is an xattr too.
+        let may_have_acl = above.xattrs > u32::from(above.waits_for_copies());
+        if may_have_acl && self.fs.attrs().has_default_acl_cached(parent) != Some(false) {
             return None;
         }
         if is_removed

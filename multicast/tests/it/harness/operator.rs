@@ -128,7 +128,9 @@ impl Sim {
             (_, None) if voters < 5 => MemberChange::AddVoter { replica, incarnation },
             (3 | 4, Some(MemberRole::Learner)) => MemberChange::AddVoter { replica, incarnation },
             (_, Some(MemberRole::Learner | MemberRole::Joining)) if voters < 5 => MemberChange::Promote { replica },
-            (5.., Some(MemberRole::Voter)) if voters > 2 => MemberChange::Remove { replica },
+            (3, Some(MemberRole::Voter)) => MemberChange::Prefer { replica },
+            (5, Some(MemberRole::Voter)) if voters > 2 => MemberChange::Demote { replica },
+            (6.., Some(MemberRole::Voter)) if voters > 2 => MemberChange::Remove { replica },
             (7, Some(_)) if voters > 2 => MemberChange::Remove { replica },
             _ => return,
         };

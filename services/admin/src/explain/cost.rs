@@ -4,9 +4,15 @@
 //! the primaries; timestamps cross once, in both directions at the same time, and each group logs three entries on its
 //! quorum. Groups work in parallel, so the slowest counts.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::config::Cluster;
 use fs_client::connect::members::Members;
 use multicast::ids::{GroupId, ReplicaId};
 use net::wan::Matrix;
+
+use crate::status::NodeReport;
 
 /// Log entries of a multi-group command in each group.
 const ENTRIES: f64 = 3.0;
@@ -30,6 +36,28 @@ pub struct Distances<'a> {
 impl<'a> Distances<'a> {
     /// Without a matrix, every link is up and has no latency.
     pub fn new(members: Members<'a>, matrix: Option<Matrix>) -> Self {
+        Distances { members, matrix }
+    }
+
+    /// The round trips that nodes have measured. An emulated network gives those of regions without nodes.
+    pub fn measured(cluster: &Cluster, members: Members<'a>, nodes: &[NodeReport<'_>]) -> Self {
+        let regions = cluster.region_names();
+        let emulated = cluster.wan.as_deref().and_then(|file| net::wan::read_file(file).ok());
+        let mut matrix = emulated.or_else(|| Matrix::flat(&regions).ok());
+        let mut shortest = BTreeMap::new();
+        for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
+            if let Some(us) = one.answer.as_ref().ok().and_then(|status| status.peers.get(other.name)?.rtt_us) {
+                let known = shortest.entry((one.region.min(other.region), one.region.max(other.region))).or_insert(us);
+                *known = us.min(*known);
+            }
+        }
+        if let Some(matrix) = &mut matrix {
+            // An absurd time, or a region that the file lacks, is left as it is.
+            let _ = matrix.include(&regions);
+            for ((one, other), us) in shortest {
+                let _ = matrix.set_rtt(one, other, Duration::from_micros(us));
+            }
+        }
         Distances { members, matrix }
     }
 
@@ -137,7 +165,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use cluster::config::template::{Plan, render};
-    use cluster::config::{Cluster, Limits, Volume};
+    use cluster::config::{Limits, Volume};
     use multicast::{Member, MemberRole, Membership};
 
     fn cluster() -> Cluster {

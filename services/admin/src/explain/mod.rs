@@ -9,10 +9,10 @@ use multicast::ids::GroupId;
 use net::wan;
 use serde_json::{Value, json};
 
-use self::cost::Distances;
 use crate::names::region_name;
 
 pub use cost::Cost;
+pub(crate) use cost::Distances;
 
 /// The document that `--json` prints.
 pub fn document<'a>(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Value {

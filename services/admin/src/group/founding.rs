@@ -1,11 +1,14 @@
 //! Creates and deletes groups.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::config::topology::{GroupEntry, Topology};
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::connect::{ClientOptions, client_failure, topology};
+use metadata::wire::moves::NamedInode;
+use multicast::ids::GroupId;
 use partition_replica::status::GroupStatus;
 use tokio::time::Instant;
 
@@ -16,6 +19,8 @@ use crate::{backup, data, follow, history, rules};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a deletion waits for the files that were just removed.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How many directory levels are searched for placements on the group.
 const PLACED_DEPTH: usize = 3;
@@ -39,31 +44,27 @@ pub async fn create(
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     let disk = status.disk.filter(|disk| disk != "0");
-    let add =
-        |next: &mut Topology, level: multicast::Level| match next.groups.iter_mut().find(|known| known.name == name) {
-            Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
-                // An interrupted deletion may have left the group closing.
-                known.closing = false;
-                Ok(())
-            }
-            Some(_) => {
-                let problem =
-                    format!("the group name {:?} is already in use or was used before: choose another name", name);
-                Err(Failure::new(ErrorKind::Conflict, problem))
-            }
-            None => {
-                let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
-                next.groups.push(GroupEntry {
-                    name,
-                    voters,
-                    disk: disk.clone(),
-                    level: level.0,
-                    closing: false,
-                    removed: false,
-                });
-                Ok(())
-            }
-        };
+    let add = |next: &mut Topology, level: multicast::Level| match next
+        .groups
+        .iter_mut()
+        .find(|known| known.name == name)
+    {
+        Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
+            // An interrupted deletion may have left the group closing.
+            known.closing = false;
+            Ok(())
+        }
+        Some(_) => {
+            let problem =
+                format!("the group name {:?} is already in use or was used before: choose another name", name);
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        }
+        None => {
+            let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
+            next.groups.push(GroupEntry { name, voters, disk: disk.clone(), level: level.0, ..GroupEntry::default() });
+            Ok(())
+        }
+    };
     let cluster = file.clone().with_topology(&topology::change(operator.client, file, add).await?);
     let (group, operator) = (cluster.group(name)?, &Operator { cluster: &cluster, ..*operator });
     let members = operator.members(group).await?;
@@ -87,9 +88,10 @@ pub async fn create(
     Ok(cluster)
 }
 
-/// Deletes an empty group. It is closed to placements first, so that nothing arrives while it is checked.
+/// Deletes a group that is empty, or has only files with several names. It is closed to placements first, so that
+/// nothing arrives while it is checked.
 pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &ClientOptions, group: &Group) -> Result {
-    if group.id == multicast::ids::GroupId::GLOBAL {
+    if group.id == GroupId::GLOBAL {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
             "group global cannot be deleted: it holds the root directory and the topology",
@@ -132,6 +134,28 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     Ok(())
 }
 
+/// Moves each file to the group of one of its names, and returns how many have moved.
+async fn move_linked(operator: &Operator<'_>, files: Vec<NamedInode>) -> Result<u64> {
+    let mut by_target: BTreeMap<GroupId, Vec<NamedInode>> = BTreeMap::new();
+    for file in files {
+        // One of `place set --survive` must stay what it is.
+        let survives =
+            |id: &GroupId| operator.cluster.groups.iter().any(|one| one.id == *id && !one.survives.is_empty());
+        if let Some(target) = file.names.iter().map(|(dir, _)| dir.home).max_by_key(survives) {
+            by_target.entry(target).or_default().push(file);
+        }
+    }
+    let mut all = 0;
+    for (target, files) in by_target {
+        let moved = operator.client.move_files(files, target).await.map_err(client_failure)?.moved;
+        operator
+            .progress
+            .step(format!("{moved} hard-linked files have moved to group {}", operator.cluster.group_name(target)));
+        all += moved;
+    }
+    Ok(all)
+}
+
 /// Fails if anything needs the group.
 async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group: &Group) -> Result {
     let placed = operator.client.placements(PLACED_DEPTH).await.map_err(client_failure)?;
@@ -142,7 +166,22 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
+    let until = Instant::now() + RELEASE_TIMEOUT;
+    let usage = loop {
+        let mut usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
+        if usage.count == 0 || usage.linked_count + usage.nameless_count < usage.count {
+            break usage;
+        }
+        // `place set` leaves a file that has names outside its tree.
+        if move_linked(operator, std::mem::take(&mut usage.linked)).await? > 0 {
+            continue;
+        }
+        if usage.linked_count > 0 || Instant::now() > until {
+            break usage;
+        }
+        operator.progress.step("waiting for mounts to release removed files");
+        tokio::time::sleep(RELEASE_TIMEOUT / 4).await;
+    };
     if usage.count > 0 {
         let what = format!("group {} has", group.name);
         return Err(usage.refuse(operator.progress, &what, "`globalfs place set` moves directories to another group"));

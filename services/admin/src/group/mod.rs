@@ -4,4 +4,5 @@ pub mod founding;
 pub mod list;
 pub mod membership;
 pub mod recover;
+pub mod relocate;
 pub mod skip;

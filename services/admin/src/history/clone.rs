@@ -19,7 +19,7 @@ use cluster::text::plain_path;
 use cluster::units::ByteSize;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
-use fs_client::{Attr, Bytes, Client, Errno, GroupId};
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
 use metadata::wire::history::Bookmark;
 use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::wire::outcome::OpError;
@@ -34,6 +34,7 @@ use super::past::Past;
 use super::replaced::{Replaced, Site, WORKSHOP_PREFIX};
 use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_workshop};
 use super::{of_group, snapshots, undo};
+use crate::spread::surviving_group;
 use crate::subvolume::{self, remove_tree};
 use crate::tenant;
 
@@ -117,6 +118,7 @@ async fn run_along(
         progress,
         dir: dir.node(),
         is_in_subvolume: dir.label().is_subvolume(),
+        surviving_group: surviving_group(cluster, &dir).map(|group| group.id),
         name,
         hash,
     };
@@ -148,6 +150,8 @@ struct Job<'a> {
     /// The target's directory.
     dir: NodeRef,
     is_in_subvolume: bool,
+    /// Set if that is in a tree of `place set --survive`.
+    surviving_group: Option<GroupId>,
     name: Bytes,
     /// Identifies the target among all names.
     hash: u64,
@@ -251,14 +255,41 @@ impl Job<'_> {
             }
         };
         let sites = replaced.sites();
-        if sites.is_empty() {
-            return self.copy_beside(past, &source, old, &replaced).await;
-        }
-        let copied = self.copy_in_place(past, &sites, &replaced).await;
-        if copied.is_err() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
+        let copied = match sites.is_empty() {
+            true => self.copy_beside(past, &source, old, &replaced).await,
+            false => self.copy_in_place(past, &sites, &replaced).await,
+        };
+        if copied.is_ok() {
+            self.keep_surviving(&replaced).await?;
+        } else if !sites.is_empty() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
             self.clear(&sites).await;
         }
         copied
+    }
+
+    /// A copy is born in the groups of its source. Where it is to outlive any region, it moves on.
+    async fn keep_surviving(&self, replaced: &Replaced) -> Result {
+        let Job { client, cluster, .. } = *self;
+        let around = self.surviving_group.map(|group| (self.plan.target.to_owned(), group));
+        for (path, group) in around.map_or_else(|| replaced.surviving(cluster), |around| vec![around]) {
+            let moved = match (path.to_str(), client.stat_bytes(path.as_os_str().as_bytes()).await) {
+                (_, Err(fs_client::Error::Posix(Errno::ENOENT))) => continue,
+                (Some(path), Ok(top)) if top.kind == FileKind::Directory => {
+                    client.move_tree(path, group, drop).await.is_ok_and(|moved| moved.kept == 0)
+                }
+                _ => {
+                    path == self.plan.target
+                        && client.fs().names().move_inode(self.dir, &self.name, group).await.is_ok()
+                }
+            };
+            if !moved {
+                let (path, group) = (plain_path(&path), cluster.group_name(group));
+                let problem =
+                    format!("{path} is copied, but not all on group {group}: repeat `globalfs place set --survive`");
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            }
+        }
+        Ok(())
     }
 
     async fn copy_beside(

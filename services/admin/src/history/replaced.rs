@@ -6,18 +6,20 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use std::os::unix::ffi::OsStrExt;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use cluster::config::Cluster;
 use cluster::text::escaped;
 use fs_client::fs::{Named, PageRequest};
-use fs_client::{Attr, Bytes, Client, Errno, FileKind, InodePolicy, Result};
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, InodePolicy, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::access::Access;
 
 use super::past::Past;
 use crate::access::tenants_of;
+use crate::spread::surviving_group;
 
 /// Begins the name of a directory in which a copy is built. It is no part of any tree that is copied.
 pub(super) const WORKSHOP_PREFIX: &str = ".globalfs-clone-";
@@ -217,7 +219,7 @@ impl Replaced {
             let path = self.path_of(top);
             if source.kind != FileKind::Directory {
                 losses.push(format!("{path} is a directory with {} files, and a single file replaces it", self.files));
-            } else if !top.stays && source.placement != attr.placement {
+            } else if !top.stays && source.placement != attr.placement && surviving_group(cluster, attr).is_none() {
                 let [from, to] = [attr, source].map(|dir| cluster.group_name(dir.placement));
                 losses.push(format!("{path} leaves group {from} for group {to}, and gets that group's data policy"));
             }
@@ -241,13 +243,25 @@ impl Replaced {
         losses
     }
 
+    /// The tops of the trees of `place set --survive`, each with its group.
+    pub(super) fn surviving(&self, cluster: &Cluster) -> Vec<(PathBuf, GroupId)> {
+        let group = |node: &Node| surviving_group(cluster, &node.attr).map(|group| group.id);
+        let tops =
+            self.nodes.iter().filter(|node| node.parent.is_none_or(|parent| group(&self.nodes[parent]).is_none()));
+        tops.filter_map(|node| Some((OsString::from_vec(self.bytes_of_path(node)).into(), group(node)?))).collect()
+    }
+
     fn path_of(&self, node: &Node) -> String {
+        escaped(&self.bytes_of_path(node))
+    }
+
+    fn bytes_of_path(&self, node: &Node) -> Vec<u8> {
         let way = std::iter::successors(Some(node), |node| node.parent.map(|parent| &self.nodes[parent]));
         let mut names: Vec<&[u8]> = way
             .map(|node| if node.parent.is_some() { &node.name[..] } else { self.path.as_os_str().as_bytes() })
             .collect();
         names.reverse();
-        escaped(&names.join(&b'/'))
+        names.join(&b'/')
     }
 }
 

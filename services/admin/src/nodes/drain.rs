@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::follow;
 use crate::operator::Operator;
+use crate::spread::vital_region;
 
 /// The change that a drain has made in one group.
 #[derive(Serialize)]
@@ -82,7 +83,10 @@ async fn drain_group(
     let voters = members.voters().count();
     let is_spare = one_too_many && voters == to_be;
     let successor = targets.iter().find(votes).filter(|_| is_spare);
-    if targets.is_empty() && is_spare && (voters >= 4 || group.voters.len() == 1) {
+    let staying = Vec::from_iter(operator.voters_of(&members).into_iter().filter(|voter| voter.id != node.id));
+    let is_spread = !group.survives.is_empty();
+    let is_enough = (voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
+    if targets.is_empty() && is_spare && is_enough {
         operator.remove(group, node.id).await?;
         let rest = match voters {
             2 => "one voter remains, as when the group was founded",
@@ -95,7 +99,8 @@ async fn drain_group(
         return Ok(Some(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)));
     }
     let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
-    let Some(target) = target(operator, node, targets, &taken, is_joining).await else {
+    let keeps_spread = |new| !is_spread || vital_region(&[&staying[..], &[new]].concat()).is_none();
+    let Some(target) = target(operator, node, targets, &taken, (is_joining, keeps_spread)).await else {
         if shrink {
             operator.remove(group, node.id).await?;
             return Ok(Some(format!("{}: continues with one voter fewer", group.name)));
@@ -108,18 +113,26 @@ async fn drain_group(
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     operator.replace(group, node.id, target).await?;
+    if is_spread {
+        // A new voter comes last, so the group's leader would be in another region.
+        let mut voters = operator.voters_of(&operator.members(group).await?);
+        voters.sort_by_key(|voter| {
+            group.survives.iter().position(|region| *region == voter.region).unwrap_or(usize::MAX)
+        });
+        operator.order(group, &voters).await?;
+    }
     Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
 }
 
 /// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise
 /// prefers a joining member left by an interrupted drain, then the same region, then no mirror, then the fewest
-/// replicas.
+/// replicas, of those that keep the group's spread.
 async fn target<'a>(
     operator: &Operator<'a>,
     node: &Node,
     named: &[&'a Node],
     taken: &BTreeSet<ReplicaId>,
-    is_joining: impl Fn(ReplicaId) -> bool,
+    (is_joining, keeps_spread): (impl Fn(ReplicaId) -> bool, impl Fn(&'a Node) -> bool),
 ) -> Option<&'a Node> {
     let up = operator.statuses().await;
     let replicas = |id: ReplicaId| up.iter().find(|(found, _)| *found == id).map(|(_, status)| status.groups.len());
@@ -127,7 +140,7 @@ async fn target<'a>(
     if !named.is_empty() {
         return named.iter().find(is_free).copied();
     }
-    let all: Vec<&Node> = operator.cluster.nodes.iter().collect();
+    let all: Vec<&Node> = operator.cluster.nodes.iter().filter(|node| keeps_spread(node)).collect();
     let is_mirror = |free: &Node| operator.cluster.region(&free.region).is_ok_and(Region::is_read_only);
     let order =
         |free: &&&Node| (!is_joining(free.id), free.region != node.region, is_mirror(free), replicas(free.id), free.id);

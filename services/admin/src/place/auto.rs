@@ -103,18 +103,20 @@ async fn directory(client: &Client, plan: &Plan<'_>) -> Result<Option<Attr>> {
     found.map(Some).map_err(|error| connect::path_failure(plan.path, error))
 }
 
-/// For each region, a group that has all its voters there: that of its name, or else the oldest.
+/// A group that has all its voters in a region: that of its name, or else the oldest.
+pub(super) fn own_group<'a>(cluster: &'a Cluster, members: &Members<'_>, region: &str) -> Option<&'a Group> {
+    let is_there = |group: &&Group| !group.is_closing && members.regions(group.id) == [region];
+    cluster.groups.iter().filter(is_there).min_by_key(|group| (group.name != region, group.id == GroupId::GLOBAL))
+}
+
+/// The [`own_group`] of each region.
 async fn choose_groups<'a>(
     client: &Client,
     cluster: &'a Cluster,
     names: &[String],
 ) -> Result<Vec<(&'a Region, &'a Group)>> {
     let members = Members::ask(client, cluster).await;
-    let group_of = |region: &Region| {
-        let is_there = |group: &&Group| !group.is_closing && members.regions(group.id) == [region.name.clone()];
-        let rank = |group: &&Group| (group.name != region.name, group.id == GroupId::GLOBAL);
-        cluster.groups.iter().filter(is_there).min_by_key(rank)
-    };
+    let group_of = |region: &Region| own_group(cluster, &members, &region.name);
     let writes = |region: &&Region| region.is_in_use() && !region.is_read_only();
     let conflict = |problem: String| Failure::new(ErrorKind::Conflict, problem);
     let remedy = "`globalfs group create NAME --on NODE` makes one";

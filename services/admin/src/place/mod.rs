@@ -1,18 +1,23 @@
 //! Places directories on groups.
 
+pub mod advise;
 pub mod auto;
+pub mod estimate;
+pub mod survive;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cluster::config::{Cluster, Group, Placement, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
+use cluster::text::plain;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
 use metadata::wire::types::Attr;
 
 use crate::names::region_names;
 use crate::operator::Operator;
+use crate::spread::surviving_group;
 use crate::subvolume::quota;
 use crate::{data, follow};
 
@@ -48,6 +53,10 @@ pub async fn set(
     moves: bool,
     progress: &Progress,
 ) -> Result<Report> {
+    let dir = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
+    if group.survives.is_empty() && surviving_group(cluster, &dir).is_some() {
+        progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
+    }
     data::inherit(client, cluster, group).await?;
     let kept =
         client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
@@ -66,9 +75,7 @@ pub async fn set(
         progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
-    if let Ok(dir) = client.stat(path).await {
-        give_share(client, &dir, group, progress).await;
-    }
+    give_share(client, &dir, group, progress).await;
     Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
 }
 

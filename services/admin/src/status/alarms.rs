@@ -5,7 +5,9 @@ use partition_replica::NodeStatus;
 use serde::Serialize;
 
 use super::outage::Outage;
-use super::{GroupView, NodeReport, backup, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
+use super::{
+    GroupView, NodeReport, backup, broken_buckets, clocks, copies, halts, lag, links, quarantined, survival, voters,
+};
 use crate::names::region_name;
 
 /// A multi-group command that has waited this long raises a warning.
@@ -36,6 +38,7 @@ pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .chain(problems)
         .chain(voters::alarms(cluster, groups))
         .chain(missing_keys(nodes))
+        .chain(survival::alarms(cluster, nodes, groups))
         .chain(warnings)
         .collect()
 }

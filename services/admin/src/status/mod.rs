@@ -11,6 +11,7 @@ pub mod links;
 pub mod metrics;
 pub mod outage;
 pub mod space;
+pub mod survival;
 pub mod voters;
 
 use std::collections::BTreeMap;
@@ -18,7 +19,10 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Group};
 use cluster::units::TimeSpan;
+use fs_client::connect::members::Members;
 use fs_client::{Client, Error};
+use multicast::ids::{Incarnation, ReplicaId};
+use multicast::{Member, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MemberStatus, MembershipRole, NodeStatus, ReplicaRole};
 use serde_json::json;
 
@@ -125,6 +129,20 @@ pub async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -
 /// Each group as the nodes' answers show it.
 pub fn views<'a>(cluster: &'a Cluster, nodes: &'a [NodeReport<'a>]) -> Vec<GroupView<'a>> {
     cluster.groups.iter().map(|group| view(cluster, group, nodes)).collect()
+}
+
+/// The groups' members as the nodes' answers show them, which saves waiting once more for a node that is down.
+pub(crate) fn members<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>]) -> Members<'a> {
+    let member = |member: &MemberStatus| {
+        let role = if member.role == MembershipRole::Voter { MemberRole::Voter } else { MemberRole::Learner };
+        Member { replica: ReplicaId(member.node), incarnation: Incarnation::GENESIS, role }
+    };
+    cluster.groups.iter().fold(Members::founding(cluster), |known, group| match view(cluster, group, nodes).best {
+        Some(best) => {
+            known.with(group.id, Membership { version: 0, members: best.members.iter().map(member).collect() })
+        }
+        None => known,
+    })
 }
 
 fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) -> GroupView<'a> {

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use admin::history::{self, snapshots};
+use admin::place::advise;
 use admin::{explain, status, subvolume};
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
@@ -58,6 +59,7 @@ struct Console {
 struct Documents {
     status: Kept,
     placements: Kept,
+    traffic: Kept,
     subvolumes: Kept,
     snapshots: Kept,
     caches: Kept,
@@ -86,6 +88,7 @@ impl Console {
                 self.kept(&kept.status, STATUS_LASTS, async |client, cluster| self.status(client, cluster).await).await
             }
             "/placements.json" => self.kept(&kept.placements, SEARCH_LASTS, placements).await,
+            "/traffic.json" => self.kept(&kept.traffic, SEARCH_LASTS, traffic).await,
             "/subvolumes.json" => self.kept(&kept.subvolumes, SEARCH_LASTS, subvolumes).await,
             "/snapshots.json" => self.kept(&kept.snapshots, SEARCH_LASTS, snapshots).await,
             "/caches.json" => {
@@ -183,6 +186,14 @@ async fn subvolumes(client: &Client, cluster: &Cluster) -> Result<Value> {
 
 async fn snapshots(client: &Client, cluster: &Cluster) -> Result<Value> {
     Ok(json!({ "snapshots": snapshots::list(client).await?, "history": history::status(client, cluster).await? }))
+}
+
+async fn traffic(client: &Client, cluster: &Cluster) -> Result<Value> {
+    // Counting a tree's inodes for every open page would be a load of its own.
+    let plan = advise::Plan { period: Duration::from_secs(3600), saving_min: Duration::from_secs(1), estimates: false };
+    let mut document = json!(advise::report(client, cluster, plan).await?);
+    document["notable_seconds"] = advise::NOTABLE_SAVING.as_secs().into();
+    Ok(document)
 }
 
 async fn placements(client: &Client, cluster: &Cluster) -> Result<Value> {

@@ -1,6 +1,6 @@
 // The console's pages.
 import { bytes, count, html, mark, note, section, span, sum, table } from './elements.js';
-import { chart, map } from './pictures.js';
+import { chart, map, trafficMap } from './pictures.js';
 
 const ROWS_MAX = 200;
 const perSecond = format => figure => `${format(figure)}/s`;
@@ -49,11 +49,13 @@ function tiles() {
   const tile = (view, title, figure) => html('a', { href: `#${view}` }, mark('faint', title), html('b', {}, figure));
   const share = (good, all) => mark(good < all ? 'bad' : null, `${good} of ${all}`);
   const working = status.groups.filter(group => group.primary).length, mirrors = regions().filter(isMirror);
-  const caches = documents.caches?.answer?.caches ?? [];
+  const caches = documents.caches?.answer?.caches ?? [], { moves = [], notable_seconds } = documents.traffic?.answer ?? {};
+  const misplaced = moves.filter(move => move.saves_seconds >= notable_seconds).length;
   return html('div', { class: 'tiles' },
     tile('groups', 'Groups working', share(working, status.groups.length)),
     tile('buckets', 'Files', `${bestReplicas().length < status.groups.length ? '≥ ' : ''}${bytes(sum(bestReplicas(), 'used_bytes'))}`),
     tile('snapshots', 'Backup', backup()),
+    misplaced ? tile('placements', 'In the wrong region', mark('warn', `${misplaced} director${misplaced > 1 ? 'ies' : 'y'}`)) : null,
     mirrors.length ? tile('mirrors', 'Mirror lag', showLag(greatestLag(mirrors)) ?? 'unknown') : null,
     caches.length ? tile('mirrors', 'Cache nodes up', share(caches.filter(cache => cache.usage).length, caches.length)) : null);
 }
@@ -180,17 +182,41 @@ function placementTree({ placements, depth }) {
   return [root, note(`The search goes ${depth} levels deep; \`globalfs place list --depth\` goes further.`)];
 }
 
-const placements = () => [loaded('Placements', 'placements', placementTree)];
+const writers = ({ updates }) => Object.entries(updates).sort((one, other) => other[1] - one[1]).map(([region, all]) => `${region} ${count(all)}`).join(', ');
+const showWaiting = seconds => seconds < 0.001 ? null : span(1000 * seconds);
+
+function traffic({ seconds, subtrees, silent_nodes, older_clients }) {
+  return [
+    trafficMap(regions(), nodesOf, subtrees),
+    html('p', { class: 'faint' }, `Updates in the last ${span(1000 * seconds)}: `, mark('good', '■ near'), ', from the subtree’s own region, and ',
+      mark('warn', '■ far'), ', from another. Arrows lead from the writers to the subtrees.'),
+    table(['subtree', 'group', 'led from', 'updates', 'waiting for other regions'],
+      subtrees.toSorted((one, other) => other.waiting_seconds - one.waiting_seconds).slice(0, ROWS_MAX)
+        .map(tree => [tree.path, tree.group, tree.region, writers(tree), showWaiting(tree.waiting_seconds)]), 'No client has reported an update.'),
+    silent_nodes.length ? note(`The counts of these nodes are missing: ${silent_nodes.join(', ')}.`, 'warn') : null,
+    older_clients.length ? html('p', { class: 'warn' }, `These clients are too old to report: ${older_clients.join(', ')}.`) : null,
+  ];
+}
+
+const advice = ({ moves }) => [
+  table(['directory', 'updates', 'move', 'would have saved'],
+    moves.map(move => [move.path, writers(move), `${move.group} → ${move.to}`, showWaiting(move.saves_seconds)]),
+    'No directory has most of its updates from one far region.'),
+  ...moves.map(move => html('p', {}, html('code', {}, move.command))),
+  moves.length ? note('`globalfs place advise` also says what each move takes, and who would wait longer.') : null,
+];
+
+const placements = () => [loaded('Traffic', 'traffic', traffic), loaded('Advice', 'traffic', advice), loaded('Placements', 'placements', placementTree)];
 
 /** Each page with the documents that it needs beside the status. */
 export const VIEWS = {
-  overview: { draw: overview, needs: ['timeline', 'caches'] },
+  overview: { draw: overview, needs: ['timeline', 'caches', 'traffic'] },
   groups: { draw: groups, needs: [] },
   buckets: { draw: buckets, needs: ['subvolumes'] },
   mirrors: { draw: mirrors, needs: ['caches'] },
   snapshots: { draw: snapshots, needs: ['snapshots'] },
   mounts: { draw: mounts, needs: [] },
-  placements: { draw: placements, needs: ['placements'] },
+  placements: { draw: placements, needs: ['traffic', 'placements'] },
 };
 
 export function render(name, detail, known) {

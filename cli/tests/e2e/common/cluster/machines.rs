@@ -146,18 +146,38 @@ impl Cluster {
         started.iter().for_each(|(ready, name)| await_ready(name, ready));
     }
 
+    /// Kills a region's nodes and its mount at once.
+    pub fn kill_region(&self, region: &str) {
+        let mut processes = self.processes();
+        processes.retain(|process| match &process.part {
+            Part::Node(name) => name.starts_with(&format!("{region}-")),
+            Part::Mount(name) | Part::Worker(name) => name == region,
+            Part::Up | Part::Other => false,
+        });
+        processes.iter().for_each(|process| process.signal(Signal::KILL));
+        eventually(PATIENCE, "killed processes to end", || processes.iter().all(|one| !one.is_alive()).then_some(()));
+    }
+
+    /// Starts what [`Cluster::kill_region`] has killed.
+    pub fn restart_region(&self, region: &str) {
+        self.start_nodes(&[]);
+        await_ready(region, &self.spawn_mount(region));
+    }
+
+    fn spawn_mount(&self, region: &str) -> Receiver<()> {
+        let (name, point) = (format!("mount-{region}"), self.mount(region));
+        super::detach(&point);
+        fs::create_dir_all(&point).unwrap();
+        let machine = self.machine(&name, &[&format!("client.{region}")]);
+        let mut command = machine.command(&["mount", "--foreground", "--region", region, "--cache-dir", "cache"]);
+        command.arg(point).env_remove("GLOBALFS_CACHE_SIZE");
+        self.spawn(&name, command)
+    }
+
     pub(super) fn start_mounts(&self) {
         let regions = &self.options.regions;
-        let start = |region: &String| {
-            let (name, point) = (format!("mount-{region}"), self.mount(region));
-            super::detach(&point);
-            fs::create_dir_all(&point).unwrap();
-            let machine = self.machine(&name, &[&format!("client.{region}")]);
-            let mut command = machine.command(&["mount", "--foreground", "--region", region, "--cache-dir", "cache"]);
-            command.arg(point).env_remove("GLOBALFS_CACHE_SIZE");
-            (self.spawn(&name, command), name)
-        };
-        regions.iter().map(start).collect::<Vec<_>>().iter().for_each(|(ready, name)| await_ready(name, ready));
+        let started = Vec::from_iter(regions.iter().map(|region| (self.spawn_mount(region), region)));
+        started.iter().for_each(|(ready, region)| await_ready(&format!("mount-{region}"), ready));
         eventually(PATIENCE, "every mount to show the placed directories", || {
             regions.iter().all(|own| regions.iter().all(|placed| self.path(own, placed).is_dir())).then_some(())
         });

@@ -27,8 +27,18 @@ pub const MOVE_XATTR_BYTES_MAX: u32 = 64 << 10;
 impl Namespace<'_> {
     /// Collects all rows of an inode for a move. `None` unless it has one name, no locks, and is small enough.
     pub(super) fn bundle(&self, ino: InodeId, to: GroupId) -> Result<Option<InodeBundle>, Error> {
-        let row = self.owned_inode(ino)?;
-        if !self.is_movable(&row)? {
+        self.bundle_with_names(self.owned_inode(ino)?, 1, to)
+    }
+
+    /// The same for a move that changes so many names of the inode.
+    pub(super) fn bundle_with_names(
+        &self,
+        row: InodeRow,
+        names: usize,
+        to: GroupId,
+    ) -> Result<Option<InodeBundle>, Error> {
+        let ino = row.attr.ino;
+        if !self.is_movable(&row, names)? {
             return Ok(None);
         }
         let extents = self.all_extents(ino, row.extents)?;
@@ -41,7 +51,9 @@ impl Namespace<'_> {
             copied: None,
             corrected: Vec::new(),
         };
-        bundle.target = self.read(&keys::of_inode(keys::SYMLINK, ino))?;
+        if bundle.row.attr.kind == FileKind::Symlink {
+            bundle.target = self.read(&keys::of_inode(keys::SYMLINK, ino))?;
+        }
         if bundle.row.attr.xattrs > 0 {
             for (key, value) in self.rows_of(keys::XATTR, ino)? {
                 bundle.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
@@ -53,14 +65,14 @@ impl Namespace<'_> {
         Ok(Some(bundle))
     }
 
-    fn is_movable(&self, row: &InodeRow) -> Result<bool, Error> {
+    fn is_movable(&self, row: &InodeRow, names: usize) -> Result<bool, Error> {
         let attr = &row.attr;
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0
         } else {
             // A tail may also have cut a piece in two.
             let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(attr.ino)?.min(TAIL_ROWS_MAX));
-            row.extents <= extents_max && attr.nlink == 1 && self.deferred(attr.ino)?.is_none()
+            row.extents <= extents_max && attr.nlink as usize == names && self.deferred(attr.ino)?.is_none()
         };
         // Sessions that hold locks need not be known where the inode would go.
         let mut locked = false;
@@ -73,11 +85,22 @@ impl Namespace<'_> {
     /// Drops an inode that lives in another group from now on.
     pub(super) fn depart(&mut self, ino: InodeId, to: GroupId, now: TimeNs) -> Result<(), Error> {
         let row = self.owned_inode(ino)?;
-        let extents = self.all_extents(ino, row.extents)?;
-        for (end, _) in &extents {
+        self.depart_with(&row, &self.all_extents(ino, row.extents)?, to, now)
+    }
+
+    /// The same for an inode whose row and extents are known.
+    pub(super) fn depart_with(
+        &mut self,
+        row: &InodeRow,
+        extents: &[(u64, ExtentRow)],
+        to: GroupId,
+        now: TimeNs,
+    ) -> Result<(), Error> {
+        let ino = row.attr.ino;
+        for (end, _) in extents {
             self.remove(&keys::extent(ino, *end))?;
         }
-        let blobs = blob_counts(&extents);
+        let blobs = blob_counts(extents);
         for (&blob, &references) in &blobs {
             let key = keys::blob(blob);
             let counted: BlobRow = self.read(&key)?.unwrap_or_default();
@@ -92,15 +115,18 @@ impl Namespace<'_> {
         if !blobs.is_empty() {
             self.note_departure(ino, now)?;
         }
-        for kind in [keys::SYMLINK, keys::XATTR] {
-            for (key, _) in self.rows_of(kind, ino)? {
+        if row.attr.kind == FileKind::Symlink {
+            self.remove(&keys::of_inode(keys::SYMLINK, ino))?;
+        }
+        if row.attr.xattrs > 0 {
+            for (key, _) in self.rows_of(keys::XATTR, ino)? {
                 self.remove(&key)?;
             }
         }
         if row.attr.kind == FileKind::Directory {
             self.drop_entries(ino, row.attr.size)?;
         }
-        self.note_departed_pieces(&row)?;
+        self.note_departed_pieces(row)?;
         self.remove(&keys::inode(ino))?;
         self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
         self.carry(row.attr.label(), -Amount::of(&row.attr))?;

@@ -2,13 +2,19 @@
 
 use multicast::ids::GroupId;
 
+use super::entry::stale_name;
 use super::transfer::is_copied_alike;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
+use crate::rows;
 use crate::wire::contribution::Contribution;
+use crate::wire::moves::NamedInode;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
-use crate::wire::types::{FileKind, NodeRef, TimeNs};
+use crate::wire::types::{Attr, FileKind, NodeRef, TimeNs};
+
+/// A batch ends before the inode with which its rows would exceed this: half of a contribution's limit.
+const BATCH_BYTES_MAX: usize = 512 << 10;
 
 impl Namespace<'_> {
     pub(crate) fn set_placement(&mut self, now: TimeNs, dir: NodeRef, placement: GroupId) -> OpResult<Done> {
@@ -84,5 +90,65 @@ impl Namespace<'_> {
             self.arrive(bundle, attr.clone(), agreement.time)?;
         }
         Ok(Ok(Done::node(attr)))
+    }
+
+    /// Only the inodes' home leaves some of a batch out. So the bundles alone tell all groups which inodes move.
+    pub(crate) fn check_moves(&self, inodes: &[NamedInode], to: GroupId, part: &mut Contribution) -> Result<(), Error> {
+        for NamedInode { node, names } in inodes {
+            for (parent, name) in names.iter().filter(|(parent, _)| parent.home == self.group) {
+                let found = self.dirent(parent.ino, name)?.map(|row| row.node);
+                let is_there = || if found == Some(*node) { Ok(()) } else { Err(stale_name(parent.ino, name, found)) };
+                note(&mut part.refusals, self.directory(*parent).and_then(|_| is_there()))?;
+            }
+            if to == self.group {
+                self.check_absent(*node, part)?;
+                // A directory whose entries were copied ahead moves by itself.
+                let (parent, name) = &names[0];
+                let is_staged =
+                    |ahead: Option<_>| ahead.map_or(Ok(()), |_| Err(stale_name(parent.ino, name, Some(*node))));
+                note(&mut part.refusals, self.arrived_ahead(node.ino).and_then(is_staged))?;
+            }
+        }
+        if inodes[0].node.home != self.group || !part.refusals.is_empty() {
+            return Ok(());
+        }
+        let mut bytes = 0;
+        for NamedInode { node, names } in inodes {
+            let Some(row) = self.inode(node.ino)?.filter(|row| row.attr.kind == node.kind) else { continue };
+            let bundle = self.bundle_with_names(row, names.len(), to)?;
+            let Some(bundle) = bundle.filter(|bundle| is_copied_alike(bundle, None)) else { continue };
+            bytes += rows::encode(&bundle).len();
+            if bytes > BATCH_BYTES_MAX && !part.facts.bundle.is_empty() {
+                break;
+            }
+            part.facts.bundle.push(bundle);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn apply_moves(
+        &mut self,
+        inodes: &[NamedInode],
+        to: GroupId,
+        agreement: &Agreement,
+    ) -> Result<Done, Error> {
+        let (mut bundles, mut moved) = (agreement.facts.bundle.iter().peekable(), Vec::new());
+        for NamedInode { node, names } in inodes {
+            let Some(bundle) = bundles.next_if(|bundle| bundle.row.attr.ino == node.ino) else { continue };
+            for (parent, name) in names {
+                if parent.home == self.group {
+                    self.repoint_entry(parent.ino, name, NodeRef { home: to, ..*node })?;
+                }
+            }
+            if node.home == self.group {
+                // The inode has been locked since its bundle was made.
+                self.depart_with(&bundle.row, &bundle.extents, to, agreement.time)?;
+            }
+            if to == self.group {
+                self.arrive(bundle, Attr { home: to, placement: to, ..bundle.row.attr.clone() }, agreement.time)?;
+            }
+            moved.push(node.ino);
+        }
+        Ok(Done::Moved(moved))
     }
 }

@@ -14,6 +14,7 @@ use crate::wire::protocol::{Position, Reply, Request};
 use crate::wire::publish::{FinalAttributes, NewContent};
 use crate::wire::read::ReadAnswer;
 use crate::wire::subvolume::Amount;
+use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, FileKind, TimeNs};
 use crate::wire::validate::validate;
 
@@ -181,10 +182,16 @@ impl Admission {
             Request::MakeRoom { label, .. } => {
                 require(grant.check_write(*label).is_ok(), "the quota is another subvolume's")
             }
-            Request::Members => Ok(()),
-            Request::Status | Request::Operate(_) | Request::Open(_) | Request::Introduce(_) => {
-                require(false, "tenants may not send this request")
+            Request::ReportWriters(writers) => {
+                let is_own = |label: Option<Label>| label.is_some_and(|label| grant.check_write(label).is_ok());
+                require(writers.rows().all(|(site, _)| is_own(site.confined_to)), "the report names another subvolume")
             }
+            Request::Members => Ok(()),
+            Request::Status
+            | Request::Operate(_)
+            | Request::Open(_)
+            | Request::Introduce(_)
+            | Request::Writers { .. } => require(false, "tenants may not send this request"),
         }
     }
 
@@ -269,6 +276,7 @@ impl Welcome {
             | FsOp::Batch(_) => Ok(()),
             FsOp::SetPlacement { .. }
             | FsOp::MoveInode { .. }
+            | FsOp::MoveInodes { .. }
             | FsOp::Collected { .. }
             | FsOp::StageMove { .. }
             | FsOp::CancelMove { .. }

@@ -327,6 +327,7 @@ pub fn take_directories(outcome: &mut Outcome) -> Vec<Attr> {
             | Done::Claimed(_)
             | Done::Account(..)
             | Done::Ledger(_)
+            | Done::Moved(_)
             | Done::Rewritten { .. }
             | Done::Batch(_),
         )

@@ -1,19 +1,22 @@
 //! `globalfs place`: where subtrees live.
 
+pub(super) mod advise;
+mod set;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use admin::place::{self, auto};
 use admin::rules;
 use clap::{Args, Subcommand};
-use cluster::config::{Cluster, Group};
+use cluster::config::Cluster;
 use cluster::error::Result;
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
+use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions};
-use fs_client::{Client, MoveProgress};
 use serde_json::json;
 
 use super::service::Parent;
@@ -28,6 +31,7 @@ use crate::{find, tool};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs place list
+  globalfs place advise                                     which directories are in the wrong region
   globalfs place set /mnt/globalfs/projects --group eu      a path in a mount
   globalfs --config cluster.toml place set /projects --group eu
   globalfs place auto /mnt/globalfs/work                    new directories there stay near their creator
@@ -43,26 +47,11 @@ pub struct PlaceArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Place a directory on a group and move its contents there, including subtrees placed elsewhere
-    #[command(after_help = "Examples:
-  globalfs place set /mnt/globalfs/projects --group eu
-  globalfs place set --no-move /mnt/globalfs/projects --group eu      only new entries live there
-  globalfs --config cluster.toml place set /projects --group eu       a path in the volume
-
-The directory stays usable while it moves. After an interruption, run the command again. Regions that only the \
-data policy of its old group has become part of its own policy.")]
-    Set {
-        /// The directory: a path in a mount, or with --config a path in the volume
-        path: PathBuf,
-        /// The group
-        #[arg(long)]
-        group: String,
-        /// Apply to new entries only; do not move existing ones
-        #[arg(long)]
-        no_move: bool,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
-    },
+    #[command(after_help = set::HELP)]
+    Set(set::SetArgs),
+    /// Show who updates which directories, and the moves that would save waiting
+    #[command(after_help = advise::HELP)]
+    Advise(advise::AdviseArgs),
     /// Let each new directory in a directory live in the region of its creator
     #[command(after_help = "Examples:
   globalfs place auto /mnt/globalfs/work
@@ -126,16 +115,8 @@ struct AutoArgs {
 pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
     let runtime = process::runtime()?;
     match &args.action {
-        Action::Set { path, group, no_move, json } => {
-            let target = Target::find(globals, path)?;
-            let group = target.cluster.group(group)?.clone();
-            place::check(&target.path, &group, !no_move)?;
-            let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
-            runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
-                target.await_seen(client).await;
-                set(client, &target, &group, !no_move, *json).await
-            }))
-        }
+        Action::Set(set) => set::run(&runtime, globals, set, args.deadline.0),
+        Action::Advise(advise) => advise::run(&runtime, globals, advise, args.deadline.0),
         Action::Auto(rule) => {
             rule.parent.bind()?;
             let target = Target::find(globals, &rule.path)?;
@@ -234,32 +215,6 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
         say!("nothing was changed");
     } else if depth.is_some() {
         say!("running mounts follow the rule within {} s", rules::PROPAGATION.as_secs());
-    }
-    Ok(Exit::Done)
-}
-
-async fn set(client: &Client, target: &Target, group: &Group, moves: bool, json: bool) -> Result<Exit> {
-    let (path, progress) = (&target.path, on_terminal(moves && !json));
-    let place::Report { progress: MoveProgress { moved, kept, .. }, kept_regions } =
-        place::set(client, &target.cluster, path, group, moves, &progress).await?;
-    if json {
-        let document = json!({
-            "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
-        });
-        say!("{document}");
-        return Ok(Exit::Done);
-    }
-    say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
-    if kept > 0 {
-        say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
-    }
-    if !kept_regions.is_empty() {
-        let (path, listed, option) = (plain(path), kept_regions.join(", "), kept_regions.join(","));
-        say!(
-            "group {} does not copy contents to {listed}, so {path} keeps that as its own data policy; `globalfs data \
-             set {path} --tree --remove {option}` drops it",
-            group.name
-        );
     }
     Ok(Exit::Done)
 }

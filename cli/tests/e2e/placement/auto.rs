@@ -1,30 +1,15 @@
 //! `place auto`: new directories live in their creator's region.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use super::{PATIENCE, home, json, refusal};
 use crate::common::cluster::{Cluster, Options, Part, eventually, run_ok};
 use crate::common::files::Random;
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-fn json(cluster: &Cluster, command: &str) -> Value {
-    serde_json::from_str(&cluster.globalfs_ok(&Vec::from_iter(command.split(' ').chain(["--json"])))).unwrap()
-}
-
-/// The group that a file's writes go to.
-fn home(cluster: &Cluster, path: &str) -> String {
-    let listed = json(cluster, "place list --depth 4");
-    let above = listed["placements"].as_array().unwrap().iter();
-    let above = above.filter(|placed| Path::new(path).starts_with(placed["path"].as_str().unwrap()));
-    let nearest = above.max_by_key(|placed| placed["path"].as_str().unwrap().len()).unwrap();
-    nearest["group"].as_str().unwrap().to_owned()
-}
 
 /// Makes directories until the mount has learned of the rule, and returns the first unit.
 fn first_unit(cluster: &Cluster, region: &str, parent: &str) -> String {
@@ -121,9 +106,7 @@ fn bad_rules_are_refused_and_that_of_a_removed_directory_is_dropped() {
         ("/us --depth 5", "1..=4"),
         ("/us --off --depth 2", "cannot be used with"),
     ] {
-        let output = cluster.globalfs(&Vec::from_iter(["place", "auto"].into_iter().chain(arguments.split(' '))));
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains(cause), "{arguments}: {said}");
+        refusal(&cluster, &format!("place auto {arguments}"), cause);
     }
     cluster.globalfs_ok(&["place", "auto", "/us/gone", "--create"]);
     cluster.sync_all();

@@ -1,0 +1,92 @@
+//! Moves a whole group to another region, by changing its voters. No inode changes its home.
+
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::topology;
+use multicast::ids::GroupId;
+use multicast::levels::MOVES_LEVEL;
+use serde::Serialize;
+
+use crate::operator::Operator;
+use crate::spread::vital_region;
+
+const VOTERS_MAX: usize = 5;
+
+/// The voters before and after a move, the preferred primary first.
+#[derive(Serialize)]
+pub struct Report {
+    /// The names of the old voters.
+    pub from: Vec<String>,
+    /// The names of the new ones.
+    pub voters: Vec<String>,
+}
+
+/// Gives the group as many voters in `region` as it has now, if the region has the nodes. Resumes if run again after an
+/// interruption.
+pub async fn run(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    group: &Group,
+    region: &str,
+    is_dry_run: bool,
+) -> Result<Report> {
+    let target = operator.cluster.region(region)?;
+    if !target.is_in_use() || target.is_read_only() {
+        return Err(Failure::new(ErrorKind::Conflict, format!("region {region} is read-only, lost or being removed")));
+    }
+    let members = operator.members(group).await?;
+    operator.require_level(group.id, MOVES_LEVEL, "moving a group").await?;
+    let (old, mut new) = (operator.voters_of(&members), operator.candidates(Some(&members), region).await);
+    let count = voters_wanted(&old);
+    new.truncate(count.min(new.len().saturating_sub(1) | 1));
+    if new.is_empty() {
+        let problem = format!("no node of region {region} answers: see `globalfs status`; nothing was changed");
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    let losses = losses(operator.cluster, group, &old, (region, new.len()));
+    let names = |nodes: &[&Node]| nodes.iter().map(|node| node.name.clone()).collect();
+    let report = Report { from: names(&old), voters: names(&new) };
+    if is_dry_run {
+        losses.iter().for_each(|loss| operator.progress.warn(loss));
+        return Ok(report);
+    }
+    operator.progress.confirm(losses).await?;
+    if !group.survives.is_empty() {
+        let unmark = |next: &mut Topology, _| {
+            next.groups.iter_mut().filter(|known| known.name == group.name).for_each(|known| known.survives.clear());
+            Ok(())
+        };
+        topology::change(operator.client, file, unmark).await?;
+    }
+    operator.set_voters(group, &new).await?;
+    // The old primary has handed over, and the command ends when updates go on.
+    operator.primary(group).await?;
+    Ok(report)
+}
+
+/// An odd number that is the same at each step of a move, during which a group has the voters of both regions.
+fn voters_wanted(voters: &[&Node]) -> usize {
+    let in_region = |node: &&Node| voters.iter().filter(|voter| voter.region == node.region).count();
+    let most = voters.iter().map(in_region).max().unwrap_or(1);
+    (most | 1).max(if voters.len() > 2 { 3 } else { 1 }).min(VOTERS_MAX)
+}
+
+fn losses(cluster: &Cluster, group: &Group, old: &[&Node], (region, count): (&str, usize)) -> Vec<String> {
+    let (name, mut losses) = (&group.name, Vec::new());
+    if vital_region(old).is_none() {
+        let who = if group.id == GroupId::GLOBAL { "the whole file system" } else { "its directories" };
+        losses.push(format!("group {name} outlives any region now; afterwards {who} will be down with {region}"));
+    }
+    if count < voters_wanted(old) {
+        losses.push(format!(
+            "too few nodes of {region} answer, so group {name} gets {count} instead of {} voters",
+            voters_wanted(old)
+        ));
+    }
+    let named = cluster.rules.iter().flat_map(|rule| &rule.groups).find(|(of, id)| **id == group.id && *of != region);
+    losses.extend(named.map(|(of, _)| {
+        format!("a rule puts new directories of {of} on group {name}, which will be far: repeat `globalfs place auto`")
+    }));
+    losses
+}

@@ -1,0 +1,246 @@
+//! Makes a tree outlive any region and its bucket: its group votes in three regions, and each of its blobs is in two
+//! of their buckets before a write names it. Elections do the rest.
+
+mod proof;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Group, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions, topology};
+use metadata::wire::copies::InodePolicy;
+use multicast::Membership;
+use multicast::ids::GroupId;
+use multicast::levels::SURVIVAL_LEVEL;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::estimate::{self, Estimate, NODE_TIMEOUT};
+use crate::explain::Distances;
+use crate::group::founding;
+use crate::operator::Operator;
+use crate::spread::vital_region;
+use crate::{rules, status};
+
+const REGIONS: usize = 3;
+/// A pass misses what is renamed meanwhile.
+const PASSES_MAX: usize = 3;
+
+/// The tree and its regions.
+pub struct Plan<'a> {
+    /// The directory in the volume.
+    pub path: &'a str,
+    /// The first one leads.
+    pub regions: &'a [String],
+    /// The group to spread or create; by default one that is named after the regions.
+    pub group: Option<&'a str>,
+    /// Change nothing.
+    pub is_dry_run: bool,
+}
+
+/// The result of [`set`].
+#[derive(Serialize)]
+pub struct Report {
+    /// The tree's group.
+    pub group: String,
+    /// Its voters, the preferred primary first.
+    pub voters: Vec<String>,
+    /// The inodes that have moved.
+    pub moved: u64,
+    /// What an update from each of the regions takes at least, in the plan's order.
+    pub update_ms: Vec<(String, f64)>,
+    /// For a dry run, what the move would take.
+    pub takes: Option<Estimate>,
+}
+
+/// Succeeds only if the tree is seen to outlive any region. Resumes if run again after an interruption.
+pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'_>) -> Result<Report> {
+    let Operator { cluster, client, progress, .. } = *operator;
+    let regions = check_regions(cluster, plan.regions)?;
+    operator.require_level(GroupId::GLOBAL, SURVIVAL_LEVEL, "--survive").await?;
+    let marked = cluster.groups.iter().find(|group| group.survives == plan.regions && !group.is_closing);
+    let name =
+        plan.group.map(str::to_owned).or(marked.map(|group| group.name.clone())).unwrap_or(plan.regions.join("-"));
+    let known = cluster.group(&name).ok();
+    let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
+    let members = status::members(cluster, &nodes);
+    check_tree(operator, &members, plan.path, known).await?;
+    let voters = choose_voters(operator, known, &regions).await?;
+    let older = status::survival::older_clients(cluster, &nodes);
+    if !older.is_empty() {
+        progress.warn(format!(
+            "upgrade these clients, or what they write may not outlive their region: {}",
+            older.join(", ")
+        ));
+    }
+    let spread =
+        Membership { version: u64::MAX, ..Membership::genesis(&Vec::from_iter(voters.iter().map(|node| node.id))) };
+    let distances = Distances::measured(cluster, members.with(GroupId::RESERVED, spread), &nodes);
+    let price = |region: &String| Some((region.clone(), distances.update(&[GroupId::RESERVED], region)?.ms));
+    let (update_ms, voter_names) =
+        (plan.regions.iter().filter_map(price).collect(), voters.iter().map(|node| node.name.clone()));
+    let mut report = Report { group: name, voters: voter_names.collect(), moved: 0, update_ms, takes: None };
+    if plan.is_dry_run {
+        return Ok(Report { takes: Some(estimate::of_path(client, cluster, plan.path, known).await?), ..report });
+    }
+    for region in &regions {
+        // This also stamps a new bucket; replicators write to no other.
+        connect::open_bucket(cluster, region).await?;
+    }
+    let is_new = known.is_none_or(|group| group.survives.is_empty());
+    let cluster = &spread_group(operator, &report, &voters, plan.regions).await?;
+    let (operator, group, marked_at) =
+        (&Operator { cluster, ..*operator }, cluster.group(&report.group)?, Instant::now());
+    let numbers = BTreeSet::from_iter(regions.iter().map(|region| region.number));
+    let mut strays = Vec::new();
+    for _ in 0..PASSES_MAX {
+        report.moved += super::set(client, cluster, plan.path, group, true, progress).await?.progress.moved;
+        set_policy(operator, plan.path, &numbers).await?;
+        // Until then mounts may rename files in.
+        if is_new && marked_at.elapsed() < rules::PROPAGATION {
+            progress.step("waiting for mounts to learn of the tree's border");
+            tokio::time::sleep_until(marked_at + rules::PROPAGATION).await;
+        }
+        let found = proof::survey(operator, options, group, plan.path, &numbers).await?;
+        if found.strays.is_empty() {
+            proof::await_copies(operator, group, found.single_blobs).await?;
+            return Ok(report);
+        }
+        strays = found.strays;
+    }
+    strays.iter().for_each(|path| progress.output(path));
+    let problem = format!(
+        "{} does not outlive every region yet, because entries such as {} could not move: they have names outside it or \
+         locks, or are too fragmented; remove the other names, end the locks or run `globalfs compact`, and repeat the \
+         command",
+        plain(plan.path),
+        strays[0]
+    );
+    Err(Failure::new(ErrorKind::Incomplete, problem))
+}
+
+fn check_regions<'a>(cluster: &'a Cluster, names: &[String]) -> Result<Vec<&'a Region>> {
+    let regions = names.iter().map(|name| cluster.region(name)).collect::<Result<Vec<_>>>()?;
+    if regions.len() != REGIONS || BTreeSet::from_iter(names).len() != REGIONS {
+        let problem = "--survive needs three different regions: any two of them must form a majority";
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    let conflict = |problem: String| Err(Failure::new(ErrorKind::Conflict, problem));
+    for region in &regions {
+        let (name, sharing) = (&region.name, cluster.sharing_bucket(region));
+        if !region.is_in_use() || region.is_read_only() {
+            return conflict(format!("region {name} is read-only, lost or being removed"));
+        }
+        if let Some(other) = regions.iter().find(|other| other.name != *name && sharing.contains(&other.number)) {
+            let remedy = "`globalfs region set --bucket` gives one of them its own";
+            return conflict(format!(
+                "regions {name} and {} share a bucket, and would lose it together: {remedy}",
+                other.name
+            ));
+        }
+    }
+    Ok(regions)
+}
+
+/// Lookups and renames of directories need the groups of all ancestors.
+async fn check_tree(operator: &Operator<'_>, members: &Members<'_>, path: &str, group: Option<&Group>) -> Result {
+    let conflict = |problem: String| Err(Failure::new(ErrorKind::Conflict, problem));
+    if estimate::directory(operator.client, path).await?.ino == metadata::wire::types::InodeId::ROOT {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the root directory cannot be moved: name the directories in it",
+        ));
+    }
+    if group.is_some_and(|group| group.id == GroupId::GLOBAL) {
+        return conflict("group global holds the root, and cannot be the group of --survive: omit --group".into());
+    }
+    if let Some(group) = group {
+        super::check(path, group, true)?;
+        operator.require_level(group.id, SURVIVAL_LEVEL, "--survive").await?;
+    }
+    for above in Path::new(path).ancestors().skip(1).filter_map(Path::to_str) {
+        let home = estimate::directory(operator.client, above).await?.home;
+        if let Some(region) = vital_region(&members.voters(home)).filter(|_| group.is_none_or(|group| group.id != home))
+        {
+            let remedy = match home {
+                GroupId::GLOBAL => "give it voters in three regions with `globalfs group add-voter`".to_owned(),
+                _ => format!("rename the directory into /, or use --survive for {}", plain(above)),
+            };
+            let (path, name) = (plain(path), operator.cluster.group_name(home));
+            return conflict(format!(
+                "the way to {path} leads through group {name}, which is down with {region}: {remedy}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// With two voters in each of the first two regions, the failure of one node moves no primary to another region.
+async fn choose_voters<'a>(
+    operator: &Operator<'a>,
+    group: Option<&Group>,
+    regions: &[&Region],
+) -> Result<Vec<&'a Node>> {
+    let members = match group {
+        Some(group) => Some(operator.members(group).await?),
+        None => None,
+    };
+    let mut candidates = Vec::new();
+    for Region { name, .. } in regions {
+        let live = operator.candidates(members.as_ref(), name).await;
+        if live.is_empty() {
+            let problem = format!("no node of region {name} answers: see `globalfs status`; nothing was changed");
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+        candidates.push(live);
+    }
+    let counts = if candidates[..2].iter().all(|live| live.len() > 1) { [2, 2, 1] } else { [1; REGIONS] };
+    Ok(candidates.into_iter().zip(counts).flat_map(|(live, count)| live.into_iter().take(count)).collect())
+}
+
+/// Returns the cluster with the group, which is marked.
+async fn spread_group(
+    operator: &Operator<'_>,
+    report: &Report,
+    voters: &[&Node],
+    regions: &[String],
+) -> Result<Cluster> {
+    let (file, name) = (Cluster::load(&operator.cluster.file)?, &report.group);
+    // One that was founded on the first voter may be left from an interrupted run.
+    let is_begun = |group: &Group| group.survives.is_empty() && group.voters == report.voters[..1];
+    let cluster = &match operator.cluster.group(name).map_or(true, is_begun) {
+        true => founding::create(operator, &file, name, &report.voters, true).await?,
+        false => operator.cluster.clone(),
+    };
+    Operator { cluster, ..*operator }.set_voters(cluster.group(name)?, voters).await?;
+    let mark = |next: &mut Topology, _| {
+        next.groups.iter_mut().filter(|known| known.name == *name).for_each(|known| known.survives = regions.to_vec());
+        Ok(())
+    };
+    Ok(file.clone().with_topology(&topology::change(operator.client, &file, mark).await?))
+}
+
+async fn set_policy(operator: &Operator<'_>, path: &str, regions: &BTreeSet<u16>) -> Result {
+    let counter = operator.progress.count("policies");
+    let show = |done, found| {
+        counter.set_total(found);
+        counter.set_done(done);
+    };
+    let is_in_use = |number: &u16| operator.cluster.numbered_region(*number).is_some_and(Region::is_in_use);
+    let change = |old: &InodePolicy| {
+        let all: BTreeSet<u16> = old.regions.iter().copied().filter(is_in_use).chain(regions.iter().copied()).collect();
+        // Writers must get by without one of them.
+        let sync_max = u8::try_from(all.len() - 2).unwrap_or(u8::MAX);
+        InodePolicy { sync: old.sync.clamp(1, sync_max), regions: all.into_iter().collect() }
+    };
+    operator
+        .client
+        .change_policy(path, change, show)
+        .await
+        .map(drop)
+        .map_err(|error| connect::path_failure(path, error))
+}
