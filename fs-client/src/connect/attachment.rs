@@ -25,6 +25,8 @@ pub struct Attachment {
     pub store: BlobStore,
     ring: Arc<Ring>,
     region: String,
+    /// The [rank](Topology::rank) of the topology that the cluster gave at the start.
+    first_rank: Option<(u64, u64)>,
 }
 
 impl Attachment {
@@ -43,7 +45,8 @@ impl Attachment {
         store.share_cache(ring.clone());
         let client = Client::connect(config, endpoint.clone(), Some(store.clone()));
         let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
-        let attachment = Attachment { client, endpoint, store, ring, region };
+        let first_rank = (!cluster.is_topology_unknown).then_some((cluster.epoch, cluster.topology_version));
+        let attachment = Attachment { client, endpoint, store, ring, region, first_rank };
         attachment.learn_rules(cluster);
         Ok((attachment, warnings))
     }
@@ -57,8 +60,16 @@ impl Attachment {
         self.client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
     }
 
-    /// Adopts the buckets, cache nodes and placement rules of `cluster`.
+    /// The first topology was the newest of all nodes, and the nearest replica may trail it.
+    fn is_outdated(&self, cluster: &Cluster) -> bool {
+        Some((cluster.epoch, cluster.topology_version)) < self.first_rank
+    }
+
+    /// Adopts the buckets, cache nodes and placement rules of `cluster`, unless it is outdated.
     pub fn learn(&self, cluster: &Cluster) {
+        if self.is_outdated(cluster) {
+            return;
+        }
         if cluster.tenant.is_none() {
             super::learn_regions(cluster, &self.store);
         }
@@ -72,6 +83,9 @@ impl Attachment {
         let mut is_removed = false;
         let changed = |live: &LiveConfig| {
             let cluster = live.cluster();
+            if self.is_outdated(&cluster) {
+                return;
+            }
             self.learn(&cluster);
             self.client.forget_groups(&cluster.deleted_groups);
             let regions = cluster.regions.iter().chain(&cluster.removed_regions);

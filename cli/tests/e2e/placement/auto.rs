@@ -60,6 +60,22 @@ fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file(
 }
 
 #[test]
+fn a_new_mount_does_not_go_back_to_the_topology_of_a_replica_that_trails() {
+    let cluster = Cluster::up(Options::default().separate());
+    cluster.globalfs_ok(&["place", "auto", "/eu/work", "--create"]);
+    cluster.sync_all();
+    cluster.cut("us", "ap");
+    cluster.globalfs_ok(&["place", "auto", "/eu/work", "--off"]);
+    let mount = cluster.second_mount("ap", &[]);
+    // Its first poll is answered by then.
+    std::thread::sleep(Duration::from_secs(1));
+    fs::create_dir(mount.join("eu/work/late")).unwrap();
+    cluster.heal();
+    cluster.sync_all();
+    assert_eq!(home(&cluster, "/eu/work/late"), "eu");
+}
+
+#[test]
 fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "eu"]);

@@ -72,6 +72,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         rules: Vec::new(),
         caches: Vec::new(),
         epoch: 0,
+        topology_version: 0,
         is_topology_unknown: false,
         recorded_buckets: BTreeMap::new(),
         placements,

@@ -73,6 +73,8 @@ pub struct Cluster {
     pub caches: Vec<topology::CacheEntry>,
     /// The number of failovers so far.
     pub epoch: u64,
+    /// The version of the topology that has been applied; 0 if none has.
+    pub topology_version: u64,
     /// See [`topology::Topology::backup_key`].
     pub backup_key: Option<String>,
     /// The cluster did not return its topology, so all of the above may be out of date.

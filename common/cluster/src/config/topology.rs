@@ -401,6 +401,7 @@ impl Cluster {
             deleted_groups,
             caches,
             epoch,
+            topology_version: topology.version,
             recorded_buckets,
             backup_key: topology.backup_key.clone(),
             volume: Volume { restored: topology.restored, ..self.volume },
