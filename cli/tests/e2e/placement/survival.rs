@@ -130,6 +130,8 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
     cluster.sync_all();
     cluster.globalfs_ok(&["place", "set", "/orders", "--group", "us"]);
     cluster.sync_all();
+    cluster.globalfs_ok(&["subvolume", "create", "/orders/limited", "--bytes", "1MiB"]);
+    cluster.sync_all();
     let outside = cluster.path("us", "us/outside");
     for path in [orders.join("old/large"), outside.clone()] {
         fs::write(path, random.bytes(200_000)).unwrap();
@@ -144,6 +146,7 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
     fs::remove_file(&outside).unwrap();
     cluster.sync_all();
     assert_eq!(json(&cluster, SURVIVE)["moved"], 1);
+    assert_eq!(json(&cluster, "subvolume list /")["subvolumes"][0]["bytes_limit"], 1 << 20);
 
     cluster.sync_all();
     let (before, files) = (updates(&cluster), 20);
@@ -162,6 +165,9 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
     without_bucket(&cluster, "us", || {
         assert_eq!(summary(&cluster.path("ap", "orders")), before);
         fs::write(cluster.path("ap", "orders/old/large"), random.bytes(200_000)).unwrap();
+        // No part of the quota has stayed with the dead group.
+        let mut limited = File::create(cluster.path("ap", "orders/limited/file")).unwrap();
+        limited.write_all(&random.bytes(900_000)).and_then(|()| limited.sync_all()).unwrap();
         assert!(cluster.status().to_string().contains("2 of the 3 voters of group us-eu-ap"));
     });
 }

@@ -76,6 +76,14 @@ pub async fn set(
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
     give_share(client, &dir, group, progress).await;
+    if moves && let Err(failure) = quota::follow_moves(client, cluster, group).await {
+        let problem = format!("quotas have not followed the move yet ({}): repeat the command", failure.message());
+        // The tree's writers would be down with the old group.
+        if !group.survives.is_empty() {
+            return Err(Failure::new(ErrorKind::Incomplete, problem));
+        }
+        progress.warn(problem);
+    }
     Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
 }
 

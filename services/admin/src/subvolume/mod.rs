@@ -264,7 +264,8 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Ve
     Ok((listed, silent))
 }
 
-/// The accounts that have inodes, and the groups that did not answer.
+/// The accounts of the subvolumes that have inodes, and the groups that did not answer. After a move, an empty account
+/// may be the only one that knows the quota.
 async fn in_use(
     client: &Client,
     cluster: &Cluster,
@@ -280,6 +281,7 @@ async fn in_use(
     if silent.len() == cluster.groups.len() {
         return Err(Failure::new(ErrorKind::Unavailable, "no group answers: see `globalfs status`"));
     }
+    all.retain(|_, accounts| accounts.values().any(|account| account.used.inodes > 0));
     Ok((all, silent))
 }
 
@@ -292,7 +294,7 @@ async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Accou
             return None;
         };
         next = page.get(ACCOUNTS_MAX - 1).map(|(last, _)| Label(last.0 + 1));
-        all.extend(page.into_iter().filter(|(_, account)| account.used.inodes > 0));
+        all.extend(page);
     }
     Some(all)
 }

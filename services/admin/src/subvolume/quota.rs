@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::config::Cluster;
+use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
@@ -11,9 +11,9 @@ use fs_client::connect::client_failure;
 use fs_client::{Client, Errno, GroupId, Shares};
 use futures::{StreamExt, TryStreamExt};
 use metadata::wire::op::FsOp;
-use metadata::wire::subvolume::{Amount, Label, LedgerChange, Quota};
+use metadata::wire::subvolume::{Account, Amount, Label, LedgerChange, Quota};
 
-use super::{Listed, find, in_use};
+use super::{Listed, accounts_of, find, in_use};
 
 /// An inode that has left one group has reached the other after this time, if both answer.
 const MOVE_TIME: Duration = Duration::from_secs(2);
@@ -94,6 +94,26 @@ pub(crate) async fn replace(client: &Client, label: Label, quota: Quota) -> fs_c
 pub(crate) async fn divide(client: &Client, label: Label, newcomer: Option<GroupId>) -> fs_client::Result<Shares> {
     let shares = client.shares(label).await?;
     client.rebalance(label, &shares, newcomer).await.map(|()| shares)
+}
+
+/// Lets the free shares follow the subvolumes that have moved to `group`. Their writers would otherwise need the old
+/// groups.
+pub(crate) async fn follow_moves(client: &Client, cluster: &Cluster, group: &Group) -> Result {
+    let accounts = accounts_of(client, group).await;
+    if accounts.is_some_and(|accounts| accounts.iter().all(|(_, account)| account.used.inodes == 0)) {
+        return Ok(());
+    }
+    let (mut all, silent) = in_use(client, cluster).await?;
+    if silent.contains(&group.name) {
+        return Err(Failure::new(ErrorKind::Unavailable, format!("group {} does not answer", group.name)));
+    }
+    let is_left_behind = |account: &Account| account.used.inodes == 0 && !Amount::ZERO.covers(account.room());
+    all.retain(|_, accounts| {
+        let own = accounts.get(&group.id).filter(|own| own.used.inodes > 0);
+        own.is_some_and(|own| own.terms.version == 0 || accounts.values().any(is_left_behind))
+    });
+    let divisions = futures::stream::iter(all.into_keys()).map(|label| divide(client, label, None));
+    divisions.buffer_unordered(REPAIRS_AT_ONCE).map_ok(drop).try_collect().await.map_err(client_failure)
 }
 
 /// Makes the shares of all subvolumes valid again, after a group was deleted or restored, or has lost updates.
