@@ -18,6 +18,9 @@ csi_sanity_version=5.6.0
 go_version=1.24.7
 deny_version=0.19.0
 
+# The long scenarios of cli/tests/clients. Those in Rust are marked in .config/nextest.toml.
+long_clients='test_clouds.py or test_compare_ or test_handover.py'
+
 say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 
 usage() {
@@ -25,7 +28,8 @@ usage() {
 ./x up [OPTIONS]     build, start an embedded cluster and mount it (options: globalfs up --help)
 ./x up --release     the same with the release binary, for measuring
 ./x test             install what is missing, and run the lints and the quick tier of the tests
-./x test --full      the same tests at their full size and on the packaged binary, and those of the slow tools
+./x test --long      the long scenarios that ./x test leaves out, at the same size
+./x test --full      all tests at their full size and on the packaged binary, and those of the slow tools
 ./x test --slice N   one of 16 slices of the full tier's Rust tests, on the dev binary
 ./x test [--full] [CRATE | e2e] [FILTER]
                      only a crate's tests or the end-to-end ones, and only those whose names match
@@ -341,37 +345,59 @@ totals() { # names of parts
   [ $failed -eq 0 ]
 }
 
-test_all() { # ./x's command for the lints, options of nextest
-  cargo fmt --all --check
+# Compiles all tests, and sets the caller's `nextest` to a command that takes a filter.
+prepare_parts() { # options of nextest
   say "building"
   # All at once, so that no processor waits for the last crate of a step.
   dev build --locked --workspace --lib --bins --tests --examples
   # With this list nextest does not wait for the build directory, which the lints lock.
-  local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports alone computing
+  local programs=$CARGO_TARGET_DIR/tests.json reports=$CARGO_TARGET_DIR/reports
   dev nextest list --locked --workspace --list-type binaries-only --message-format json >"$programs"
   setup_clients
   rm -rf "$reports"
   mkdir -p "$reports"
-  local nextest=(cargo nextest run --binaries-metadata "$programs" --color never "${@:2}" -E)
-  alone=$(tests_marked alone) computing=$(tests_marked computing)
+  nextest=(cargo nextest run --binaries-metadata "$programs" --color never "$@" -E)
   # A script's background jobs ignore Ctrl-C.
   trap 'trap - INT; kill 0' INT
+}
+
+test_long() {
+  local nextest alone long
+  prepare_parts
+  alone=$(tests_marked alone) long=$(tests_marked long)
+  part timed-tests "${nextest[@]}" "($long) and ($alone)" || true
+  part clients ./x pytest -k "$long_clients" >/dev/null &
+  part tests "${nextest[@]}" "($long) and not ($alone)" || true
+  wait
+  totals timed-tests clients tests
+}
+
+test_all() { # quick or full
+  cargo fmt --all --check
+  local nextest alone computing lints=lint wanted='all()' clients=
+  if [ "$1" = full ]; then
+    prepare_parts --ignore-default-filter
+  else
+    prepare_parts
+    lints=lint-quickly wanted="not ($(tests_marked long))" clients="not ($long_clients)"
+  fi
+  alone=$(tests_marked alone) computing=$(tests_marked computing)
   say "lints, simulations and searches, in the idle time of the other tests"
   {
     part alerts promtool test rules packaging/prometheus/alerts_test.yml || true
     # nextest leaves out the examples in documentation comments.
     part examples chrt --idle 0 ./x cargo test --locked --workspace --doc || true
-    part lints chrt --idle 0 ./x "$1"
+    part lints chrt --idle 0 ./x "$lints"
   } >/dev/null &
   part simulations chrt --idle 0 "${nextest[@]}" "$computing" --test-threads 2 >/dev/null &
   say "tests that need the machine for themselves"
-  part timed-tests "${nextest[@]}" "$alone" || true
+  part timed-tests "${nextest[@]}" "($alone) and $wanted" || true
   say "all other tests"
   {
-    part clients ./x pytest || true
+    part clients ./x pytest -k "$clients" || true
     part life ./x short-life
   } >/dev/null &
-  part tests "${nextest[@]}" "not ($alone) and not ($computing)" || true
+  part tests "${nextest[@]}" "not ($alone) and not ($computing) and $wanted" || true
   wait
   totals alerts examples lints simulations timed-tests clients life tests
 }
@@ -386,7 +412,7 @@ run_tests() {
       shift
       setup_full_tier
       use_packaged_binary
-      [ $# -gt 0 ] || { test_all lint --ignore-default-filter; return; }
+      [ $# -gt 0 ] || { test_all full; return; }
       tier=(--ignore-default-filter)
       build_dev
       ;;
@@ -396,7 +422,12 @@ run_tests() {
       # The package cannot be built from a binary with conda-forge's RocksDB.
       set -- --ignore-default-filter --partition "hash:$((10#$2 % 16 + 1))/16" -E 'not test(_empty_debian_tree)'
       ;;
-    "") test_all lint-quickly; return ;;
+    --long)
+      [ $# -eq 1 ] || { say "./x test --long takes no filter: ./x test e2e FILTER runs long tests too"; exit 2; }
+      test_long
+      return
+      ;;
+    "") test_all quick; return ;;
   esac
   if [ "$1" = e2e ]; then
     crates+=(--test e2e)
@@ -493,7 +524,7 @@ case $command in
   sim) setup_build; dev build --locked --workspace --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;
   # Parts of ./x test.
   lint-quickly) lint_quickly ;;
-  pytest) test_clients ;;
+  pytest) test_clients "$@" ;;
   # Its steps are a clone, new keys, a restart, a crash, a full quota, a rollback and a scrub: see --plan.
   short-life) play_lives --short --seed 6 ;;
   help | -h | --help) usage ;;
