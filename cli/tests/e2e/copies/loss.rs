@@ -124,7 +124,11 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     assert!(fs::read(home.join("shared")).unwrap() == shared && exists(&home.join("after")));
     create(&home.join("alone"), &alone).unwrap();
     await_copies(&cluster);
-    cluster.globalfs_ok(&["fsck", "--online"]);
+    // `region return` does not wait for the new learner, and until that has joined, the check is incomplete.
+    let is_complete = |(code, _): &(Option<i32>, _)| *code != Some(6);
+    let (code, report) =
+        eventually(PATIENCE, "a whole check", || Some(json(&cluster, "fsck --online")).filter(is_complete));
+    assert_eq!(code, Some(0), "{report}");
 }
 
 #[test]
