@@ -104,8 +104,10 @@ fn far_learner_follows_and_serves_and_slows_nobody_down() {
     let usual = median(&alone, Op::Write, Scope::Local);
     let outcome = played(&followed, 1);
     let lag = outcome.lag.as_ref().unwrap();
-    // One way, and no quorum waits for it.
-    assert!((70.0..75.0).contains(&lag.applied.p50_ms) && lag.reads_per_second > 500.0, "{lag:?}");
+    // One way, and under load half the time between two batches. No quorum waits for it.
+    assert!((75.0..85.0).contains(&lag.applied.p50_ms) && lag.reads_per_second > 500.0, "{lag:?}");
+    let lag = played(&Point { clients: 1, think_ms: 100.0, ..followed }, 1).lag.unwrap();
+    assert!((70.0..75.0).contains(&lag.applied.p50_ms), "{lag:?}");
     let with = outcome.of(Op::Write, Scope::Local).unwrap().latency.p50_ms;
     assert!(with < 1.1 * usual, "{with} {usual}");
 }
