@@ -132,6 +132,14 @@ def test_fixed_owner_in_a_mount_that_cannot_see_the_buckets(cluster, tmp_path):
     assert (file.stat().st_uid, file.read_bytes()) == (1500, bytes(100_000))
 
 
+def test_new_right_shows_in_a_directory_that_was_listed_before(cluster, tenant):
+    other = cluster.subvolume()
+    with tenant.mounting(path="/") as mount:
+        assert os.listdir(mount / "eu") == [os.path.basename(tenant.path)]
+        tenant.command("set", "--read", other)
+        eventually("the new name", lambda: os.access(mount / other[1:], os.F_OK), 20)
+
+
 def test_clone_history_quota_and_copies(cluster, tenant):
     origin = cluster.subvolume("--encrypt")
     (cluster.mounted(origin) / "file").write_bytes(CONTENT)

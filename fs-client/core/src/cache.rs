@@ -478,6 +478,7 @@ impl Cache {
         let mut guard = self.writing.lock();
         self.progress.end_stream(group);
         guard.remove(&group);
+        self.listings.forget_group(group);
         self.notify_group_invalid(group);
     }
 

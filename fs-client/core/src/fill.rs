@@ -471,6 +471,22 @@ mod tests {
     }
 
     #[test]
+    fn listing_ends_with_its_stream() {
+        let cache = Cache::new(Arc::new(Progress::new(OWN, [HERE, THERE])), 100);
+        let dir = attr(7, FileKind::Directory, THERE);
+        let stream = cache.begin_stream(THERE, LogIndex(10));
+        told(&cache, stream, &dir);
+        let op = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 1000, plus: false };
+        let nothing = Ok(ReadAnswer::Entries { entries: Vec::new(), end: true });
+        read(&cache, stream, &Question { group: THERE, op: &op, asked: LogIndex::ZERO }, &nothing, LogIndex(10));
+        cache.end_stream(HERE);
+        assert_eq!(cache.dirent(THERE, dir.ino, b"x"), Some(None));
+        cache.end_stream(THERE);
+        told(&cache, cache.begin_stream(THERE, LogIndex(10)), &dir);
+        assert_eq!(cache.dirent(THERE, dir.ino, b"x"), None);
+    }
+
+    #[test]
     fn own_rename_is_kept_right_once_the_other_group_has_told_it() {
         let told = |cache: &Cache, stream, op: &FsOp, done: &Done| {
             let keys: Vec<Key> = changed(&op.destinations(), THERE).collect();

@@ -4,6 +4,9 @@
 //! removed names), so it needs no invalidation: it is used while the directory's cached attributes have that version.
 //! This client's updates carry it forward: if the version grew by exactly the number of names that this client added or
 //! removed, no other client has added or removed any.
+//!
+//! It ends with its group's stream all the same. A tenant's new rights reveal names without changing the version, and
+//! the node then ends the connection.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -117,6 +120,11 @@ impl Listings {
         let total = self.total.clone();
         let listing = Listing { dir, version, as_of, pending: 0, names, hits: 0, total };
         self.slots.insert(cache_key, Arc::new(Mutex::new(listing)));
+    }
+
+    /// Drops the listings of a group's directories.
+    pub fn forget_group(&self, group: GroupId) {
+        self.slots.retain(|(home, _), _| *home != group);
     }
 
     /// Applies the name changes of this client's update, which executed at `index`. `version`: the directory's new
