@@ -200,8 +200,13 @@ impl Client {
 
     /// A directory below the root that is placed on its own group.
     pub fn placed_directory(&mut self, cluster: &Cluster, group: u16) -> NodeRef {
-        let placement = Some(GroupId(group));
-        self.create(cluster, ROOT, &format!("g{group}"), NewNode::Directory { placement }, GroupId(group))
+        let (home, name) = (GroupId(group), format!("g{group}"));
+        let dir = self.create(cluster, ROOT, &name, NewNode::Directory { placement: Some(home) }, home);
+        // The root's group may answer first. An update in the directory would be told to ask again; a read waits.
+        let read = self.read_request(home, ReadOp::GetAttr { ino: dir.ino }, false);
+        let reply = self.ask_primary(cluster, home, &read);
+        assert!(matches!(reply, Reply::Read { result: Ok(_), .. }), "{reply:?}");
+        dir
     }
 
     pub fn rename(
