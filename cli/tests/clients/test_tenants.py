@@ -183,6 +183,32 @@ def test_cache_node_copies_a_synced_blob_before_its_commit(cluster, tenant):
     assert outside.read_bytes() == CONTENT[:200_000]
 
 
+def test_subvolume_outlives_the_region_of_its_writer(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOBALFS_TENANTS", str(tmp_path / "joined"))
+    with running(tmp_path) as cluster:
+        cluster.add_cache("us-c1", "us")
+        _, cache = cluster.add_cache("eu-c1")
+        cluster.command("subvolume", "create", "/orders", "--encrypt", "--key-saved")
+        cluster.mounted("/orders").chmod(0o777)
+        cluster.command("quota", "set", "/orders", "--bytes", "8MiB")
+        tenant = Tenant(cluster, "--write", "/orders")
+        bucket, versions = tmp_path / "buckets/eu", [CONTENT[at : at + 100_000] for at in range(3)]
+        with tenant.mounting(path="/orders") as near, cluster.mounting("subdir=/orders", tenant.machine, "us") as far:
+            (near / "before").write_bytes(versions[0])
+            cluster.command("place", "set", "/orders", "--survive", "eu,us,ap")
+            (near / "last").write_bytes(versions[0])
+            (near / "last").write_bytes(versions[1])
+            cache.kill()
+            with cluster.without_node("eu-1"):
+                lost = bucket.rename(tmp_path / "lost")
+                bucket.touch()
+                assert [(far / name).read_bytes() for name in ["before", "last"]] == versions[:2]
+                (far / "after").write_bytes(versions[2])
+                assert (cluster.mount / "orders/after").read_bytes() == versions[2]
+                bucket.unlink()
+                lost.rename(bucket)
+
+
 def test_fsx_while_one_of_two_cache_nodes_is_killed(cluster, tenant):
     machine, cache = cluster.add_cache("eu-c2")
     with tenant.mounting("cache_size=0") as mount, fsx(mount / "fsx") as process:
