@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use metadata::wire::writers::{REPORTED_ROWS_MAX, Writers};
+use metadata::wire::writers::{KEPT_SECONDS, REPORTED_ROWS_MAX, Writers};
 
 const SLOT_S: u64 = 600;
-const DAY_S: u64 = 24 * 3600;
 /// The rows of a slot that has ended. A row takes at most 300 bytes.
 const SLOT_ROWS_MAX: usize = 64;
 /// The rows of the current slot, and of an answer.
@@ -29,7 +28,7 @@ impl WriterHistory {
             return;
         }
         if slots.back().is_none_or(|(began, _)| now_s >= began + SLOT_S) {
-            slots.retain(|(began, _)| now_s < began + DAY_S);
+            slots.retain(|(began, _)| now_s < began + KEPT_SECONDS);
             slots.back_mut().into_iter().for_each(|(_, ended)| ended.shrink(SLOT_ROWS_MAX));
             slots.push_back((now_s, Writers::default()));
         }

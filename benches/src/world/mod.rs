@@ -1,8 +1,8 @@
 //! The lab's cluster on [`sim_engine`]: machines whose CPUs, disks and links take the times of the cost table.
 //!
-//! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. A node has a network thread, a log
-//! thread and a thread per replica, scheduled on its machine's CPUs and charged by [`crate::costs`]. It runs one flush
-//! at a time; writes that arrive meanwhile join the next.
+//! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. A node has a network
+//! thread, a log thread and a thread per replica, scheduled on its machine's CPUs and charged by [`crate::costs`]. It
+//! runs one flush at a time; writes that arrive meanwhile join the next.
 
 mod calls;
 mod cpu;

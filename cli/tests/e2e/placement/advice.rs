@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{PATIENCE, home, json};
+use super::{PATIENCE, home, json, refusal};
 use crate::common::cluster::{Cluster, Options, binary, eventually, run_ok};
 
 #[test]
@@ -30,6 +30,7 @@ fn a_far_writers_directory_is_named_with_a_command_that_ends_the_advice() {
     assert!(advice["updates"]["ap"].as_u64() <= Some(300) && advice["takes"]["inodes"] == 153, "{advice}");
     let command = advice["command"].as_str().unwrap();
     assert!(cluster.globalfs_ok(&["place", "advise"]).contains(command));
+    refusal(&cluster, "place advise --last 30d", "between 1s and 1d");
 
     let mut shell = Command::new("sh");
     shell.args(["-c", &command.replacen("globalfs", binary(), 1)]);

@@ -11,6 +11,8 @@ use crate::wire::types::InodeId;
 
 /// Most rows of a client's report.
 pub const REPORTED_ROWS_MAX: usize = 64;
+/// How long nodes keep the counts.
+pub const KEPT_SECONDS: u64 = 24 * 3600;
 /// Updates in deeper directories count for their ancestor at this level.
 pub const LEVELS_MAX: usize = 8;
 const REGION_BYTES_MAX: usize = 63;

@@ -13,8 +13,7 @@ use crate::wire::outcome::{Errno, OpError};
 use crate::wire::protocol::{Position, Reply, Request};
 use crate::wire::publish::{FinalAttributes, NewContent};
 use crate::wire::read::ReadAnswer;
-use crate::wire::subvolume::Amount;
-use crate::wire::subvolume::Label;
+use crate::wire::subvolume::{Amount, Label};
 use crate::wire::types::{BlobId, FileKind, TimeNs};
 use crate::wire::validate::validate;
 

@@ -14,7 +14,7 @@ use fs_client::Client;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use metadata::wire::types::{Attr, FileKind, InodeId};
-use metadata::wire::writers::{Site, Writers};
+use metadata::wire::writers::{KEPT_SECONDS, Site, Writers};
 use multicast::ids::GroupId;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -109,6 +109,10 @@ struct Adviser<'a> {
 
 /// Asks all nodes. Changes nothing.
 pub async fn report(client: &Client, cluster: &Cluster, plan: Plan) -> Result<Report> {
+    if !(1..=KEPT_SECONDS).contains(&plan.period.as_secs()) {
+        let problem = "--last must be between 1s and 1d: nodes keep the counts of updates for a day";
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Err(Failure::new(ErrorKind::Unavailable, "no node answers: see `globalfs status`"));
