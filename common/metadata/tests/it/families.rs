@@ -1344,6 +1344,20 @@ mod placement {
         cluster.check();
     }
 
+    /// The new home knows nothing about the directory's name, so it must not report it.
+    #[test]
+    fn a_batch_with_a_directory_that_was_copied_ahead_is_refused_without_facts() {
+        let mut cluster = cluster(2);
+        let (dir, to) = (cluster.mkdir(S, ROOT, "d"), GroupId(1));
+        cluster.mkfile(S, dir, "f");
+        cluster.submit(S, &FsOp::StageMove { dir, to, transfer: 7, after: 0 }).unwrap();
+        let inodes = vec![named(dir, &[(ROOT, "renamed")])];
+        let fact = Fact::Name { parent: ROOT.ino, name: name("renamed"), dirent: None };
+        assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to }), Err(OpError::Stale(vec![fact])));
+        let inodes = vec![named(dir, &[(ROOT, "d")])];
+        assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to }), errno(Errno::Busy));
+    }
+
     #[test]
     fn a_batch_ends_at_its_size() {
         let mut cluster = cluster(2);

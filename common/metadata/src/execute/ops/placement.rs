@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows;
-use crate::wire::contribution::Contribution;
+use crate::wire::contribution::{Contribution, Rank};
 use crate::wire::moves::NamedInode;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::wire::types::{Attr, FileKind, NodeRef, TimeNs};
@@ -103,9 +103,8 @@ impl Namespace<'_> {
             if to == self.group {
                 self.check_absent(*node, part)?;
                 // A directory whose entries were copied ahead moves by itself.
-                let (parent, name) = &names[0];
                 let is_staged =
-                    |ahead: Option<_>| ahead.map_or(Ok(()), |_| Err(stale_name(parent.ino, name, Some(*node))));
+                    |ahead: Option<_>| ahead.map_or(Ok(()), |_| Err(EarlyExit::errno(Rank::Limit, Errno::Busy)));
                 note(&mut part.refusals, self.arrived_ahead(node.ino).and_then(is_staged))?;
             }
         }
