@@ -71,8 +71,8 @@ impl Replicator {
             let (ballot, version, incarnation) = (self.next_ballot(), members.version, self.incarnation);
             let later = self.heard_of.iter().flat_map(|later| &later.members).map(|member| member.replica);
             let later: Vec<ReplicaId> = later.filter(|id| *id != self.me && members.member(*id).is_none()).collect();
-            // After a forced membership, only its survivor may know of it, and that may have been a learner.
-            let is_asked = |id: &ReplicaId| later.contains(id) || members.voters().any(|voter| voter.replica == *id);
+            // After a forced membership, only its survivor may know of it, and that may be no voter of the latest.
+            let is_asked = |id: &ReplicaId| later.contains(id) || self.other_voters().contains(id);
             let survivor = self.promised.owner.filter(|id| self.is_older_than_forced(self.promised) && !is_asked(id));
             let probe = Message::Probe { ballot, incarnation, version };
             self.send_to_others(&probe);

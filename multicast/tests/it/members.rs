@@ -522,6 +522,22 @@ fn cut_off_voters_never_lead_after_a_forced_membership() {
     }
 }
 
+/// The survivor is a voter by their committed membership, and none by their latest.
+#[test]
+fn voters_hear_of_a_force_by_the_one_that_they_were_demoting() {
+    let mut sim = cluster(&[3], 0, |_| {});
+    let [first, second, survivor] = [0, 1, 2].map(|at| replica(&sim, at));
+    sim.filter = Some(Box::new(|_, _, message| matches!(message, Message::Appended { .. })));
+    sim.change_members(sim.primary(A).unwrap(), MemberChange::Demote { replica: survivor.1 }).unwrap();
+    sim.run_for_ms(200);
+    sim.crash(first);
+    force_learner(&mut sim, second, survivor);
+    sim.run_for_ms(1_000);
+    [first, second].into_iter().for_each(|voter| sim.restart(voter));
+    sim.run_for_ms(20_000);
+    assert!(sim.core(first).is_expelled() && sim.core(second).is_expelled(), "{}", sim.describe());
+}
+
 /// The learner gets only the `Prepare`, or also the `Commit`, of a command that both groups then finish and forget.
 #[test]
 fn forced_group_unlocks_a_command_forgotten_elsewhere() {
