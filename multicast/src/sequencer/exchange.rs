@@ -229,7 +229,7 @@ impl Sequencer {
             }
             CommandStatus::Settled if facts.ask => self.answer(cx, from, id, binding),
             // The asker has committed, so this group had prepared the command.
-            _ if facts.ask && facts.contribution.is_some() && self.may_have_lost(cx, from.0) => {
+            _ if facts.ask && facts.contribution.is_some() && self.group_to_blame(cx, from.0).is_some() => {
                 self.answer_when_confirmed(cx, from, (id, binding), true);
             }
             CommandStatus::New => self.keep_early(from.0, facts),

@@ -32,9 +32,17 @@ impl Sequencer {
         cx.log.membership().follows_force() || self.peers.get(&other).is_some_and(Peer::was_forced)
     }
 
+    /// A forced group that can have made this one lose or abort a command which `other` has committed. It may be a
+    /// third destination, whose refusal has aborted the command here.
+    pub(super) fn group_to_blame(&self, cx: &CallContext<'_>, other: GroupId) -> Option<GroupId> {
+        let third = || self.peers.iter().find(|(_, peer)| peer.was_forced()).map(|(group, _)| *group);
+        self.may_have_lost(cx, other).then_some(self.group).or_else(third)
+    }
+
     /// Tells a group that the facts for which it waits are lost.
     pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        answer_rejected(cx, to, id, binding, lost_by(self.group));
+        // The asker believes that only of a forced group, unless it is one itself.
+        answer_rejected(cx, to, id, binding, lost_by(self.group_to_blame(cx, to.0).unwrap_or(self.group)));
     }
 
     /// Tells each forced group the index on which this state depends, until that group reports having reached it.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use multicast::command::{Command, Destination, Key, Mode};
+use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, Incarnation, ReplicaId, SessionId, VectorClock};
 use multicast::{ChangeRefused, Entry, Event, ForceRefused, Level, MemberChange, MemberRole, Message, Record};
 
@@ -590,6 +591,42 @@ fn command_is_unlocked_when_a_forced_group_has_lost_its_prepare() {
     force(&mut sim, learner, named, &[]).unwrap();
     sim.run_for_ms(20_000);
     assert!(executes(&mut sim, B, &write(2, &[B]), 500), "{}", sim.describe());
+}
+
+/// B has committed by the lost timestamp. C never got that, aborts at the forced group's refusal, and forgets.
+#[test]
+fn command_is_unlocked_when_a_third_group_has_aborted_it_after_a_force() {
+    const C: GroupId = GroupId(2);
+    let mut sim = cluster(&[1, 1, 1], 1, |_| {});
+    let (voter, learner) = (replica(&sim, 0), replica(&sim, 1));
+    let [committing, aborting] = [B, C].map(|group| sim.primary(group).unwrap());
+    add_learner(&mut sim, learner);
+    sim.cut(voter, learner);
+    sim.cut_groups(A, C);
+    sim.submit(committing, &write(1, &[A, B, C]));
+    sim.run_for_ms(2_000);
+    assert_eq!(sim.core(committing).unfinished()[0].waits_for, [A, C].map(multicast::core::Wait::Contribution));
+    sim.cut_groups(A, B);
+    sim.cut_groups(B, C);
+    force_learner(&mut sim, voter, learner);
+    sim.run_for_ms(500);
+    sim.change_session(learner, SessionChange::Close(SESSION));
+    sim.run_for_ms(500);
+    sim.heal();
+    sim.cut_groups(A, B);
+    sim.cut_groups(B, C);
+    sim.force(learner, |core, time| core.handle_housekeeping(time));
+    sim.run_for_ms(20_000);
+    sim.change_session(aborting, SessionChange::Close(SESSION));
+    sim.run_for_ms(500);
+    sim.crash(aborting);
+    sim.restart(aborting);
+    sim.run_for_ms(5_000);
+    assert!(sim.core(aborting).unfinished().is_empty(), "{}", sim.describe());
+    sim.heal();
+    sim.force(learner, |core, time| core.handle_housekeeping(time));
+    sim.run_for_ms(30_000);
+    assert!(sim.core(committing).unfinished().is_empty(), "{}", sim.describe());
 }
 
 /// B has committed the first command by the lost timestamp. The forced group orders it after the second.
