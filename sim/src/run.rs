@@ -4,14 +4,16 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId};
-use multicast::{MemberRole, Time};
+use multicast::{MemberRole, Moment, Time};
 
 use crate::checks::held::is_idle;
 use crate::checks::linear::SearchStats;
 use crate::options::{MS, Options};
 use crate::planted::Bug;
 use crate::replica::Replica;
+use crate::task_queue::Ask;
 use crate::workload::OpKind;
 use crate::world::{Failure, World};
 
@@ -154,7 +156,7 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
 
 /// Runs until all is quiet, or `is_futile`.
 fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), Failure> {
-    let limit = world.now + LIVENESS_MS * MS;
+    let mut limit = world.now + LIVENESS_MS * MS;
     while !world.is_quiet() && !is_futile(world) {
         if world.now >= limit {
             return Err(Failure::Liveness(world.describe()));
@@ -162,6 +164,9 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
         if world.are_clients_done() {
             world.expire_all();
             world.set_next_beats(Time(u64::MAX));
+        }
+        if world.awaits_a_clock() {
+            limit += 500 * MS;
         }
         world.run_until(world.now + 500 * MS)?;
     }
@@ -179,6 +184,17 @@ impl World {
     fn set_next_beats(&mut self, time: Time) {
         let replicas = self.nodes.values_mut().flat_map(|node| node.replicas.values_mut());
         replicas.filter_map(|replica| replica.live.as_mut()).for_each(|live| live.core.set_next_beat(time));
+    }
+
+    /// True while a client reads at a moment that another node's clock has passed, but not that of the group's primary.
+    /// Each crash may set a clock back, so that every such read can take minutes.
+    fn awaits_a_clock(&self) -> bool {
+        self.clients.iter().flat_map(|client| client.pending.values()).any(|pending| {
+            let Ask::Read { op: ReadOp::At { moment, .. }, .. } = &pending.ask else { return false };
+            let primary = self.primary_of(pending.group).and_then(|(id, _)| self.nodes.get(&id));
+            primary.is_some_and(|node| Moment::of_second(node.clock.time(self.now)) <= *moment)
+                && self.nodes.values().any(|node| Moment::of_second(node.clock.time(self.now)) > *moment)
+        })
     }
 
     fn are_clients_done(&self) -> bool {
