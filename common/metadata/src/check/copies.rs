@@ -8,7 +8,7 @@ use super::{ROWS_AT_ONCE, ScanFact, Subject};
 use crate::error::Error;
 use crate::rows::copies::{self, BlobCopies, RegionCopy};
 use crate::rows::store::Store;
-use crate::rows::{self, BlobRow, keys};
+use crate::rows::{self, BlobRow, history, keys};
 use crate::wire::copies::{Direction, PendingCopy, Policy};
 
 /// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
@@ -32,14 +32,17 @@ fn each<T: DeserializeOwned>(
 }
 
 pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(), Error>) -> Result<(), Error> {
-    let status = match copies::status(store) {
+    let (status, recorder) = match copies::status(store).and_then(|status| Ok((status, history::recorder(store)?))) {
         Err(Error::CorruptRow { .. }) => return Ok(()),
-        status => status?,
+        found => found?,
     };
     let mut wrong = |about, what: String| see(ScanFact::Wrong { about, what }).map(Some);
     let copies_of = |blob| rows::read::<BlobCopies>(store, &keys::copies(blob)).map(Option::unwrap_or_default);
 
-    if let Some(Policy { regions, unscanned: None }) = &status.policy {
+    // A new policy reaches the files by one scan, and their past versions by another.
+    if let Some(Policy { regions, unscanned: None }) = &status.policy
+        && !recorder.is_some_and(|recorder| recorder.applies_policy)
+    {
         each(store, keys::BLOB, |key, row: BlobRow| {
             let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
             let known = copies_of(blob)?;

@@ -416,6 +416,27 @@ fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
 }
 
 #[test]
+fn check_accepts_a_policy_that_has_not_reached_the_past_yet() {
+    let mut cluster = with_history(1, 0);
+    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
+    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
+    snapshot(&mut cluster, "v1", None).unwrap();
+    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    prune(&mut cluster);
+
+    cluster.step_rows = 1;
+    cluster.submit(S, &FsOp::SetData { home: ROOT.home, regions: vec![1] }).unwrap();
+    let mut ticks = 0;
+    while status(&cluster, ROOT.home).recorder.applies_policy {
+        cluster.on(ROOT.home, |namespace| namespace.tick());
+        cluster.check();
+        ticks += 1;
+    }
+    assert!(ticks > 2, "the pass must outlast the scan of the files");
+}
+
+#[test]
 fn catalog_refuses_what_it_cannot_keep() {
     let mut cluster = Cluster::new(1);
     assert_eq!(snapshot(&mut cluster, "early", None), refused(Errno::StaleHandle));
