@@ -124,7 +124,8 @@ impl World {
         for number in 0..self.clients.len() {
             let (session, seed) = (SessionId(self.rnd.next()), self.rnd.next());
             let operations = if is_working { OPERATIONS_AFTER } else { 0 };
-            let mut client = new_client(&self.options, number, session, Rnd::new(seed, 0), operations, self.bug);
+            let mut client =
+                new_client(&self.options, &self.labels, number, session, Rnd::new(seed, 0), operations, self.bug);
             // Replies to the old client may still arrive.
             client.next_request = self.clients[number].next_request;
             self.clients[number] = client;

@@ -20,7 +20,7 @@ use crate::replica::Replica;
 use crate::rng::Rnd;
 use crate::task_queue::AskId;
 use crate::trace::Trace;
-use crate::workload::Application;
+use crate::workload::{Application, UsedLabels};
 
 /// A replica's address.
 pub type Address = (GroupId, ReplicaId);
@@ -173,6 +173,8 @@ pub struct World {
     pub nodes: BTreeMap<ReplicaId, Node>,
     /// All clients. The last one is the collector.
     pub clients: Vec<Client>,
+    /// Shared by all clients, also by those after a disaster.
+    pub labels: UsedLabels,
     /// The simulated operator.
     pub operator: Operator,
     /// All links.
@@ -195,7 +197,8 @@ impl World {
     pub fn new(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -> World {
         let mut rnd = Rnd::new(seed, 2);
         let nodes = nodes(&mut rnd, &options, bug);
-        let clients = clients(seed, &options, bug);
+        let labels = UsedLabels::default();
+        let clients = clients(seed, &options, &labels, bug);
         let operator = Operator { hosts: options.groups.clone(), ..Operator::default() };
         let mut world = World {
             now: 0,
@@ -204,6 +207,7 @@ impl World {
             options,
             nodes,
             clients,
+            labels,
             operator,
             network: Network::default(),
             ledger: Ledger::default(),
@@ -402,12 +406,12 @@ fn nodes(rnd: &mut Rnd, options: &Options, bug: Option<Bug>) -> BTreeMap<Replica
     nodes
 }
 
-fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
+fn clients(seed: u64, options: &Options, labels: &UsedLabels, bug: Option<Bug>) -> Vec<Client> {
     let count = options.clients.len() + 1;
     let client = |number: usize| {
         let mut rnd = Rnd::new(seed, 100 + number as u64);
         let operations = if number + 1 == count { 0 } else { options.operations };
-        new_client(options, number, SessionId(rnd.next()), rnd, operations, bug)
+        new_client(options, labels, number, SessionId(rnd.next()), rnd, operations, bug)
     };
     (0..count).map(client).collect()
 }
@@ -415,6 +419,7 @@ fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
 /// A client that has seen nothing.
 pub(crate) fn new_client(
     options: &Options,
+    labels: &UsedLabels,
     number: usize,
     session: SessionId,
     rnd: Rnd,
@@ -423,6 +428,6 @@ pub(crate) fn new_client(
 ) -> Client {
     let all: Vec<GroupId> = options.groups.keys().copied().collect();
     Client::new(number, session, rnd, operations, &all, bug, |context| {
-        Application::new(context, options.mix.clone(), all.len() as u16, options.founding_level)
+        Application::new(context, labels.clone(), options.mix.clone(), all.len() as u16, options.founding_level)
     })
 }

@@ -24,6 +24,7 @@ use crate::options::Mix;
 use crate::task_queue::{Listing, TaskContext};
 pub use kinds::OpKind;
 use open_files::OpenFiles;
+pub use subvolumes::UsedLabels;
 
 /// Attempts of one operation while the namespace changes under it.
 const TRIES_MAX: usize = 8;
@@ -93,6 +94,7 @@ pub struct Application {
     files: Rc<RefCell<OpenFiles>>,
     /// The id of the latest journal.
     journals: Rc<Cell<u64>>,
+    labels: UsedLabels,
     mix: Mix,
     groups: u16,
     /// The groups' founding level; these clients never learn of a raise.
@@ -102,12 +104,13 @@ pub struct Application {
 impl Application {
     /// An application that knows only the root.
     #[must_use]
-    pub fn new(context: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
+    pub fn new(context: TaskContext, labels: UsedLabels, mix: Mix, groups: u16, level: Level) -> Application {
         Application {
             context,
             memory: Rc::default(),
             files: Rc::default(),
             journals: Rc::default(),
+            labels,
             mix,
             groups,
             level,

@@ -1,6 +1,8 @@
 //! Creates subvolumes with tight quotas, changes those, and moves their shares. Rounds overlap and break off.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -11,6 +13,20 @@ use multicast::levels::SUBVOLUME_LEVEL;
 
 use super::Application;
 
+/// The labels that a run's clients have given to subvolumes.
+///
+/// A failover can lose a ledger, whose label is then free again. Real clients draw among millions, so they do not meet
+/// it. Simulated ones share four, to work on the same subvolumes.
+#[derive(Clone, Debug, Default)]
+pub struct UsedLabels(Rc<RefCell<BTreeSet<Label>>>);
+
+impl UsedLabels {
+    /// False if a subvolume has had this label.
+    fn take(&self, label: Label) -> bool {
+        self.0.borrow_mut().insert(label)
+    }
+}
+
 impl Application {
     pub(super) async fn use_subvolumes(&self) {
         if self.level < SUBVOLUME_LEVEL {
@@ -18,7 +34,8 @@ impl Application {
         }
         let label = Label(1 + self.below(4) as u32);
         let quota = Quota { bytes: Some(self.below(3000)), inodes: Some(2 + self.below(12)) };
-        if let Some(Ok(_)) = self.submit(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await {
+        let opened = self.submit(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await;
+        if matches!(opened, Some(Ok(_))) && self.labels.take(label) {
             let placement = Some(self.some_group());
             self.create(NewNode::Subvolume { placement, label }).await;
         } else if self.chance(300) {

@@ -32,6 +32,13 @@ fn operator_deletes_no_replica_whose_removal_may_be_lost() {
     assert_eq!(run_with(seed, Options::basic(seed), None, false).verdict, Verdict::Clean);
 }
 
+/// A forced membership loses a subvolume's ledger, and another client draws the same label.
+#[test]
+fn label_that_a_failover_has_lost_gets_no_second_subvolume() {
+    let seed = 2_390_746_665_616_486;
+    assert_eq!(run(seed, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
