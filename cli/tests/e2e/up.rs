@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::cluster::{Cluster, Options, Part, binary, eventually, is_reference, run, succeeded};
+use crate::common::cluster::{Cluster, Options, Part, Process, binary, eventually, is_reference, run, succeeded};
 
 const TEN_SECONDS: Duration = Duration::from_secs(10);
 
@@ -246,9 +246,8 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     cluster.globalfs_ok(&["mount", "--region", "eu", shown, "-o", &options]);
     // As logrotate(8) does.
     fs::rename(&own_log, cluster.folder().join("point.log.1")).unwrap();
-    let mounts = cluster.processes().into_iter().filter(|process| process.part == Part::Mount("eu".into()));
-    let mount = mounts.max_by_key(|process| process.pid).unwrap();
-    kill_process(Pid::from_raw(mount.pid).unwrap(), Signal::HUP).unwrap();
+    let is_ours = |process: &Process| process.part == Part::Mount("eu".into()) && process.mentions(&own_log);
+    cluster.processes().into_iter().find(is_ours).unwrap().signal(Signal::HUP);
     eventually(TEN_SECONDS, "the log to be opened anew", || own_log.exists().then_some(()));
     let refused = File::create(point.join("eu/refused")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(rustix::io::Errno::ROFS.raw_os_error()));
