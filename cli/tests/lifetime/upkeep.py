@@ -3,7 +3,7 @@
 import time
 
 from .cluster import TEAM, TENANT
-from .failures import Failure, Rule
+from .failures import PATIENCE, Failure, Rule, within
 from .life import AREAS, Life, step
 from .work import create
 
@@ -30,6 +30,13 @@ def scrub_and_trim(life: Life) -> None:
 def check_everything(life: Life) -> None:
     life.check_all()
     life.await_copies()
+
+    def is_swept() -> bool:
+        buckets = life.operator.ask("fsck", "--online", codes=(0, 5, 6))["buckets"]
+        return not any(bucket["unreferenced"] for bucket in buckets)
+
+    # A stray that has just come of age, or whose group was away, stays until the sweep's next pass.
+    within(PATIENCE, is_swept)
     done = life.operator.run("fsck", "--online", codes=(0, 5, 6))
     if done.returncode:
         life.report(Failure(Rule.FORETOLD, "`data status --wait` passes, and `fsck` objects", done.stdout[-1000:]))
