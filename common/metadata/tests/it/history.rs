@@ -390,14 +390,19 @@ fn command_that_finishes_late_is_whole_in_all_moments_from_its_own() {
     assert_eq!([empty, moments[0], moments[1], moments[2]].map(seen), [(0, 0, 2), (1, 1, 3), (2, 2, 3), (3, 3, 3)]);
 }
 
-#[test]
-fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
+fn with_blob_in_a_snapshot_only() -> (Cluster, BlobId) {
     let mut cluster = with_history(1, 0);
     let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
     let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
     snapshot(&mut cluster, "v1", None).unwrap();
     cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    (cluster, blob)
+}
+
+#[test]
+fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
+    let (mut cluster, blob) = with_blob_in_a_snapshot_only();
     cluster.submit(S, &FsOp::SetData { home: ROOT.home, regions: vec![1] }).unwrap();
     let garbage = |cluster: &mut Cluster| {
         (0..3).for_each(|_| prune(cluster));
@@ -417,12 +422,7 @@ fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
 
 #[test]
 fn check_accepts_a_policy_that_has_not_reached_the_past_yet() {
-    let mut cluster = with_history(1, 0);
-    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
-    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
-    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
-    snapshot(&mut cluster, "v1", None).unwrap();
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    let (mut cluster, _) = with_blob_in_a_snapshot_only();
     prune(&mut cluster);
 
     cluster.step_rows = 1;
