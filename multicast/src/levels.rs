@@ -1,8 +1,8 @@
 //! What each [`Level`] adds. The table is in this crate, the lowest that needs it, although most entries concern the
 //! crates above.
 //!
-//! Levels 1 to 5 are released and frozen: a change to what one of them does would make replicas diverge. All that is
-//! new until the next release shares level 6. The first entry of a level also raises [`Level::NEWEST`], and with it
+//! Levels 1 to 6 are released and frozen: a change to what one of them does would make replicas diverge. All that is
+//! new until the next release shares level 7. The first entry of a level also raises [`Level::NEWEST`], and with it
 //! the newest dialect and the newest format of node data.
 
 use crate::ids::Level;
@@ -11,7 +11,7 @@ impl Level {
     /// The level of the first release, commit 9ab002d.
     pub const FIRST: Level = Level(1);
     /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(6);
+    pub const NEWEST: Level = Level(7);
 }
 
 // Level 2, released by commit 6f1e936.
@@ -71,7 +71,7 @@ pub const PUBLISH_LEVEL: Level = Level(5);
 /// Tenants, encrypted subvolumes and the owners of sessions.
 pub const ACCESS_LEVEL: Level = Level(5);
 
-// Level 6, not released yet.
+// Level 6, released by commit 9d3daff1.
 
 /// History drops the rows that no snapshot shows, and counts past references to blobs apart from live ones.
 pub const PAST_REFERENCES_LEVEL: Level = Level(6);
@@ -87,3 +87,5 @@ pub const RULES_LEVEL: Level = Level(6);
 pub const MOVES_LEVEL: Level = Level(6);
 /// The topology marks the groups of `place set --survive`, which older programs would drop.
 pub const SURVIVAL_LEVEL: Level = Level(6);
+
+// Level 7, not released yet.
