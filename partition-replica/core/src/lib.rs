@@ -5,6 +5,7 @@
 //! * [`StateHeader`], [`Verdict`], [`ParkedReads`], [`Watch`]: when a read may be answered, and whether it may be
 //!   cached.
 //! * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
+//! * [`identity`]: which process may speak for a node.
 //!
 //! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
 //! holds everything as plain values. Neither driver decides anything.
@@ -15,6 +16,7 @@ mod client;
 mod core;
 mod digests;
 pub mod garbage;
+pub mod identity;
 mod leases;
 mod orphans;
 mod parked;
