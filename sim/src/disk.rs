@@ -9,6 +9,7 @@ use multicast::ids::{Ballot, GroupId, LogIndex};
 use multicast::{Entry, Writes};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::clones::Identities;
 use crate::planted::Bug;
 use crate::rng::Rnd;
 
@@ -42,8 +43,12 @@ struct Batch {
 }
 
 /// One node's disk.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Disk {
+    /// The starts on this disk, and what its node has heard of others.
+    pub identities: Identities,
+    /// The flushes that have finished.
+    pub flushes: u64,
     durable: BTreeMap<GroupId, LogImage>,
     /// The process's view: the durable image plus all later writes.
     written: BTreeMap<GroupId, LogImage>,
@@ -171,6 +176,7 @@ impl Disk {
 
     /// The flush is done: the newest durable token of each group.
     pub fn end_flush(&mut self, bug: Option<Bug>) -> BTreeMap<GroupId, u64> {
+        self.flushes += 1;
         let mut told = BTreeMap::new();
         let done: Vec<Batch> = self.waiting.drain(..std::mem::take(&mut self.flushing)).collect();
         for batch in done {

@@ -12,6 +12,7 @@ mod client_bugs;
 mod client_links;
 mod clients;
 mod clock;
+mod clones;
 mod copies;
 mod corrupted_replies;
 mod damage;

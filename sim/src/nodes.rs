@@ -51,6 +51,7 @@ impl World {
             Some(StartError::Inconsistent(why)) => return self.violate(format!("{id} cannot start: {why}")),
             None => {}
         }
+        self.admit(id);
         for group in groups {
             self.begin_replica(id, life, group);
         }
@@ -318,6 +319,7 @@ impl World {
         let now = self.now;
         let Some(node) = self.alive(id, life) else { return };
         node.directory.save();
+        node.disk.identities.save();
         let time = node.clock.time(now);
         let groups: Vec<GroupId> = node.replicas.keys().copied().collect();
         for group in groups {
@@ -342,7 +344,7 @@ impl World {
         }
         let bytes = message.encode();
         for delay in arrivals {
-            self.after(delay, Event::Deliver { from, to, bytes: bytes.clone() });
+            self.after(delay, Event::Deliver { from, to, bytes: bytes.clone(), sender: self.sender(from.1) });
         }
     }
 

@@ -148,6 +148,8 @@ pub struct Faults {
     pub flip_log: EveryMs,
     /// A bit flips in a row of a state; likewise.
     pub flip_row: EveryMs,
+    /// A node's disk is cloned, and the clone boots.
+    pub clone: EveryMs,
     /// A disk is full for some time: nothing can be written.
     pub full_disk: EveryMs,
     /// A disk is slow for some time.
@@ -186,6 +188,7 @@ impl Options {
         options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
         options.mix.history = *rnd.pick(&[0, 30, 150]);
         options.mix.subvolumes = *Rnd::new(seed, 9).pick(&[0, 0, 100]);
+        options.faults.clone = *Rnd::new(seed, 21).pick(&[0, 0, 0, 700]);
         options.faults.expire = *rnd.pick(&[0, 0, 300, 2_000]);
         options.faults.expire_in_command = *rnd.pick(&[0, 0, 30, 200]);
         if rnd.chance(200) {
@@ -434,6 +437,7 @@ impl Faults {
             slow_disk: some(&[2_000]),
             lost_copies: 10 + some(&[300]),
             disconnect: some(&[500, 3_000]),
+            clone: 0,
             expire: 0,
             expire_in_command: 0,
             rot: None,

@@ -54,6 +54,8 @@ pub enum Bug {
     ListAnew,
     /// A node whose disk was lost keeps its number, and votes as the one that promised.
     WipedVotes,
+    /// A copy of a node's disk is taken for the node.
+    AdmitClones,
     /// Learners are asked for their votes, and these count as voters'.
     LearnerVotes,
     /// A joining member becomes a voter before it has caught up, and counts as if it had.

@@ -71,7 +71,7 @@ pub enum Action {
 }
 
 /// The state that survives a crash, apart from the log.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct DurableState {
     /// The namespace's rows.
     pub store: RowStore,
@@ -186,6 +186,12 @@ impl Replica {
 
     fn group(&self) -> GroupId {
         self.config.group
+    }
+
+    /// The replica on a copy of its disk.
+    #[must_use]
+    pub fn stopped_copy(&self) -> Replica {
+        Replica { config: self.config.clone(), saved: self.saved.clone(), live: None, ..*self }
     }
 
     /// Replaces the disk with an empty one.

@@ -9,6 +9,7 @@ use sim_engine::EventQueue;
 use crate::checks::ledger::Ledger;
 use crate::client::Client;
 use crate::clock::NodeClock;
+use crate::clones::{DiskCopy, Sender};
 use crate::copies::StateTransfer;
 use crate::directory::Directory;
 use crate::disk::Disk;
@@ -38,7 +39,7 @@ pub enum Failure {
 #[derive(Debug)]
 pub enum Event {
     /// A message between replicas arrives.
-    Deliver { from: Address, to: Address, bytes: Bytes },
+    Deliver { from: Address, to: Address, bytes: Bytes, sender: Option<Sender> },
     /// A client's attempt to connect arrives.
     Connect { client: usize, node: ReplicaId, connection: u64 },
     /// A node's acceptance of a connection arrives.
@@ -116,6 +117,8 @@ pub enum FaultKind {
     Expire,
     /// A disk is lost.
     Wipe,
+    /// A disk is cloned.
+    Clone,
     /// A bit of a log flips.
     FlipLog,
     /// A bit of a row flips.
@@ -177,6 +180,8 @@ pub struct World {
     pub labels: UsedLabels,
     /// The simulated operator.
     pub operator: Operator,
+    /// The copy of a node's disk that boots next.
+    pub disk_copy: Option<DiskCopy>,
     /// All links.
     pub network: Network,
     /// The record for the checkers.
@@ -209,6 +214,7 @@ impl World {
             clients,
             labels,
             operator,
+            disk_copy: None,
             network: Network::default(),
             ledger: Ledger::default(),
             faulty: true,
@@ -244,6 +250,7 @@ impl World {
             (FaultKind::Disconnect, faults.disconnect),
             (FaultKind::Expire, faults.expire),
             (FaultKind::Wipe, faults.wipe),
+            (FaultKind::Clone, faults.clone),
             (FaultKind::FlipLog, faults.flip_log),
             (FaultKind::FlipRow, faults.flip_row),
             (FaultKind::FullDisk, faults.full_disk),
@@ -331,7 +338,11 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Deliver { from, to, bytes } => self.deliver(from, to, &bytes),
+            Event::Deliver { from, to, bytes, sender } => {
+                if self.hears(from.1, to.1, sender) {
+                    self.deliver(from, to, &bytes);
+                }
+            }
             Event::Connect { client, node, connection } => self.connect(client, node, connection),
             Event::Connected { client, node, connection } => self.connected(client, node, connection),
             Event::ToNode { client, node, connection, bytes } => self.hear_client(client, node, connection, &bytes),

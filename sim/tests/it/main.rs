@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod buckets;
+mod clones;
 mod journals;
 mod seeds;
 mod support;
