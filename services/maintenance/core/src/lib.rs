@@ -7,10 +7,12 @@
 //!
 //! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone,
 //! [`rest`] when none need be written, and [`recovery_point`] what a restore keeps of them.
+//! [`ownership`] says whether a bucket is the cluster's at all.
 
 pub mod backup;
 mod decision;
 pub mod fork;
+pub mod ownership;
 pub mod recovery_point;
 pub mod rest;
 
