@@ -26,6 +26,22 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
+    /// Another process has, or has had, this node's identity.
+    #[error(
+        "{}: this is a clone or an old copy of node {node}, and {witness} has refused it: {refusal}. Keep it off if \
+         the node runs elsewhere; otherwise empty this directory, and start it once with --initialise",
+        path.display()
+    )]
+    Cloned {
+        /// The data directory.
+        path: PathBuf,
+        /// The node's name.
+        node: String,
+        /// The node that has refused.
+        witness: String,
+        /// Its reason.
+        refusal: replica::identity::Refusal,
+    },
     /// The data directory is empty, and this start was not declared to be the first.
     #[error(
         "{}: this node has no data here. If its disk is only missing, mount it. If the disk is lost, or the node is \
@@ -164,6 +180,7 @@ impl Error {
             Error::File { .. }
             | Error::OtherFormat { .. }
             | Error::ForeignData { .. }
+            | Error::Cloned { .. }
             | Error::Config(_)
             | Error::Net(_) => ErrorClass::Caller,
             Error::Corrupt { .. }

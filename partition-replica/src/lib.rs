@@ -12,6 +12,8 @@ pub mod config;
 mod copy;
 pub mod disk_inventory;
 pub mod error;
+pub mod founding_id;
+mod identity;
 pub mod inspect;
 pub mod ordering_only;
 pub mod status;

@@ -78,7 +78,7 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
     };
     let members = Members::open(config.node.data_dir.join(MEMBERS), &config.node.groups)?;
     let clock = Clock::start();
-    let router = Arc::new(Router::new(node.number, members, clock));
+    let router = Arc::new(Router::new(node.number, members, clock, None));
     router.open(group, mailbox.clone());
     for other in node.nodes.iter().filter(|other| other.number != me.number) {
         let _inside = runtime.enter();

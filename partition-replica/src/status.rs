@@ -78,6 +78,26 @@ pub struct NodeStatus {
     /// What clients have reported since the node's start.
     #[serde(default)]
     pub traffic: TrafficStatus,
+    /// The last clone of each node that this one has refused since its start.
+    #[serde(default)]
+    pub refused_clones: Vec<RefusedClone>,
+    /// The [founding ids](crate::founding_id) in its replica of `global`, in hexadecimal. Older versions omit them.
+    #[serde(default)]
+    pub founding_ids: Option<Vec<String>>,
+    /// When the disk was formatted, in Unix time. Unknown if an older version did that.
+    #[serde(default)]
+    pub formatted_at_ms: Option<u64>,
+}
+
+/// A process that has tried to run on a copy of a node's disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedClone {
+    /// The node's name.
+    pub node: String,
+    /// Where it ran, if it was refused at its start.
+    pub address: Option<String>,
+    /// Milliseconds since the refusal.
+    pub elapsed_ms: u64,
 }
 
 /// The bytes of files that programs have moved. Each client reports to one node, in its own region if it can.

@@ -20,6 +20,7 @@ mod fsck;
 mod growing;
 mod help;
 mod history;
+mod identity;
 mod journal;
 mod library;
 mod members;

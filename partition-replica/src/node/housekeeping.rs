@@ -79,6 +79,7 @@ impl NodeContext {
                 tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
             }
             self.wal.mark();
+            self.identities.save_witness_if_due();
             self.audit.sync();
             self.access.shed_slow_readers();
             self.router.ask_for_clocks();

@@ -34,6 +34,7 @@ use crate::copy::Copies;
 use crate::error::{Error, NodeFailure, Result};
 use crate::group::CopyTransport;
 use crate::group::mailbox::Input;
+use crate::identity::{Identities, admission};
 use crate::members::Members;
 use crate::mirrors::Mirrors;
 use crate::nodes::Nodes;
@@ -94,6 +95,7 @@ pub(crate) struct NodeContext {
     /// The configured groups and those founded since.
     pub groups: RwLock<Vec<GroupInfo>>,
     pub router: Arc<Router>,
+    pub identities: Arc<Identities>,
     pub nodes: Arc<Nodes>,
     pub clients: Clients,
     /// Copies of states, from and to this node.
@@ -147,6 +149,12 @@ impl Node {
             let stop_signal = stop_signal.clone();
             Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| stop_signal.fail(error.into())))?)
         };
+        let identities = {
+            let stop_signal = stop_signal.clone();
+            Arc::new(Identities::open(&config, folder.incarnation(), &wal, move |error| {
+                stop_signal.fail(error.into())
+            })?)
+        };
         let hosting = Hosting::open(folder.hosting(), folder.incarnation())?;
         let mut hosted = hosting.groups(&config, folder.incarnation());
         hosted.retain(|id, _| config.groups.iter().any(|group| group.id == *id));
@@ -165,6 +173,10 @@ impl Node {
             let _inside = handle.enter();
             Endpoint::bind(net::EndpointConfig { overflow, ..endpoint_config(&config, &me)? })?
         };
+        // On another thread, since the caller may be a task.
+        let seek = || handle.block_on(admission::seek(&identities, &endpoint, &config.nodes));
+        let sought = std::thread::scope(|scope| scope.spawn(seek).join());
+        let waiting = sought.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let copy_transport = CopyTransport {
             copies: Arc::default(),
             nodes: Arc::new(Nodes::new(vec![me.clone()])),
@@ -182,7 +194,8 @@ impl Node {
         // Opening the data may have taken long, and the wait for other nodes' clocks begins only now.
         let clock = Clock::start_at(wall + begun.elapsed());
         let shared = Arc::new(NodeContext {
-            router: Arc::new(Router::new(config.number, members, clock)),
+            router: Arc::new(Router::new(config.number, members, clock, Some(identities.clone()))),
+            identities,
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
             config,
@@ -217,7 +230,7 @@ impl Node {
         node.learn_nodes(node.shared.config.nodes.clone());
         node.start_replicas(&hosted)?;
         if let Some(runtime) = &node.runtime.0 {
-            runtime.spawn(accept::accept(node.endpoint.clone(), node.shared.clone()));
+            runtime.spawn(accept::accept(node.endpoint.clone(), waiting, node.shared.clone()));
         }
         tracing::info!(
             node = %node.shared.config.number, name = node.shared.name, listen = %node.shared.listen,
@@ -405,6 +418,7 @@ impl Node {
         if orderly {
             self.close_endpoint(&runtime);
             self.shared.wal.stop();
+            self.shared.identities.save_witness();
             self.shared.audit.sync();
             self.shared.flush_before(Instant::now() + FLUSH_TIMEOUT);
         }

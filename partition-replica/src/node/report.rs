@@ -61,12 +61,20 @@ impl NodeContext {
             requests: self.clients.readings(),
             sessions: self.labels.list(),
             traffic: *self.traffic.lock(),
+            refused_clones: self.identities.refused_clones(),
+            founding_ids: self.founding_ids(),
+            formatted_at_ms: self.identities.formatted_at_ms(),
             clock: ClockStatus {
                 ahead_of_cluster_ms: -(self.router.median_clock_ahead_ns() / 1_000_000),
                 ahead_of_machine_ms: self.clock.ahead_of_wall_ns() / 1_000_000,
             },
             groups,
         }
+    }
+
+    fn founding_ids(&self) -> Option<Vec<String>> {
+        let global = self.replicas.get(GroupId::GLOBAL).filter(|global| !global.view.is_closed())?;
+        Some(global.view.with_state(crate::founding_id::read)?.iter().map(|id| format!("{id:x}")).collect())
     }
 
     /// The placeholder status of a replica that did not report in time.

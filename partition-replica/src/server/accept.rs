@@ -10,33 +10,51 @@ use super::client::Client;
 use super::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
 use super::{access, requests};
 use crate::copy::{self, COPY_CHANNEL};
+use crate::identity::admission::{self, ADMISSION_CHANNEL, ADMISSION_DIALECT};
 use crate::inspect::{self, INSPECT_CHANNEL};
 use crate::node::NodeContext;
 
-/// Accepts channels until the endpoint is closed.
-pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
+/// Serves the channels that have waited for the node's start, and accepts others until the endpoint is closed.
+pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<NodeContext>) {
+    for incoming in waiting.into_iter().filter(|incoming| !incoming.connection.is_closed()) {
+        dispatch(incoming, &shared);
+    }
     while let Some(incoming) = endpoint.accept().await {
-        let (role, kind) = (incoming.peer.role, incoming.kind);
-        if role == Role::Node && kind == PEER_CHANNEL {
-            accept_peer(incoming, &shared);
-        } else if role == Role::Node && kind == KNOCK_CHANNEL {
-            hear_knock(&incoming, &shared);
-        } else if role == Role::Node && kind == COPY_CHANNEL {
-            accept_copy(incoming, &shared);
-        } else if role != Role::Tenant && kind == INSPECT_CHANNEL {
-            // Other clients may read everything anyway.
-            inspect::accept(incoming, &shared);
-        } else if kind.kind == CLIENT_CHANNEL_KIND {
-            // Nodes are clients too: their collectors must reach every group.
-            accept_client(incoming, &shared);
-        } else {
-            refuse(&incoming, "this certificate may not open this type of channel");
-        }
+        dispatch(incoming, &shared);
+    }
+}
+
+fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
+    let (role, kind) = (incoming.peer.role, incoming.kind);
+    if role == Role::Node && kind == PEER_CHANNEL {
+        accept_peer(incoming, shared);
+    } else if role == Role::Node && kind == KNOCK_CHANNEL {
+        hear_knock(&incoming, shared);
+    } else if role == Role::Node && kind == ADMISSION_CHANNEL {
+        let caller = shared.nodes.named(&incoming.peer.name).map(|node| node.number);
+        admission::accept(incoming, caller, shared.identities.clone());
+    } else if role == Role::Node && kind == COPY_CHANNEL {
+        accept_copy(incoming, shared);
+    } else if role != Role::Tenant && kind == INSPECT_CHANNEL {
+        // Other clients may read everything anyway.
+        inspect::accept(incoming, shared);
+    } else if kind.kind == CLIENT_CHANNEL_KIND {
+        // Nodes are clients too: their collectors must reach every group.
+        accept_client(incoming, shared);
+    } else {
+        refuse(&incoming, "this certificate may not open this type of channel");
     }
 }
 
 fn accept_peer(incoming: Incoming, shared: &NodeContext) {
     match shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
+        // An image from before an upgrade sends no marks. After a real downgrade the newer connection ends in seconds.
+        Some(link)
+            if incoming.connection.dialect() < ADMISSION_DIALECT
+                && link.status().dialect >= Some(ADMISSION_DIALECT) =>
+        {
+            refuse(&incoming, "a newer release is connected as this node, so the peer may be a clone");
+        }
         // The node with the smaller name dials, so that there is one connection for both directions.
         Some(link) if incoming.peer.name < shared.name => {
             link.attach(incoming);

@@ -5,6 +5,7 @@
 //! length (u32), all little-endian, and the encoded message. The connection's certificate identifies the sending node.
 
 mod clocks;
+mod marks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +18,12 @@ use multicast::message::Message;
 use multicast::node_clocks::NodeClocks;
 use net::{ChannelKind, LinkReceiver, PeerLink};
 use parking_lot::{Mutex, RwLock};
+use replica::identity::Mark;
 
+use self::marks::{Held, MARK, NOTICE};
 use crate::clock::Clock;
 use crate::group::mailbox::{Burst, Input, Mailbox};
+use crate::identity::Identities;
 use crate::members::Members;
 
 /// The channel between nodes.
@@ -59,14 +63,34 @@ struct Frame {
     bytes: BytesMut,
     /// Recent frame length, used to preallocate: repeated growth is expensive.
     expected_len: usize,
+    /// The last mark in the frame.
+    mark: Option<Mark>,
 }
 
 impl Frame {
     fn take(&mut self) -> Bytes {
         let len = self.bytes.len();
         self.expected_len = len.max((3 * self.expected_len + len) / 4).min(FRAME_ROOM_MAX);
+        self.mark = None;
         self.bytes.split().freeze()
     }
+}
+
+fn put_message(frame: &mut BytesMut, to: GroupId, from: GroupId, message: &Message) {
+    frame.put_u16_le(to.0);
+    frame.put_u16_le(from.0);
+    frame.put_u32_le(0);
+    let start = frame.len();
+    message.encode_behind(frame);
+    let len = u32::try_from(frame.len() - start).expect("a message is shorter than 4 GiB");
+    frame[start - 4..start].copy_from_slice(&len.to_le_bytes());
+}
+
+/// What has become of a frame.
+#[derive(Debug, PartialEq, Eq)]
+enum Delivery {
+    Done,
+    UnknownProcess,
 }
 
 impl Outbox {
@@ -86,6 +110,8 @@ pub struct Router {
     asked: Mutex<BTreeMap<GroupId, MemberLookup>>,
     clock: Clock,
     clocks: Mutex<NodeClocks>,
+    /// `None` in benchmarks of the ordering alone.
+    identities: Option<Arc<Identities>>,
 }
 
 /// A query to all nodes for an unknown group's members.
@@ -97,10 +123,10 @@ struct MemberLookup {
 
 impl Router {
     /// Creates a router without mailboxes or links.
-    pub fn new(own: ReplicaId, members: Members, clock: Clock) -> Router {
+    pub(crate) fn new(own: ReplicaId, members: Members, clock: Clock, identities: Option<Arc<Identities>>) -> Router {
         let (mailboxes, links, asked) = (RwLock::default(), RwLock::default(), Mutex::default());
         let clocks = Mutex::new(NodeClocks::new(clock.now()));
-        Router { own, mailboxes, links, members, asked, clock, clocks }
+        Router { own, mailboxes, links, members, asked, clock, clocks, identities }
     }
 
     /// Registers the link to a node.
@@ -202,13 +228,12 @@ impl Router {
             frame.reserve(FRAME_ROOM.max(entry.expected_len + entry.expected_len / 4));
             frame.put_u8(FRAME_VERSION);
         }
-        frame.put_u16_le(group.0);
-        frame.put_u16_le(outbox.from.0);
-        frame.put_u32_le(0);
-        let start = frame.len();
-        message.encode_behind(frame);
-        let len = u32::try_from(frame.len() - start).expect("a message is shorter than 4 GiB");
-        frame[start - 4..start].copy_from_slice(&len.to_le_bytes());
+        if let Some(mark) = self.identities.as_ref().map(|identities| identities.mark())
+            && entry.mark.replace(mark) != Some(mark)
+        {
+            put_message(frame, MARK, outbox.from, &marks::message(mark));
+        }
+        put_message(frame, group, outbox.from, &message);
         if frame.len() > FRAME_BYTES_ENOUGH {
             self.send(outbox.from, way, entry.take());
         }
@@ -238,11 +263,20 @@ impl Router {
     /// Delivers a peer's messages to the local mailboxes until the link is gone.
     pub async fn receive(self: Arc<Router>, from: ReplicaId, mut receiver: LinkReceiver) {
         let mut frames = Vec::new();
+        let mut held = Held::default();
         while receiver.recv_many(&mut frames, RECEIVE_FRAMES_MAX).await > 0 {
             let mut burst = Burst::default();
             for frame in frames.drain(..) {
-                if self.deliver(from, frame, &mut burst).is_none() {
-                    tracing::warn!(peer = %from, "ignored a malformed frame; check the peer's version");
+                if let Some(notice) = frame.strip_prefix(&[NOTICE]) {
+                    for frame in self.handle_notice(from, notice, &mut held).await.unwrap_or_default() {
+                        self.deliver(from, frame, &mut burst);
+                    }
+                    continue;
+                }
+                match self.deliver(from, frame.clone(), &mut burst) {
+                    Some(Delivery::Done) => {}
+                    Some(Delivery::UnknownProcess) => self.hold(from, frame, &mut held),
+                    None => tracing::warn!(peer = %from, "ignored a malformed frame; check the peer's version"),
                 }
             }
             // Let frames that have arrived from other nodes join the same turn.
@@ -250,7 +284,7 @@ impl Router {
         }
     }
 
-    fn deliver(&self, from: ReplicaId, mut frame: Bytes, burst: &mut Burst) -> Option<()> {
+    fn deliver(&self, from: ReplicaId, mut frame: Bytes, burst: &mut Burst) -> Option<Delivery> {
         if frame.try_get_u8().ok()? != FRAME_VERSION {
             return None;
         }
@@ -264,7 +298,10 @@ impl Router {
                 return None;
             }
             let message = Message::decode(&frame.split_to(len)).ok()?;
-            if self.handle_clock(from, to, &message) {
+            if to == MARK && !self.hear_mark(from, &message) {
+                return Some(Delivery::UnknownProcess);
+            }
+            if to == MARK || self.handle_clock(from, to, &message) {
                 continue;
             }
             let mailboxes = self.mailboxes.read();
@@ -274,7 +311,7 @@ impl Router {
                 None => self.redirect(to, (sender, from), &message),
             }
         }
-        Some(())
+        Some(Delivery::Done)
     }
 
     /// Answers a message for a group that is not hosted here with the group's membership, if known.
@@ -302,7 +339,7 @@ mod tests {
         let mailbox = Arc::new(Mailbox::new(GroupId(1), 10, 1 << 20));
         let folder = tempfile::tempdir().unwrap();
         let members = Members::open(folder.path().join("members"), &[]).unwrap();
-        let router = Router::new(ReplicaId(1), members, Clock::start());
+        let router = Router::new(ReplicaId(1), members, Clock::start(), None);
         router.open(GroupId(1), mailbox.clone());
         (router, mailbox)
     }
@@ -327,7 +364,7 @@ mod tests {
         }
         router.post(&mut outbox, (GroupId(2), ReplicaId(2)), message(4));
         let frame = outbox.frames.remove(&(ReplicaId(2), false)).unwrap().take();
-        assert_eq!(router.deliver(ReplicaId(9), frame.clone(), &mut Burst::default()), Some(()));
+        assert_eq!(router.deliver(ReplicaId(9), frame.clone(), &mut Burst::default()), Some(Delivery::Done));
         let from = (GroupId(7), ReplicaId(9));
         assert_eq!(messages(&mailbox), [(from, message(1)), (from, message(2)), (from, message(3))]);
         assert_eq!(router.deliver(ReplicaId(9), frame.slice(..frame.len() - 1), &mut Burst::default()), None);

@@ -6,6 +6,7 @@ pub mod bucket_watch;
 pub mod collect;
 pub mod compactor;
 pub mod mirror;
+pub mod ownership;
 mod pace;
 pub mod replicator;
 pub mod retention;

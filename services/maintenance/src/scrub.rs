@@ -253,9 +253,14 @@ impl Scrub<'_> {
     /// Decides on objects that the rows did not expect.
     async fn classify(&self, blobs: &[BlobId], listed: &Listing, findings: &mut Findings) -> Result {
         let (known, sharing) = (self.places(blobs).await?, self.cluster.sharing_bucket(self.region));
+        let mut is_proven = false;
         for (&blob, all) in &known {
             if !all.values().flat_map(Places::wanted).any(|region| sharing.contains(&region)) {
                 findings.unwanted += 1;
+                if self.trims && !is_proven {
+                    crate::ownership::prove(self.client, self.cluster, self.region).await?;
+                    is_proven = true;
+                }
                 if self.trims && self.trim(blob, listed[&blob].0, all).await? {
                     findings.trimmed += 1;
                 }

@@ -38,8 +38,8 @@ const LINES_MAX: usize = 12;
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
 Exit code 0 if all is well; 5 if a node is down, a group has no primary, a replica is halted or quarantined, a node's \
-clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, or nodes \
-cannot reach each other; 4 if no node answers.")]
+clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, nodes \
+cannot reach each other, or a clone of a node was just refused; 4 if no node answers.")]
 pub struct StatusArgs {
     /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]
@@ -123,7 +123,10 @@ fn as_tables(
     for alarm in outage.alarms(cluster) {
         text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
     }
-    for alarm in alarms::missing_keys(nodes).into_iter().chain(status::survival::alarms(cluster, nodes, groups)) {
+    let clones = status::clones::alarms(cluster, nodes);
+    for alarm in
+        alarms::missing_keys(nodes).into_iter().chain(clones).chain(status::survival::alarms(cluster, nodes, groups))
+    {
         let colour = if alarm.is_problem { red } else { yellow };
         text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));
     }

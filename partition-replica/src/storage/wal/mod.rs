@@ -248,6 +248,12 @@ impl Wal {
         found.into_iter().map(read).collect()
     }
 
+    /// Counts the batches of the log's whole life, each once it is durable and before it is acknowledged.
+    #[must_use]
+    pub fn durable_batches(&self) -> Arc<AtomicU64> {
+        self.tables.lock().batches.clone()
+    }
+
     /// Current statistics.
     #[must_use]
     pub fn stats(&self) -> WalStats {

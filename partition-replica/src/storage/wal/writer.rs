@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -76,6 +77,8 @@ pub(super) struct Tables {
     pub segments: BTreeMap<u64, Segment>,
     pub flushes: u64,
     pub records: u64,
+    /// See [`Wal::durable_batches`](super::Wal::durable_batches).
+    pub batches: Arc<AtomicU64>,
 }
 
 /// An entry that was found under the tables' lock, to be read without it.
@@ -170,6 +173,7 @@ impl Writer {
                 Tail { segment, offset, batch_number: 2 }
             }
         };
+        tables.lock().batches.store(tail.batch_number.saturating_sub(1), Ordering::Release);
         Ok(Writer {
             disk,
             config,
@@ -256,6 +260,7 @@ impl Writer {
             let applied = log.apply(record, position, self.config.cache_bytes);
             assert_eq!(applied, Ok(()), "a group writes its log in order");
         }
+        tables.batches.store(self.batch_number, Ordering::Release);
         tables.flushes += 1;
         tables.records += records.len() as u64;
         drop(tables);

@@ -21,6 +21,7 @@ use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
 use maintenance::backup::archive::bucket_failure;
 use maintenance::backup::{names, records};
+use maintenance::ownership;
 use metadata::wire::backup::Backup;
 use metadata::wire::history::CatalogChange;
 use serde::Serialize;
@@ -225,12 +226,21 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
     if !late.is_empty() {
         progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
     }
-    for (_, bucket) in buckets(cluster).await? {
+    let buckets = buckets(cluster).await?;
+    let mut has_deleted = false;
+    for (_, bucket) in &buckets {
         let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
-        bucket
-            .delete_named(&names.filter(|name| names::is_of_backup(name)).collect::<Vec<_>>())
-            .await
-            .map_err(bucket_failure)?;
+        let names: Vec<String> = names.filter(|name| names::is_of_backup(name)).collect();
+        bucket.delete_named(&names).await.map_err(bucket_failure)?;
+        has_deleted |= !names.is_empty();
+    }
+
+    if has_deleted && cluster.backup_key.is_none() {
+        for (region, _) in buckets {
+            if let Err(failure) = ownership::prove(client, cluster, region).await {
+                progress.warn(failure.message());
+            }
+        }
     }
     Ok(())
 }

@@ -6,7 +6,8 @@ use serde::Serialize;
 
 use super::outage::Outage;
 use super::{
-    GroupView, NodeReport, backup, broken_buckets, clocks, copies, halts, lag, links, quarantined, survival, voters,
+    GroupView, NodeReport, backup, broken_buckets, clocks, clones, copies, halts, lag, links, quarantined, survival,
+    voters,
 };
 use crate::names::region_name;
 
@@ -36,6 +37,7 @@ pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .into_iter()
         .chain(halts)
         .chain(problems)
+        .chain(clones::alarms(cluster, nodes))
         .chain(voters::alarms(cluster, groups))
         .chain(missing_keys(nodes))
         .chain(survival::alarms(cluster, nodes, groups))

@@ -3,6 +3,7 @@
 pub mod alarms;
 pub mod backup;
 pub mod clocks;
+pub mod clones;
 pub mod copies;
 pub mod following;
 pub mod halts;

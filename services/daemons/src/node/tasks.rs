@@ -17,7 +17,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::compactor::Compactor;
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
-use maintenance::{backup, bucket_watch, mirror, retention};
+use maintenance::{backup, bucket_watch, mirror, ownership, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
 use tokio::runtime::Runtime;
@@ -65,6 +65,7 @@ pub fn start(
     control_access(setup, node, client.clone())?;
     let tasks = [
         Some(distribute_retention(setup, client.clone())),
+        Some(claim_buckets(setup, client.clone())),
         Some(back_up(setup, client.clone())),
         Some(follow_topology(setup, live, client)),
         Some(feed_watchdog()),
@@ -179,6 +180,17 @@ fn compact(setup: &Setup<'_>) -> Result<Task> {
 fn distribute_retention(setup: &Setup<'_>, client: Client) -> Task {
     let (led, groups) = watch::channel(Vec::new());
     setup.runtime.spawn(retention::distribute(client, setup.present.subscribe(), groups));
+    Box::new(move |node| {
+        led.send_replace(node.led_groups());
+        Ok(())
+    })
+}
+
+/// Claims the buckets for this founding of the cluster, while this node leads the global group.
+fn claim_buckets(setup: &Setup<'_>, client: Client) -> Task {
+    let (led, groups) = watch::channel(Vec::new());
+    let client_options = ClientOptions::of_node(setup.me, "claimer", QUESTION_TIMEOUT);
+    setup.runtime.spawn(ownership::claimer::run(client, client_options, setup.present.subscribe(), groups));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
         Ok(())

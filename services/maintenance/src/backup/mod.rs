@@ -162,14 +162,6 @@ fn start(
     let bucket = Bucket::configure(bucket).map_err(|error| Failure::new(ErrorKind::Config, error))?.owned_by(owner);
     let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
     let (sender, state) = watch::channel(State::default());
-    let writer = Writer::new(
-        group.clone(),
-        archive,
-        client.clone(),
-        present.clone(),
-        siblings,
-        news,
-        !region.bucket.is_folder(),
-    );
+    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone(), siblings, news, region.clone());
     Ok(Running { settings, state, task: tokio::spawn(writer.run(sender)) })
 }

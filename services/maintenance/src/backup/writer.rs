@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::config::Cluster;
+use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use fs_client::connect::client_failure;
@@ -102,8 +102,8 @@ pub(super) struct Writer {
     report: JoinSet<()>,
     cleanup: JoinSet<()>,
     news: watch::Receiver<News>,
-    /// Requests to the bucket cost money.
-    may_rest: bool,
+    /// The region whose bucket this is.
+    region: Region,
     /// When the last segment has announced a rest, and the change that it follows.
     rest: Option<(Instant, Moment)>,
 }
@@ -116,7 +116,7 @@ impl Writer {
         present: watch::Receiver<Cluster>,
         siblings: &Siblings,
         news: watch::Receiver<News>,
-        may_rest: bool,
+        region: Region,
     ) -> Writer {
         Writer {
             standing: siblings.join(group.id),
@@ -132,7 +132,7 @@ impl Writer {
             report: JoinSet::new(),
             cleanup: JoinSet::new(),
             news,
-            may_rest,
+            region,
             rest: None,
         }
     }
@@ -170,8 +170,8 @@ impl Writer {
         }
         let is_whole = |this: &Self| this.chain.is_some_and(|(_, chain)| chain.checkpoint_bytes.is_some());
         let (news, pause) = (self.news.borrow().clone(), REST_MAX.min(self.present.borrow().timeouts.lag * 3 / 2));
-        let (span, rests) =
-            (news.activity.backed_up, self.may_rest && is_whole(self) && news.may_rest(position.closed));
+        let costs_money = !self.region.bucket.is_folder();
+        let (span, rests) = (news.activity.backed_up, costs_money && is_whole(self) && news.may_rest(position.closed));
         if rests
             && self.rest.is_some_and(|(at, since)| since == span.since && at.elapsed() < pause.max(SEGMENT_INTERVAL))
         {
@@ -312,8 +312,12 @@ impl Writer {
             Some(Ok((then, bytes))) => {
                 chain.rebase(&then, bytes);
                 (self.checkpoint_failure, self.cleanup) = (None, JoinSet::new());
+                let client = self.client.clone();
+                let cluster = self.present.borrow().clone();
+                let region = self.region.clone();
                 self.cleanup.spawn(async move {
-                    if let Err(failure) = delete_obsolete(&archive, &group, lineage).await {
+                    let proof = crate::ownership::prove(&client, &cluster, &region);
+                    if let Err(failure) = delete_obsolete(&archive, &group, lineage, proof).await {
                         let problem = failure.message();
                         tracing::warn!(group = %group.id, problem, "old objects of the backup stay until its next checkpoint");
                     }
@@ -370,7 +374,16 @@ async fn write_checkpoint(archive: &Archive, group: LedGroup, lineage: Lineage) 
     write.await
 }
 
-async fn delete_obsolete(archive: &Archive, group: &LedGroup, lineage: Lineage) -> Result {
+async fn delete_obsolete(
+    archive: &Archive,
+    group: &LedGroup,
+    lineage: Lineage,
+    proof_of_ownership: impl Future<Output = Result>,
+) -> Result {
     let names: Vec<Name> = archive.list(group.id).await?.into_iter().map(|(name, _)| name).collect();
-    archive.delete(backup::obsolete(&names, lineage).into_iter()).await
+    let obsolete = backup::obsolete(&names, lineage);
+    if !obsolete.is_empty() {
+        proof_of_ownership.await?;
+    }
+    archive.delete(obsolete.into_iter()).await
 }

@@ -9,7 +9,7 @@ use maintenance_core::{Answer, ClusterView, Decision, Request, Step, Verdict};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
-use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
+use partition_replica::status::{GroupStatus, ReplicaRole};
 use tokio::time::timeout;
 
 use super::STATUS_TIMEOUT;
@@ -65,9 +65,7 @@ async fn reported_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId
 
 async fn quiet_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId> {
     let clock = client.clock();
-    let asked = cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, client.node_status(node.id)));
-    let statuses = futures::future::join_all(asked).await.into_iter().flatten().flatten();
-    let statuses = statuses.filter_map(|document| serde_json::from_slice::<NodeStatus>(&document).ok());
+    let statuses = crate::ownership::statuses(client, cluster).await.into_iter();
     let is_quiet = |replica: &GroupStatus| {
         let has_caught_up = replica.applied_index >= clock.index(GroupId(replica.group)).0;
         replica.role == ReplicaRole::Primary && has_caught_up && replica.unfinished.is_empty()

@@ -29,6 +29,7 @@ use tokio::runtime::Handle;
 
 use self::backup_guard::BackupGuard;
 pub use self::sweep::Sweep;
+use crate::ownership::{Claims, Proven};
 
 /// Limit for one request to a group or a bucket.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -61,6 +62,7 @@ pub struct Deleter {
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
     guard: BackupGuard,
+    claims: Claims,
 }
 
 impl Deleter {
@@ -82,6 +84,7 @@ impl Deleter {
             past: Mutex::default(),
             store: Mutex::default(),
             guard: BackupGuard::default(),
+            claims: Claims::default(),
         }
     }
 
@@ -134,11 +137,16 @@ impl Deleter {
             config.past = self.past.lock().ok().and_then(|mut past| past.pop());
             let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
             let verdict = driver::decide(decision, &client, cluster).await;
-            let has_strays =
-                garbage_of.is_none() && matches!(&verdict, Ok(Verdict::Delete { free, .. }) if !free.is_empty());
+            let has_free = matches!(&verdict, Ok(Verdict::Delete { free, .. }) if !free.is_empty());
+            let has_strays = has_free && garbage_of.is_none();
             let objection = match has_strays && cluster.backup_key.is_some() {
                 true => self.guard.stalled_backup(&client).await,
                 false => Ok(None),
+            };
+            // After the decision and through its client, so that it covers the nodes that have answered.
+            let proven = match has_free {
+                true => self.claims.prove(&client, cluster, &store).await,
+                false => Ok(Proven::Everywhere),
             };
             // Every open session delays the end of unlinked files.
             if let Err(error) = client.close().await {
@@ -152,7 +160,15 @@ impl Deleter {
             }
             match verdict? {
                 Verdict::Delete { free, handed_over, epoch } => {
-                    let mut outcome = delete(&store, &free, epoch, &cluster.removed_regions).await;
+                    let mut outcome = match proven {
+                        Ok(Proven::Everywhere) => delete(&store, &free, epoch, &cluster.removed_regions).await,
+                        Ok(Proven::Only(store, failure)) => {
+                            let names: Vec<_> = free.iter().copied().map(blob_ids::object_id).collect();
+                            store.delete_fenced(&names, None, epoch).await;
+                            postponed(&failure)
+                        }
+                        Err(failure) => postponed(&failure),
+                    };
                     outcome.gone.extend(handed_over);
                     Ok(outcome)
                 }
@@ -174,6 +190,10 @@ impl Deleter {
 pub fn pause(cluster: &Cluster) -> Option<String> {
     let lost = cluster.regions.iter().find(|region| region.lost.is_some())?;
     Some(format!("no blob is deleted until region {} has returned or is removed", lost.name))
+}
+
+fn postponed(failure: &Failure) -> Deleted {
+    Deleted { gone: Vec::new(), problem: Some(failure.message()), again: true }
 }
 
 async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[config::Region]) -> Deleted {
@@ -198,7 +218,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
 impl BlobDeleter for Deleter {
     fn delete(&self, group: GroupId, blobs: &[BlobId]) -> Deleted {
         let deleted = self.runtime.block_on(self.delete_free(Some(group), blobs));
-        deleted.unwrap_or_else(|failure| Deleted { gone: Vec::new(), problem: Some(failure.message()), again: true })
+        deleted.unwrap_or_else(|failure| postponed(&failure))
     }
 
     fn strays(&self) -> u64 {

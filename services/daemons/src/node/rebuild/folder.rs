@@ -22,7 +22,7 @@ use super::MARKER;
 const NAME: &str = "anew";
 /// The files to move, the stamp first: any version refuses data without a stamp, whereas an empty log under the old
 /// stamp would be mistaken for a voter that has promised nothing.
-const MOVED: [&str; 5] = ["stamp", "log", "state", "replicas", MARKER];
+const MOVED: [&str; 6] = ["stamp", "log", "state", "replicas", "starts", MARKER];
 const ASIDE: &str = "damaged-";
 
 /// The progress of a reset.

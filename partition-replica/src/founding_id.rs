@@ -1,0 +1,40 @@
+//! The random number that tells two clusters apart that were founded from the same files and certificates.
+//!
+//! A file may found a cluster at any level, so the id has no row of its own. It is a writer of blobs that `global` has
+//! retired, in a region that cannot exist. Every level keeps those for ever, and shows them to no mount.
+
+use std::collections::BTreeSet;
+
+use metadata::Store;
+use metadata::wire::op::FsOp;
+use metadata::wire::types::BlobId;
+use multicast::ids::GroupId;
+
+/// The kind of the rows of retired writers, and the first bytes of every id.
+const KEY_PREFIX: [u8; 4] = [0x13, 0xff, 0xff, 0xff];
+const NO_REGION: u16 = u16::MAX;
+const IDS_MAX: usize = 1024;
+
+/// A restored cluster inherits its predecessor's ids, so the number of the restore says which are its own.
+fn upper_half(restore: u64) -> u64 {
+    0xffff_ff00 | (restore & 0xff)
+}
+
+/// An update that gives the cluster a new id. If two primaries have each made one, both count.
+#[must_use]
+pub fn draw(restore: u64) -> FsOp {
+    let writer = upper_half(restore) << 32 | crate::random_u64() >> 32;
+    FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![BlobId { origin: NO_REGION, writer, sequence: 0 }] }
+}
+
+/// True if the id was drawn after that restore.
+#[must_use]
+pub fn is_of(id: u64, restore: u64) -> bool {
+    id >> 32 == upper_half(restore)
+}
+
+/// The ids in a state of `global`.
+pub fn read(store: &dyn Store) -> Result<BTreeSet<u64>, metadata::Error> {
+    let id = |key: &[u8]| Some(u64::from_be_bytes(key[1..].strip_suffix(&NO_REGION.to_be_bytes())?.try_into().ok()?));
+    Ok(store.scan(&KEY_PREFIX, &KEY_PREFIX, IDS_MAX)?.iter().filter_map(|(key, _)| id(key)).collect())
+}
