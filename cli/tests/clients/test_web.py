@@ -66,14 +66,14 @@ def test_bucket_in_the_host_is_served_or_refused_but_not_taken_for_a_path(gatewa
         hosted.put_object(Bucket=name, Key="empty")
     hosted.meta.events.unregister("before-sign.s3.PutObject", name_operation)
     hosted.create_bucket(Bucket=name)
-    hosted.put_object(Bucket=name, Key=f"{bucket}/old", Body=b"second", ContentDisposition="é")
+    hosted.put_object(Bucket=name, Key="dir/old", Body=b"second", ContentDisposition="é")
     hosted.put_object(Bucket=name, Key="empty")
     hosted.put_object(Bucket=name, Key="page", Body=b"<a>" * 99)
     hosted.upload_fileobj(io.BytesIO(large), name, "large")
-    expected = [f"{bucket}/old", "empty", "large", "page"]
+    expected = ["dir/old", "empty", "large", "page"]
     assert keys_in(hosted, name) == keys_in(hosted, name, "list_objects") == keys_in(s3, name) == expected
     assert fetch("GET", hosted.generate_presigned_url("get_object", {"Bucket": name, "Key": "large"}))[2] == large
-    hosted.delete_object(Bucket=name, Key=f"{bucket}/old")
+    hosted.delete_object(Bucket=name, Key="dir/old")
     unusual = named(gateway, "store.example.test", "virtual")
     assert keys_in(unusual, name) == expected[1:] and read(unusual, name, "page") == b"<a>" * 99
     with refused(400, "InvalidRequest"):
@@ -88,6 +88,20 @@ def test_paths_work_behind_host_names(gateway, s3, bucket, named):
         client.put_object(Bucket=name, Key="f", Body=b"x")
         assert keys_in(client, name) == ["f"] and keys_in(client, bucket) == []
         assert name in [one["Name"] for one in client.list_buckets()["Buckets"]]
+
+
+def test_request_that_fits_two_objects_changes_neither(gateway, s3, bucket, named):
+    other = f"{bucket}-logs"
+    s3.create_bucket(Bucket=other)
+    s3.put_object(Bucket=other, Key="old")
+    s3.put_object(Bucket=bucket, Key=f"{other}/old")
+    client = named(gateway, f"{bucket}.s3.example.test", "path")
+
+    with refused(400, "InvalidRequest"):
+        client.delete_object(Bucket=other, Key="old")
+    with refused(400, "InvalidRequest"):
+        client.put_object(Bucket=bucket, Key="new")
+    assert keys_in(client, other) == ["old"] and keys_in(client, bucket) == [f"{other}/old"]
 
 
 def test_domain_settles_every_address_and_the_log_names_the_key(cluster, s3, bucket, named, monkeypatch):

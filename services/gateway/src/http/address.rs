@@ -19,6 +19,20 @@ use crate::store::buckets::is_bucket_name;
 /// The parameters of `GET /` that only a listing of buckets has, and those that clients also send for objects.
 const OF_BUCKET_LISTINGS: [&str; 3] = ["bucket-region", "continuation-token", "max-buckets"];
 const OF_BOTH_LISTINGS: [&str; 3] = ["delimiter", "max-keys", "prefix"];
+/// The usual parameters of requests for a bucket that no request for an object has.
+const OF_BUCKETS: [&str; 11] = [
+    "cors",
+    "delete",
+    "delimiter",
+    "encoding-type",
+    "list-type",
+    "location",
+    "marker",
+    "max-keys",
+    "prefix",
+    "versioning",
+    "versions",
+];
 
 tokio::task_local! {
     /// The bucket in the host of the request that this task answers.
@@ -86,9 +100,28 @@ fn is_for_buckets(domain: &str) -> bool {
     begins_with_s3(domain) || domain.rsplit('.').next() == Some("localhost")
 }
 
+/// Kubernetes names a service `NAME.NAMESPACE.svc`, and has no names below that.
+fn is_of_services(domain: &str) -> bool {
+    matches!(domain.split_once('.'), Some((_, "svc" | "svc.cluster.local")))
+}
+
+/// True for a request that would mean nothing if its host named the bucket.
+fn needs_path(head: &Parts, in_path: &Address) -> bool {
+    let mut all = parameters(&head.uri);
+    match head.uri.path() {
+        "/" => all.any(|(name, value)| name == "max-buckets" || (name == "x-id" && value == "ListBuckets")),
+        _ => !in_path.has_key && all.any(|(name, _)| OF_BUCKETS.contains(&&*name)),
+    }
+}
+
 /// The bucket in the host, for a gateway that does not know its domains.
 async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Buckets) -> Result<Option<String>> {
-    let readings: Vec<_> = splits(host).filter(|(bucket, _)| is_bucket_name(bucket)).collect();
+    if needs_path(head, in_path) {
+        return Ok(None);
+    }
+
+    let readings: Vec<_> =
+        splits(host).filter(|(bucket, domain)| is_bucket_name(bucket) && !is_of_services(domain)).collect();
     let Some(likeliest) = readings.iter().find(|(_, domain)| begins_with_s3(domain)).or(readings.first()).copied()
     else {
         return Ok(None);
@@ -128,13 +161,14 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
             "the host {host:?} may mean the bucket {one:?} or {other:?}: give the gateway its name with --domain"
         ),
     };
-    if is_for_buckets(domain)
-        || needs_bucket
-        || !(is_path_plausible || (!is_root && buckets.has(&in_path.bucket, true).await?))
-    {
+
+    let is_customary = is_for_buckets(domain);
+    // Under a customary name most paths begin with no bucket, and a quorum to confirm that would slow down each request.
+    let is_bucket_in_path = !is_root && !needs_bucket && buckets.has(&in_path.bucket, !is_customary).await?;
+    if !is_bucket_in_path && (is_customary || !is_path_plausible) {
         return Ok(Some(bucket.into()));
     }
-    if !is_machine {
+    if is_customary || !is_machine {
         refuse!(
             InvalidRequest,
             "the request may mean the bucket {bucket:?} in its host or {:?} in its path: start the gateway with \
@@ -199,11 +233,11 @@ mod tests {
             ("GET shop.example.com/", "path "),
             ("PUT shop.example.com/new", "path new"),
             ("GET shop.eu.example.com/shop/x", "path shop"),
-            ("DELETE Shop.S3.localhost.:9000/logs/x", "host shop"),
+            ("DELETE Shop.S3.localhost.:9000/images/x", "host shop"),
             ("PUT shop.localhost/new", "host shop"),
             ("GET shop.s3-eu.example.com/", "host shop"),
-            ("GET recent.s3.example.com/logs/x", "host recent"),
-            ("GET with.dots.s3.example.com/logs/x", "host with.dots"),
+            ("GET recent.s3.example.com/images/x", "host recent"),
+            ("GET with.dots.s3.example.com/images/x", "host with.dots"),
             ("GET shop.gateway.example.com/images/x", "host shop"),
             ("GET shop.gateway.example.com/?prefix=a", "host shop"),
             ("GET missing.gateway.example.com/?list-type=2", "host missing"),
@@ -211,6 +245,14 @@ mod tests {
             ("DELETE missing.s3.localhost/logs?x-id=DeleteObject", "host missing"),
             ("GET shop.example.com/logs?x-id=GetObject", "host shop"),
             ("DELETE shop.gateway.example.com/logs/x", "refused"),
+            ("DELETE shop.s3.example.com/logs/x", "refused"),
+            ("DELETE shop.s3.example.com/logs", "refused"),
+            ("PUT shop.s3.example.com/shop/x", "refused"),
+            ("GET shop.s3.example.com/logs?list-type=2", "path logs"),
+            ("POST shop.eu.example.com/logs?delete", "path logs"),
+            ("GET shop.s3.example.com/?x-id=ListBuckets", "path "),
+            ("GET shop.storage.svc.cluster.local/logs/x", "path logs"),
+            ("PUT shop.s3.svc/missing/x", "path missing"),
             ("GET two.ways.s3.example.com/x", "refused"),
         ] {
             assert_eq!(reading(request, &[]), expected, "{request}");
