@@ -104,6 +104,22 @@ impl CloudBucket {
         )))
     }
 
+    /// For values from the environment or the configuration. Those of a file were checked with their lines.
+    fn check_value(&self, key: impl AsRef<str>, value: Option<String>) -> Result<()> {
+        let flaw = value.and_then(|value| credentials::flaw_of(key.as_ref(), &value));
+        flaw.map_or(Ok(()), |flaw| Err(self.refused(flaw)))
+    }
+
+    /// The library panics when it signs a request that has no valid URL.
+    fn check_url(&self, endpoint: &str) -> Result<()> {
+        let url = format!("{endpoint}/{}", self.name);
+        if Url::parse(&url).is_ok() && http::Uri::from_str(&url).is_ok() {
+            return Ok(());
+        }
+        Err(self
+            .refused("the endpoint and region give no URL such as https://host:9000: check them for pasted characters"))
+    }
+
     fn refused(&self, reason: impl Into<String>) -> crate::Error {
         invalid(&self.shown, reason)
     }
@@ -195,6 +211,13 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
         .with_http_connector(connector.clone());
+
+    for key in credentials::SENT_TO_S3 {
+        cloud.check_value(key, builder.get_config_value(&key))?;
+    }
+    let endpoint = builder.get_config_value(&S3Key::S3Endpoint);
+    cloud.check_url(&endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")))?;
+
     let store = cloud.built(builder.clone().build())?;
     credentials.set(store.credentials());
     let builder = builder.with_credentials(Arc::clone(store.credentials())).with_http_connector(connector.reusing());
@@ -253,6 +276,9 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
                 builder = builder.with_config(key, pair.value);
             }
         }
+    }
+    for key in credentials::SENT_TO_AZURE {
+        cloud.check_value(key, builder.get_config_value(&key))?;
     }
     let keys = [
         AzureKey::AccessKey,

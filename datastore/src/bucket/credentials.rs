@@ -1,12 +1,21 @@
 //! Files with credentials: sections of `key = value` lines, as cloud tools write them.
 
 use std::path::Path as FilePath;
+use std::str::FromStr;
+
+use object_store::aws::AmazonS3ConfigKey as S3Key;
+use object_store::azure::AzureConfigKey as AzureKey;
 
 use super::connect::invalid;
 use crate::{BucketConfig, Result};
 
 /// Longest credentials file that is read.
 const CREDENTIALS_LEN_MAX: u64 = 64 << 10;
+/// The settings that become part of a request as they are.
+pub(super) const SENT_TO_S3: [S3Key; 3] = [S3Key::AccessKeyId, S3Key::Token, S3Key::Region];
+pub(super) const SENT_TO_AZURE: [AzureKey; 2] = [AzureKey::AccountName, AzureKey::Token];
+const TYPOGRAPHIC_QUOTES: [char; 7] = ['“', '”', '„', '‘', '’', '«', '»'];
+const INVISIBLE: [char; 5] = ['\u{200b}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}'];
 
 /// No `Debug`: the value may be a secret.
 pub(crate) struct Pair {
@@ -19,6 +28,8 @@ pub(crate) struct Pairs<'a> {
     shown: &'a str,
     file: &'a FilePath,
     pairs: Vec<Pair>,
+    /// The file's other sections.
+    others: Vec<String>,
 }
 
 pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
@@ -43,15 +54,34 @@ fn section_of(line: &str) -> Option<&str> {
 /// between blanks ends it.
 fn value_of<'t>(key: &str, text: &'t str) -> &'t str {
     let (text, is_secret) = (text.trim(), !key.ends_with("_id"));
+    let quote = text.chars().next().filter(|first| *first == '"' || (*first == '\'' && text[1..].contains('\'')));
     let is_comment = |at: &usize| {
         let (before, after) = (&text[..*at], &text[at + 1..]);
-        match text.starts_with('"') {
-            true => before.trim_end().len() > 1 && before.trim_end().ends_with('"') && !text.ends_with('"'),
-            false => before.ends_with(char::is_whitespace) && (!is_secret || after.starts_with(char::is_whitespace)),
+        match quote {
+            Some(quote) => before.trim_end().len() > 1 && before.trim_end().ends_with(quote) && !text.ends_with(quote),
+            None => before.ends_with(char::is_whitespace) && (!is_secret || after.starts_with(char::is_whitespace)),
         }
     };
     let end = text.match_indices(['#', ';']).map(|(at, _)| at).find(is_comment);
-    text[..end.unwrap_or(text.len())].trim_end().trim_matches('"')
+    let value = text[..end.unwrap_or(text.len())].trim_end();
+
+    let in_single_quotes = value.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+    in_single_quotes.unwrap_or_else(|| value.trim_matches('"'))
+}
+
+/// What is wrong with the value of a setting, without quoting it. The library panics at a header that is not ASCII.
+pub(super) fn flaw_of(key: &str, value: &str) -> Option<String> {
+    let odd = match (S3Key::from_str(key), AzureKey::from_str(key)) {
+        (Ok(key), _) if SENT_TO_S3.contains(&key) => value.chars().find(|one| !matches!(one, ' '..='~')),
+        (_, Ok(key)) if SENT_TO_AZURE.contains(&key) => value.chars().find(|one| !matches!(one, ' '..='~')),
+        // A secret is only hashed, and some servers allow any text.
+        (Ok(S3Key::SecretAccessKey), _) | (_, Ok(AzureKey::ClientSecret)) => {
+            let is_quoted = value.starts_with(TYPOGRAPHIC_QUOTES) && value.ends_with(TYPOGRAPHIC_QUOTES);
+            value.chars().find(|one| is_quoted || INVISIBLE.contains(one))
+        }
+        _ => None,
+    }?;
+    Some(format!("`{key}` has the character U+{:04X}, perhaps from pasting: remove it", u32::from(odd)))
 }
 
 impl<'a> Pairs<'a> {
@@ -63,6 +93,7 @@ impl<'a> Pairs<'a> {
         let mut section = "default";
         let mut found = profile.is_none();
         let mut pairs = Vec::new();
+        let mut others = Vec::new();
         for (number, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with(['#', ';']) {
@@ -72,22 +103,35 @@ impl<'a> Pairs<'a> {
                 // The AWS config file names its sections `[profile NAME]`.
                 section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
                 found |= section == wanted;
+                others.extend((section != wanted).then(|| format!("[{section}]")));
                 continue;
             }
-            let Some((key, value)) = line.split_once('=') else {
-                // The line may hold a secret: report only its number.
-                let reason = format!("credentials file {} line {}: expected `key = value`", file.display(), number + 1);
-                return Err(invalid(shown, reason));
+
+            // The line may hold a secret: report only its number.
+            let refused = |problem: &str| {
+                invalid(shown, format!("credentials file {} line {}: {problem}", file.display(), number + 1))
             };
+            let (key, value) = line.split_once('=').ok_or_else(|| refused("expected `key = value`"))?;
             if section == wanted {
-                let key = key.trim().to_lowercase();
-                pairs.push(Pair { value: value_of(&key, value).to_owned(), key });
+                let key = key.strip_prefix("export ").unwrap_or(key).trim().to_lowercase();
+                let value = value_of(&key, value).to_owned();
+                if let Some(flaw) = flaw_of(&key, &value) {
+                    return Err(refused(&flaw));
+                }
+                pairs.push(Pair { key, value });
             }
         }
-        if found {
-            return Ok(Pairs { shown, file, pairs });
+
+        let pairs = Pairs { shown, file, pairs, others };
+        if found { Ok(pairs) } else { Err(pairs.lacks(&format!("section [{wanted}]"))) }
+    }
+
+    fn lacks(&self, what: &str) -> crate::Error {
+        if self.others.is_empty() {
+            return self.refused(&format!("has no {what}"));
         }
-        Err(invalid(shown, format!("credentials file {} has no section [{wanted}]", file.display())))
+        let others = self.others.join(", ");
+        self.refused(&format!("has no {what}; to use another section, name it as the `profile`: {others}"))
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {
@@ -97,7 +141,7 @@ impl<'a> Pairs<'a> {
     /// Fails with the first of these keys that is missing.
     pub(crate) fn require(&self, keys: &[&str]) -> Result<()> {
         match keys.iter().find(|key| !self.has(key)) {
-            Some(key) => Err(self.refused(&format!("has no `{key}`"))),
+            Some(key) => Err(self.lacks(&format!("`{key}`"))),
             None => Ok(()),
         }
     }
@@ -128,10 +172,11 @@ mod tests {
             "\u{feff}key_id = a\r\nsecret = b\r\n",
             "\u{feff}[default] # ours\nkey_id = a #ours\nsecret = b\t; since May\n",
             "key_id = \"a\" # ours\nsecret = \"b\"#ours",
+            "export KEY_ID='a' # ours\nexport  SECRET='b'",
         ] {
             assert_eq!(values(text), ["key_id=a", "secret=b"], "{text}");
         }
-        for secret in ["a#b;c", "#a", "our #1 secret", "a #", "\"a # b\""] {
+        for secret in ["a#b;c", "#a", "our #1 secret", "a #", "'a", "'", "\"'a'\"", "\"a # b\""] {
             assert_eq!(values(&format!("secret = {secret}")), [format!("secret={}", secret.trim_matches('"'))]);
         }
     }

@@ -1,0 +1,50 @@
+"""`globalfs copy` with servers, keys and disks that are not as usual. No test needs a cluster."""
+
+import json
+import os
+import time
+
+import pytest
+from clouds import BUCKET, Front, Google, certify, error, only_loopback
+from machines import BINARY, MIB, run
+
+URL = f"s3://{BUCKET}/tree"
+KEYS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
+
+
+@pytest.fixture
+def store():
+    """Google's XML API is S3's, as far as these tests go. The mock ignores `If-Match`."""
+    with only_loopback(), Front(Google()) as front:
+        front.behind.put("tree/file", b"soup")
+        yield front
+
+
+def copy(store, *arguments, code=0, **variables):
+    variables = os.environ | KEYS | {"AWS_ENDPOINT_URL": store.url} | variables
+    return run(BINARY, "copy", "--json", *arguments, code=code, env=variables)
+
+
+def copied(done):
+    return json.loads(done.stdout)["copied"]
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        ("\naws_access_key_id = \u201chidden\u201d", "keys line 2: `aws_access_key_id` has the character U+201C"),
+        ("aws_access_key_id = a\naws_session_token = hidden\u200b", "keys line 2: `aws_session_token`"),
+        ("aws_access_key_id = a\naws_secret_access_key = hidden\u200b", "keys line 2: `aws_secret_access_key`"),
+        ("[prod]\naws_access_key_id = hidden", "`profile`: [prod]"),
+    ],
+)
+def test_flaw_in_a_credentials_file_is_named_without_its_value(store, tmp_path, text, complaint):
+    (tmp_path / "keys").write_text(f"{text}\naws_secret_access_key = hidden")
+    done = copy(store, URL, tmp_path / "out", "--credentials-file", tmp_path / "keys", code=3)
+    assert complaint in done.stderr and "hidden" not in done.stderr
+
+
+@pytest.mark.parametrize("name", ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_ENDPOINT_URL"])
+def test_pasted_variable_is_refused(store, tmp_path, name):
+    pasted = store.url.replace("127", "\u200b127")
+    assert "past" in copy(store, URL, tmp_path, code=3, **{name: pasted}).stderr
