@@ -31,7 +31,7 @@ pub use block::{BlockTable, Part};
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
 pub use bucket::description::Description;
-pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignUpload};
+pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
 pub use bucket::link::{Direct, Link, Unreachable};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};

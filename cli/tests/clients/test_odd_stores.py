@@ -48,3 +48,17 @@ def test_flaw_in_a_credentials_file_is_named_without_its_value(store, tmp_path, 
 def test_pasted_variable_is_refused(store, tmp_path, name):
     pasted = store.url.replace("127", "\u200b127")
     assert "past" in copy(store, URL, tmp_path, code=3, **{name: pasted}).stderr
+
+
+@pytest.mark.parametrize("lists_etags", [True, False])
+def test_object_that_is_replaced_between_two_reads_is_not_mixed(store, tmp_path, lists_etags):
+    def replace(request):
+        if not request.headers.get("range", "bytes=0-").startswith("bytes=0-"):
+            store.behind.put("tree/file", b"n" * 5 * MIB)
+        status, headers, body = store.behind(request)
+        return status, headers, body if lists_etags else body.replace(b"ETag>", b"Other>")
+
+    store.behind.put("tree/file", b"o" * 5 * MIB)
+    store.fault = replace
+    copy(store, URL, tmp_path)
+    assert (tmp_path / "file").read_bytes().count(b"n") == 5 * MIB

@@ -46,6 +46,17 @@ pub struct ForeignObject {
     pub etag: Option<String>,
 }
 
+/// The answer to a read.
+#[derive(Debug)]
+pub struct ForeignPiece {
+    /// Those of the range.
+    pub bytes: Bytes,
+    /// That of the whole object.
+    pub description: Description,
+    /// The version that the bytes are from.
+    pub object: ForeignObject,
+}
+
 impl From<ObjectMeta> for ForeignObject {
     fn from(meta: ObjectMeta) -> Self {
         let name = name_of(&meta.location);
@@ -120,20 +131,30 @@ impl ForeignBucket {
 
     /// No listing has this.
     pub async fn describe(&self, key: &str) -> io::Result<Description> {
-        Ok(self.read(key, None, 0..0).await?.1)
+        Ok(self.read(key, None, 0..0).await?.description)
     }
 
     /// Fails with [`io::ErrorKind::StaleNetworkFileHandle`] if the object no longer has this ETag.
-    pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<(Bytes, Description)> {
+    pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<ForeignPiece> {
         let (key, head) = (path(key)?, range.is_empty());
         let options =
-            GetOptions { if_match: etag, head, range: (!head).then(|| range.into()), ..GetOptions::default() };
+            GetOptions { if_match: etag.clone(), head, range: (!head).then(|| range.into()), ..GetOptions::default() };
         let read = async {
             let found = self.store.get_opts(&key, options).await?;
             let description = Description::from(&found.attributes);
-            Ok((if head { Bytes::new() } else { found.bytes().await? }, description))
+            let object = found.meta.clone().into();
+            let bytes = if head { Bytes::new() } else { found.bytes().await? };
+            Ok(ForeignPiece { bytes, description, object })
         };
-        self.send(read).await
+        let piece = self.send(read).await?;
+
+        // Some servers and proxies ignore `If-Match`.
+        match (&etag, &piece.object.etag) {
+            (Some(wanted), Some(found)) if bare(wanted) != bare(found) => {
+                Err(io::ErrorKind::StaleNetworkFileHandle.into())
+            }
+            _ => Ok(piece),
+        }
     }
 
     /// Deletes the object that marks an otherwise empty folder, if there is one.
@@ -230,6 +251,11 @@ impl ForeignUpload {
         let Some(multipart) = &mut self.multipart else { return Ok(()) };
         self.bucket.send(multipart.abort()).await
     }
+}
+
+/// Azure quotes an ETag in headers but not in listings, and proxies mark it as weak.
+fn bare(etag: &str) -> &str {
+    etag.trim_start_matches("W/").trim_matches('"')
 }
 
 fn name_of(path: &Path) -> String {

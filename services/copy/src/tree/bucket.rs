@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use datastore::{Description, ForeignBucket, ForeignObject, ForeignUpload};
+use datastore::{Description, ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -92,8 +92,14 @@ impl Directory for Prefix {
             sleep_until(settles).await;
         }
         let (key, etag) = (self.key(&entry.name)?, entry.etag.clone());
-        let (start, mut description) =
+        let ForeignPiece { bytes: start, mut description, object } =
             self.bucket.read(&key, etag.clone().map(Into::into), 0..entry.size.min(PIECE_BYTES)).await?;
+        if object.size != entry.size {
+            return Err(ErrorKind::StaleNetworkFileHandle.into());
+        }
+
+        // Some listings have no ETags.
+        let etag = etag.or(object.etag.map(Into::into));
         description.metadata.remove(VERSION);
         let reader = Box::new(Object { bucket: self.bucket.clone(), key, etag, start });
         Ok(Opened { entry: entry.clone(), xattrs: Xattrs::new(), description, data: dense(entry.size), reader })
@@ -153,7 +159,7 @@ impl Reader for Object {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let bytes = match range == (0..self.start.len() as u64) {
             true => self.start.clone(),
-            false => self.bucket.read(&self.key, self.etag.clone().map(Into::into), range.clone()).await?.0,
+            false => self.bucket.read(&self.key, self.etag.clone().map(Into::into), range.clone()).await?.bytes,
         };
         if bytes.len() as u64 == range.end - range.start {
             Ok(bytes)
