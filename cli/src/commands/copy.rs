@@ -89,6 +89,9 @@ pub struct CopyArgs {
     /// Send no credentials, for a public bucket
     #[arg(long, conflicts_with = "credentials_file", help_heading = BUCKETS)]
     anonymous: bool,
+    /// Skip an object of equal size that is newer than its file, for credentials that may list but not read
+    #[arg(long, help_heading = BUCKETS)]
+    trust_upload_times: bool,
 }
 
 /// Parses the memory of a command that moves much data.
@@ -125,7 +128,17 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     let on_action = (args.verbose || dry_run).then(|| printer(progress.clone(), json));
     let options = Options { filter, delete, dry_run, parallel, memory: args.memory.0, on_action };
     let is_endpoint_only_for_s3 = endpoint_source == Some(ValueSource::EnvVariable);
-    let plan = Plan { source, target, cluster, region, identity, buckets, is_endpoint_only_for_s3, options };
+    let plan = Plan {
+        source,
+        target,
+        cluster,
+        region,
+        identity,
+        buckets,
+        is_endpoint_only_for_s3,
+        trusts_upload_times: args.trust_upload_times,
+        options,
+    };
     let report = bulk_copy::run(&plan, &progress)?;
     print(&report, dry_run, json);
     let (exit, advice) = match report {

@@ -62,3 +62,17 @@ def test_object_that_is_replaced_between_two_reads_is_not_mixed(store, tmp_path,
     store.fault = replace
     copy(store, URL, tmp_path)
     assert (tmp_path / "file").read_bytes().count(b"n") == 5 * MIB
+
+
+def test_export_with_a_key_that_cannot_read_warns_once_or_trusts_the_times(store, tmp_path):
+    store.fault = lambda one: one.method != "PUT" and one.key in store.behind.objects and error(403, "AccessDenied")
+    for name in "abc":
+        (tmp_path / name).write_text("old")
+    time.sleep(1.1)
+    copy(store, tmp_path, URL)
+
+    again = copy(store, tmp_path, URL)
+    assert copied(again) == 3 and again.stderr.count("s3:GetObject") == 1
+
+    (tmp_path / "a").write_text("new")
+    assert copied(copy(store, tmp_path, URL, "--trust-upload-times")) == 1

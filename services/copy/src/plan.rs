@@ -23,6 +23,8 @@ pub struct Plan {
     pub buckets: BucketConfig,
     /// That endpoint is an S3 server, which must not get the data and tokens of other clouds.
     pub is_endpoint_only_for_s3: bool,
+    /// An object of the right size is current if it is newer than its file, whatever its metadata say.
+    pub trusts_upload_times: bool,
     /// How to copy.
     pub options: Options,
 }

@@ -69,7 +69,12 @@ impl Plan {
     }
 
     /// A directory at or above the location, and the names from there on.
-    async fn open<'a>(&self, location: &'a Location, client: Option<&Client>) -> Result<(Dir, &'a [Bytes])> {
+    async fn open<'a>(
+        &self,
+        location: &'a Location,
+        client: Option<&Client>,
+        progress: &Progress,
+    ) -> Result<(Dir, &'a [Bytes])> {
         let names = &location.names[..];
         match (&location.root, client) {
             (Root::Local, _) => Ok((local::root()?, names)),
@@ -81,13 +86,14 @@ impl Plan {
                 let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), endpoint, ..self.buckets.clone() });
                 // A key may have no right to list the prefixes further up.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));
-                Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above), last))
+                let check = (!self.trusts_upload_times).then(|| bucket::VersionCheck::new(progress));
+                Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above, check), last))
             }
         }
     }
 
     async fn copy(&self, client: Option<&Client>, mount_points: Vec<Bytes>, progress: &Progress) -> Result<Report> {
-        let (root, names) = self.open(&self.source, client).await?;
+        let (root, names) = self.open(&self.source, client, progress).await?;
         let (source, []) = follow(root, names).await.map_err(at(&self.source))? else {
             return Err(invalid(format!("{} does not exist: check the path", self.source)));
         };
@@ -98,7 +104,7 @@ impl Plan {
                 self.source
             )));
         }
-        let (root, names) = self.open(&self.target, client).await?;
+        let (root, names) = self.open(&self.target, client, progress).await?;
         let (mut found, mut missing) = follow(root, names).await.map_err(at(&self.target))?;
         // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
         let mut new_name = None;

@@ -2,11 +2,12 @@
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cluster::progress::Progress;
 use datastore::{Description, ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
 use tokio::time::{Instant, sleep_until};
 
@@ -28,10 +29,37 @@ struct Prefix {
     bucket: ForeignBucket,
     /// Empty, or with a slash at its end.
     text: String,
+    check: Option<Arc<VersionCheck>>,
 }
 
-pub fn directory(bucket: ForeignBucket, names: &[Bytes]) -> Dir {
-    Arc::new(Prefix { bucket, text: names.iter().map(|name| String::from_utf8_lossy(name) + "/").collect() })
+/// Has the metadata of each object read that seems current. Without it, size and time of upload decide.
+pub struct VersionCheck {
+    progress: Progress,
+    warned: Once,
+}
+
+impl VersionCheck {
+    pub fn new(progress: &Progress) -> Arc<VersionCheck> {
+        Arc::new(VersionCheck { progress: progress.clone(), warned: Once::new() })
+    }
+
+    fn warn_once(&self, key: &str, error: &Error) {
+        let advice = match error.kind() {
+            ErrorKind::NotFound => return,
+            ErrorKind::PermissionDenied => "give the credentials permission to read (on S3 `s3:GetObject`)",
+            _ => "check the server",
+        };
+        self.warned.call_once(|| {
+            self.progress.warn(format_args!(
+                "objects whose metadata cannot be read are uploaded again, such as {key:?} ({error}): {advice}, or \
+                 pass --trust-upload-times"
+            ));
+        });
+    }
+}
+
+pub fn directory(bucket: ForeignBucket, names: &[Bytes], check: Option<Arc<VersionCheck>>) -> Dir {
+    Arc::new(Prefix { bucket, check, text: names.iter().map(|name| String::from_utf8_lossy(name) + "/").collect() })
 }
 
 impl Prefix {
@@ -83,7 +111,11 @@ impl Directory for Prefix {
     }
 
     async fn enter(&self, entry: &Entry) -> Result<Dir> {
-        Ok(Arc::new(Prefix { bucket: self.bucket.clone(), text: self.key(&entry.name)? + "/" }))
+        Ok(Arc::new(Prefix {
+            bucket: self.bucket.clone(),
+            check: self.check.clone(),
+            text: self.key(&entry.name)? + "/",
+        }))
     }
 
     async fn open(&self, entry: &Entry) -> Result<Opened> {
@@ -136,8 +168,11 @@ impl Directory for Prefix {
 
     /// A later upload may be of an older snapshot, or of another file that had the name. In doubt, the file is copied.
     async fn is_of_version(&self, copy: &Entry, original: &Entry) -> bool {
+        let Some(check) = &self.check else { return true };
         let Ok(key) = self.key(&copy.name) else { return false };
-        let Ok(Description { metadata, .. }) = self.bucket.describe(&key).await else { return false };
+        let described = self.bucket.describe(&key).await.inspect_err(|error| check.warn_once(&key, error));
+        let Ok(Description { metadata, .. }) = described else { return false };
+
         let has_time = metadata.get(TIME) == Some(&time_of(original));
         // Earlier releases recorded only the time.
         metadata
