@@ -23,6 +23,8 @@ use super::{
 
 /// A file up to this size is read when it is opened, which saves a change of threads.
 const SMALL_BYTES: u64 = 256 << 10;
+/// The steps in which file systems keep times, in nanoseconds: Lustre has the first, and SMB the last.
+const TIME_STEPS: [i128; 5] = [NS_PER_SECOND, 10_000_000, 1_000_000, 1_000, 100];
 
 /// Opened with `O_PATH`, which needs no permission to read it.
 #[derive(Clone)]
@@ -273,6 +275,15 @@ impl Directory for Local {
         self.with(&entry.name, move |dir, name| Ok(fs::unlinkat(&dir.0, &name[..], flags)?)).await
     }
 
+    /// No program can set a change time, so it shows the file system's step, and a dry run need not write to learn it.
+    fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
+        let step = TIME_STEPS.into_iter().find(|step| copy.modified % step == 0 && copy.changed % step == 0);
+        let is_rounded = step.is_some_and(|step| (copy.modified - original.modified).abs() < step);
+
+        // A rounded time also fits a later version from the same step.
+        copy.modified == original.modified || (is_rounded && copy.changed > original.changed)
+    }
+
     fn owner_for(&self, present: Owner, original: Owner, kind: Kind) -> Owner {
         if geteuid().is_root() {
             return original;
@@ -402,5 +413,27 @@ impl Writer for Arc<NewFile> {
             new.temporary.rename(&new.name)
         };
         blocking(finish).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounded_time_counts_only_on_a_coarse_disk_and_for_a_later_copy() {
+        let file = |modified, changed| Entry { modified, changed, ..Entry::default() };
+        let original = file(5_123_456_789, 5_123_456_789);
+        let disk = root().expect("the root");
+
+        for (modified, changed, is_current) in [
+            (5_000_000_000, 7_000_000_000, true),
+            (5_123_456_700, 7_000_000_100, true),
+            (5_000_000_000, 7_000_000_001, false),
+            (5_000_000_000, 5_000_000_000, false),
+            (4_000_000_000, 7_000_000_000, false),
+        ] {
+            assert_eq!(disk.is_as_new(&file(modified, changed), &original), is_current, "{modified} {changed}");
+        }
     }
 }
