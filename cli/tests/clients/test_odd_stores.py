@@ -76,3 +76,10 @@ def test_export_with_a_key_that_cannot_read_warns_once_or_trusts_the_times(store
 
     (tmp_path / "a").write_text("new")
     assert copied(copy(store, tmp_path, URL, "--trust-upload-times")) == 1
+
+
+@pytest.mark.parametrize(("name", "advice"), [("store", "SSL_CERT_FILE"), ("ca", "CA:FALSE")])
+def test_refused_certificate_is_explained(tmp_path, name, advice):
+    certify(tmp_path)
+    with only_loopback(), Front(Google(), [tmp_path / f"{name}.crt", tmp_path / f"{name}.key"]) as store:
+        assert advice in copy(store, tmp_path / "ca.crt", URL, code=1).stderr

@@ -42,6 +42,8 @@ const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 pub(crate) const ARCHIVED: &str = " (the object was moved to an archive, perhaps by a lifecycle rule: restore it)";
 /// Parts of the error codes for objects that may not be deleted yet.
 const RETAINED_CODES: [&str; 3] = ["RetentionPolicyNotMet", "BlobImmutableDueTo", "ObjectUnderActiveHold"];
+/// How rustls begins its reason for refusing a server.
+pub(super) const BAD_CERTIFICATE: &str = "invalid peer certificate";
 
 /// The category of a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +143,7 @@ impl Failure {
             _ if self.reason.contains("RequestTimeTooSkewed") => {
                 "set this machine's clock, which differs from the store's"
             }
+            _ if self.reason.contains(BAD_CERTIFICATE) => certificate_advice(&self.reason),
             _ if RETAINED_CODES.iter().any(|code| self.reason.contains(code)) => {
                 "remove the bucket's retention policy or hold, because GlobalFS must be able to delete objects"
             }
@@ -192,7 +195,7 @@ impl From<object_store::Error> for Failure {
             _ if FULL_CODES.contains(&code) || status == 507 => FailureKind::Full,
             _ => system_failure(&error),
         };
-        let mut reason = explain(&text);
+        let mut reason = explain_with_cause(&error);
         if ARCHIVED_CODES.contains(&code) {
             reason.push_str(ARCHIVED);
         }
@@ -276,6 +279,24 @@ pub(crate) fn explain(text: &str) -> String {
         line.push('…');
     }
     line
+}
+
+/// As [`explain`]. Of a failed connection, only the innermost error says whether DNS, TCP or TLS is at fault.
+pub(super) fn explain_with_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let text = error.to_string();
+    let innermost = std::iter::successors(error.source(), |cause| cause.source()).last();
+    match innermost.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
+        Some(cause) => format!("{}: {}", explain(&text), explain(&cause)),
+        None => explain(&text),
+    }
+}
+
+pub(super) fn certificate_advice(reason: &str) -> &'static str {
+    if reason.contains("CaUsedAsEndEntity") {
+        "the server presents an authority's certificate as its own: give it one with `basicConstraints=CA:FALSE`"
+    } else {
+        "check the certificate's names and dates, and that its authority is in the system's store or in SSL_CERT_FILE"
+    }
 }
 
 pub(crate) fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {

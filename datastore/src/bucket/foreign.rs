@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::description::Description;
-use super::failure::explain;
+use super::failure::{BAD_CERTIFICATE, certificate_advice, explain_with_cause};
 use super::{connect, odd_keys};
 use crate::BucketConfig;
 
@@ -285,5 +285,10 @@ fn to_io(error: object_store::Error) -> io::Error {
         }
         _ => io::ErrorKind::Other,
     };
-    io::Error::new(kind, explain(&error.to_string()))
+
+    let reason = explain_with_cause(&error);
+    if reason.contains(BAD_CERTIFICATE) {
+        return io::Error::new(kind, format!("{reason}; {}", certificate_advice(&reason)));
+    }
+    io::Error::new(kind, reason)
 }
