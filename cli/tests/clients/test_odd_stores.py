@@ -83,3 +83,13 @@ def test_refused_certificate_is_explained(tmp_path, name, advice):
     certify(tmp_path)
     with only_loopback(), Front(Google(), [tmp_path / f"{name}.crt", tmp_path / f"{name}.key"]) as store:
         assert advice in copy(store, tmp_path / "ca.crt", URL, code=1).stderr
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+def test_accent_in_a_header_is_kept(store, encoding):
+    raw = "é".encode(encoding).decode("latin-1")
+    store.behind.put("tree/file", b"soup", {"content-disposition": raw, "x-amz-meta-by": raw})
+    copy(store, URL, f"{URL}-2")
+
+    [put] = store.puts("tree-2/file")
+    assert put.headers["content-disposition"] == put.headers["x-amz-meta-by"] == "=?UTF-8?B?w6k=?="

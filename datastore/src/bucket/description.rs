@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use http::HeaderName;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use object_store::{Attribute, Attributes};
 use serde::{Deserialize, Serialize};
 
 const ENCODING: &str = "content-encoding";
+/// Begins a header's value that passes through the library in Base64.
+const DISGUISE: &str = "=?globalfs?";
 const HEADERS: [(&str, Attribute); 5] = [
     ("cache-control", Attribute::CacheControl),
     ("content-disposition", Attribute::ContentDisposition),
@@ -29,9 +31,9 @@ pub struct Description {
 
 impl From<&Attributes> for Description {
     fn from(attributes: &Attributes) -> Description {
-        let header = |(name, attribute): &(&str, _)| Some(((*name).to_owned(), attributes.get(attribute)?.to_string()));
+        let header = |(name, attribute): &(&str, _)| Some(((*name).to_owned(), revealed(attributes.get(attribute)?)));
         let metadata = attributes.iter().filter_map(|(attribute, value)| match attribute {
-            Attribute::Metadata(name) => Some((name.to_string(), value.to_string())),
+            Attribute::Metadata(name) => Some((name.to_string(), revealed(value))),
             _ => None,
         });
         let mut headers: BTreeMap<_, _> = HEADERS.iter().filter_map(header).collect();
@@ -74,6 +76,24 @@ impl Description {
         });
         headers.chain(metadata).map(|(attribute, value)| (attribute, in_ascii(value))).collect()
     }
+}
+
+/// MinIO and Ceph return headers as they were put, and the library refuses an object with one that is not ASCII.
+pub(super) fn disguise(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        let is_odd = !value.as_bytes().is_ascii() || value.as_bytes().starts_with(DISGUISE.as_bytes());
+        if is_odd && let Ok(disguised) = HeaderValue::try_from(DISGUISE.to_owned() + &BASE64_STANDARD.encode(&*value)) {
+            *value = disguised;
+        }
+    }
+}
+
+/// What is not UTF-8 is taken for Latin-1, the old encoding of HTTP.
+fn revealed(value: &str) -> String {
+    let Some(Ok(bytes)) = value.strip_prefix(DISGUISE).map(|encoded| BASE64_STANDARD.decode(encoded)) else {
+        return value.to_owned();
+    };
+    String::from_utf8(bytes).unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect())
 }
 
 /// Encodes other text as S3 does, by RFC 2047.

@@ -21,7 +21,7 @@ use object_store::client::{
 use object_store::{ClientOptions, CredentialProvider};
 use parking_lot::Mutex;
 
-use super::odd_keys;
+use super::{description, odd_keys};
 use crate::workers;
 
 /// The header in which S3 reports a bucket's region when it refuses a request.
@@ -146,8 +146,11 @@ impl Transport {
             request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
         // A connection that a small request opens may carry blobs later.
-        let response = workers::with_their_sockets(self.inner.execute(request)).await?;
+        let mut response = workers::with_their_sockets(self.inner.execute(request)).await?;
         if response.status().is_success() {
+            if self.is_foreign {
+                description::disguise(response.headers_mut());
+            }
             return if is_listing { odd_keys::disguise(response).await } else { Ok(response) };
         }
         let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
