@@ -80,6 +80,10 @@ pub struct CopyArgs {
     /// The cloud's name of the region, if the server does not tell it
     #[arg(long, value_name = "NAME", help_heading = BUCKETS)]
     bucket_region: Option<String>,
+    /// Whether S3 requests name the bucket in their path, or else in the host [default: true for most endpoints]
+    #[arg(long, value_name = "BOOL", help_heading = BUCKETS)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    path_style: Option<bool>,
     /// A file such as ~/.aws/credentials [default: the environment]
     #[arg(long, value_name = "FILE", help_heading = BUCKETS)]
     credentials_file: Option<PathBuf>,
@@ -118,6 +122,7 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     let buckets = BucketConfig {
         endpoint,
         region: args.bucket_region,
+        path_style: args.path_style,
         credentials_file,
         profile,
         anonymous,

@@ -93,3 +93,11 @@ def test_accent_in_a_header_is_kept(store, encoding):
 
     [put] = store.puts("tree-2/file")
     assert put.headers["content-disposition"] == put.headers["x-amz-meta-by"] == "=?UTF-8?B?w6k=?="
+
+
+def test_path_style_can_be_chosen(store, tmp_path):
+    """The mock is also the proxy, so no name is resolved."""
+    store.fault = lambda _: error(403, "AccessDenied")
+    for option, host in [("--path-style", "s3.localhost"), ("--path-style=false", f"{BUCKET}.s3.localhost")]:
+        copy(store, option, URL, tmp_path, code=1, AWS_ENDPOINT_URL="http://s3.localhost", HTTP_PROXY=store.url)
+        assert store.requests[-1].headers["host"] == host

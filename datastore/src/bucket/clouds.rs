@@ -33,6 +33,8 @@ const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "c
 const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
 /// Domains of stores that refuse a bucket's name in the path.
 const WITHOUT_PATH_STYLE: [&str; 2] = ["aliyuncs.com", "myqcloud.com"];
+/// The exceptions among them.
+const ONLY_PATH_STYLE: [&str; 1] = ["privatelink.aliyuncs.com"];
 
 /// What the configuration tells about a server.
 #[derive(Clone, Copy, Debug)]
@@ -185,8 +187,11 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     cloud.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
     // The server's certificate does not cover a host name made from a bucket name with dots.
     // With the name in its host, such a store has accepted the path too, as the beginning of each key.
-    let needs_path =
-        |endpoint: &str| !is_of(endpoint, &WITHOUT_PATH_STYLE) || endpoint.contains(&format!("://{}.", cloud.name));
+    let needs_path = |endpoint: &str| {
+        !is_of(endpoint, &WITHOUT_PATH_STYLE)
+            || is_of(endpoint, &ONLY_PATH_STYLE)
+            || endpoint.contains(&format!("://{}.", cloud.name))
+    };
     let path_style = config.path_style.unwrap_or(endpoint.as_deref().map_or(cloud.name.contains('.'), needs_path));
     if let Some(endpoint) = &endpoint {
         let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };

@@ -18,7 +18,7 @@ pub struct BucketConfig {
     /// The cloud's name of the region, for example `eu-central-1`. Only `s3://` uses it.
     pub region: Option<String>,
     /// Name the bucket in the path of requests and not in the host name. Default: yes with an `endpoint` other than
-    /// Alibaba's and Tencent's, no without.
+    /// Alibaba's public ones and Tencent's, no without.
     pub path_style: Option<bool>,
     /// Allow `http://` endpoints. Default: no.
     pub allow_http: bool,

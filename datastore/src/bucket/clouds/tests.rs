@@ -71,6 +71,9 @@ fn stores_without_path_style_get_the_bucket_in_the_host() {
     };
     assert!(!has_path("https://oss.aliyuncs.com"));
     assert!(has_path("https://data.oss.aliyuncs.com"), "its keys begin with the bucket's name");
+
+    let private = BucketConfig { anonymous: true, ..at("s3://data", "https://ep-1.oss.privatelink.aliyuncs.com") };
+    assert!(format!("{:?}", s3(&cloud_bucket(private), None).unwrap().store).contains("aliyuncs.com/data"));
 }
 
 #[test]
