@@ -24,6 +24,14 @@ const HEDGE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Damaged puts that a server must refuse in a row. One refusal could be chance.
 const REFUSALS_MIN: u32 = 2;
 
+/// How a server has answered a put that tries its checksums.
+#[derive(PartialEq)]
+enum Verdict {
+    Stored,
+    Mismatch,
+    Other,
+}
+
 impl Bucket {
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
     pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
@@ -74,37 +82,56 @@ impl Bucket {
         options
     }
 
-    /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded. Its
-    /// object was deleted meanwhile.
-    pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) {
+    /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded. What a
+    /// busy server leaves open is tried again by the next check.
+    pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) -> Option<()> {
         let Capabilities { checks_crc, checks_uploads, lacks_conditional_put, .. } = &*self.capabilities;
         let mode = if lacks_conditional_put.load(Ordering::Relaxed) { PutMode::Overwrite } else { PutMode::Create };
-        let put = async |options| {
-            timeout(CHECK_STEP_TIMEOUT, self.store.put_opts(path, content.clone().into(), options)).await
+        let put = async |options: PutOptions| {
+            self.retry("write to it", || self.put_on_trial(path, content, options.clone())).await.ok()
         };
         let refuses_damage = async |mut options: PutOptions| {
             options.extensions.insert(DamageInTransit);
             for _ in 0..REFUSALS_MIN {
-                if !matches!(&put(options.clone()).await, Ok(Err(error)) if may_be_checksum_mismatch(error)) {
-                    let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
-                    return false;
+                if put(options.clone()).await? != Verdict::Mismatch {
+                    return Some(false);
                 }
             }
-            true
+            Some(true)
         };
+
         if checks_crc.get().is_none() {
             let mut options = PutOptions::from(mode.clone());
             options.extensions.insert(VerifyByCrc);
             // A server that does not know the CRC may refuse every such put.
-            let is_checked = refuses_damage(options.clone()).await && matches!(put(options).await, Ok(Ok(_)));
-            let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
+            let is_checked = refuses_damage(options.clone()).await? && put(options).await? == Verdict::Stored;
             if *checks_crc.get_or_init(|| is_checked) {
                 let _ = checks_uploads.set(true);
             }
         }
         if checks_uploads.get().is_none() {
-            let _ = checks_uploads.set(refuses_damage(mode.into()).await);
+            let _ = checks_uploads.set(refuses_damage(mode.into()).await?);
         }
+        Some(())
+    }
+
+    /// Leaves no object, and fails only if the server throttles.
+    async fn put_on_trial(&self, beside: &Path, content: &Bytes, options: PutOptions) -> Result<Verdict, Failure> {
+        // Some stores allow one write a second to each key.
+        let path = Path::from(format!("{beside}-{:08x}", rand::random::<u32>()));
+        let verdict =
+            match timeout(CHECK_STEP_TIMEOUT, self.store.put_opts(&path, content.clone().into(), options)).await {
+                Ok(Ok(_)) => Verdict::Stored,
+                Ok(Err(error)) if may_be_checksum_mismatch(&error) => return Ok(Verdict::Mismatch),
+                Ok(Err(error)) => match Failure::from(error) {
+                    failure if failure.throttled => return Err(failure),
+                    _ => Verdict::Other,
+                },
+                Err(_) => Verdict::Other,
+            };
+
+        let _ = timeout(CHECK_STEP_TIMEOUT, self.retry("delete from it", || self.delete_one(&path))).await;
+        Ok(verdict)
     }
 
     /// Google numbers every object, whether it keeps old ones or not; S3 calls the only version of an object `null`.

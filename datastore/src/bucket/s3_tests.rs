@@ -112,6 +112,11 @@ fn is_bulk_deletion(request: &Request<Incoming>) -> bool {
     request.method() == Method::POST && request.uri().query().is_some_and(|query| query.starts_with("delete"))
 }
 
+fn is_put_on_trial(request: &Request<Incoming>) -> bool {
+    let probe = request.uri().path().split_once("/probe/");
+    request.method() == Method::PUT && probe.is_some_and(|(_, name)| name.contains('-'))
+}
+
 /// What the line to the server does.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Line {
@@ -546,15 +551,26 @@ async fn s3_serves_verified_blocks_or_else_whole_blobs() {
 }
 
 #[tokio::test]
+async fn s3_trial_of_checksums_outlasts_throttling_and_writes_no_key_twice() {
+    let names = Mutex::new(std::collections::BTreeSet::new());
+    let server = Server::with_rule(move |request| {
+        let mut names = names.lock();
+        let is_throttled =
+            request.method() == Method::PUT && (!names.insert(request.uri().to_string()) || names.len() == 2);
+        is_throttled.then(|| answer(StatusCode::TOO_MANY_REQUESTS, &[], ""))?
+    })
+    .await;
+    assert_eq!(server.bucket("data-us").await.capabilities.checks_uploads.get(), Some(&true));
+}
+
+#[tokio::test]
 async fn s3_put_needs_no_head_if_the_server_checks_bodies() {
     for checks_bodies in [true, false] {
         let heads = Arc::new(std::sync::atomic::AtomicU32::new(0));
-        let (counter, names) = (Arc::clone(&heads), Mutex::new(std::collections::BTreeSet::new()));
+        let counter = Arc::clone(&heads);
         let server = Server::with_rule(move |request| {
             counter.fetch_add((request.method() == Method::HEAD).into(), std::sync::atomic::Ordering::Relaxed);
-            // Only the damaged put repeats a name.
-            let is_damaged = request.method() == Method::PUT && !names.lock().insert(request.uri().to_string());
-            (is_damaged && !checks_bodies).then(|| answer(StatusCode::OK, &[("etag", "\"1\"")], ""))?
+            (is_put_on_trial(request) && !checks_bodies).then(|| answer(StatusCode::OK, &[("etag", "\"1\"")], ""))?
         })
         .await;
         let store = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
