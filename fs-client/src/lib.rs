@@ -36,6 +36,8 @@ pub mod error;
 #[doc(hidden)]
 pub mod counts;
 #[doc(hidden)]
+pub mod fencing;
+#[doc(hidden)]
 pub mod fs;
 #[doc(hidden)]
 pub mod handover;

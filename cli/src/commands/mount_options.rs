@@ -120,6 +120,15 @@ pub enum Prefetch {
     Off,
 }
 
+/// What a program notices when its lock has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LostLocks {
+    /// The file's descriptors fail with EIO, and its buffered writes are dropped, as on NFS
+    Error,
+    /// Nothing: it may overwrite the data of the lock's next holder
+    Ignore,
+}
+
 /// Whether the mount shows past states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Snapshots {
@@ -150,6 +159,9 @@ pub struct Settings {
     /// When changes are committed [default: call]
     #[arg(long, value_enum, env = "GLOBALFS_DURABILITY", hide_env_values = true)]
     pub durability: Option<Durability>,
+    /// What a program notices when its lock has expired [default: error]
+    #[arg(long, value_enum, env = "GLOBALFS_LOST_LOCKS", hide_env_values = true)]
+    pub lost_locks: Option<LostLocks>,
     /// Memory for caches and buffers [default: limits.client_memory of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
     pub memory: Option<ByteSize>,

@@ -123,7 +123,7 @@ class Cluster:
         self.root, self.operator, self.mount = root, root / "operator", root / "mount"
         self.processes, self.nodes, self.numbers = [], {}, itertools.count()
 
-    def found(self, *options):
+    def found(self, *options, session="1m"):
         buckets = self.root / "buckets/{region}"
         run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", buckets, *options)
         (self.root / "buckets/ap").mkdir(parents=True, exist_ok=True)
@@ -131,6 +131,7 @@ class Cluster:
         config, wan = self.operator / "cluster.toml", self.root / "net.wan"
         wan.write_text(f"regions {' '.join(REGIONS)}\nrtt * * 4ms\n")
         text = re.sub(r"127.0.0.1:\d+", lambda _: f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}", config.read_text())
+        text = re.sub(r"(?m)^session = .*", f'session = "{session}"', text)
         config.write_text(f'{text}[wan]\nfile = "{wan}"\n')
         machines = {f"{region}-1": self.machine(f"node.{region}-1") for region in REGIONS}
         for name, machine in machines.items():
@@ -246,10 +247,10 @@ class Cluster:
 
 
 @contextmanager
-def running(root, *options):
+def running(root, *options, **settings):
     cluster = Cluster(root)
     try:
-        cluster.found(*options)
+        cluster.found(*options, **settings)
         yield cluster
         cluster.command("fsck", "--online")
     finally:

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metadata::wire::op::FsOp;
 use metadata::wire::protocol::{Reply, Request, STALE, STILL_PENDING};
 use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId, VectorClock};
@@ -40,9 +41,18 @@ pub struct Call {
 
 #[derive(Debug)]
 enum Kind {
-    Register { label: String, start: RegistrationStart },
+    Register { label: String, start: RegistrationStart, probe: Probe, is_renewal: bool },
     Read { op: ReadOp, linearizable: bool, behind: Option<VectorClock> },
     Update { update: Update, groups: Vec<GroupId>, sent: Option<Arc<SentCommand>> },
+}
+
+/// How far a registration has checked whether the session has expired; see [`crate::fence`].
+#[derive(Debug)]
+enum Probe {
+    None,
+    Sent(Arc<SentCommand>),
+    /// The answer holds for one attempt only: the session may expire before another.
+    Answered,
 }
 
 /// The driver's next action for a call.
@@ -90,6 +100,8 @@ pub struct Hints {
     pub alive: Option<ReplicaId>,
     /// The known members may be out of date: ask the nodes.
     pub refresh_members: bool,
+    /// Fences have expired. The next attempt registers the session again, after which no group can tell.
+    pub has_expired: bool,
 }
 
 /// Why no further attempt of a call can succeed.
@@ -103,6 +115,8 @@ pub enum CallError {
     SessionLost,
     /// The update has rested for so long that its groups may have forgotten its outcome.
     Overtaken,
+    /// The update relies on a lock that has ended with the session.
+    FencedOff,
     /// This node has rejected the request as invalid, for this reason.
     Refused(ReplicaId, String),
 }
@@ -115,7 +129,13 @@ impl Call {
     /// Registers the session in a group. That changes nothing where it is registered already.
     pub fn register(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
         let start = session.group(group)?.start_registration(now_ms);
-        Ok(Call::new(group, Kind::Register { label, start }))
+        Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: false }))
+    }
+
+    /// As [`Call::register`], when a group that still knows the session has nothing to learn.
+    pub fn renew(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
+        let start = session.group(group)?.start_registration(now_ms);
+        Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: true }))
     }
 
     /// Reads a state that includes the client's causal past and `behind`: at the primary if `linearizable`, else
@@ -137,15 +157,26 @@ impl Call {
         self.group
     }
 
+    /// True if the call must not be sent any more. A driver that has waited since [`Call::poll`] asks again.
+    #[must_use]
+    pub fn is_fenced_off(&self) -> bool {
+        matches!(&self.kind, Kind::Update { update, .. } if update.is_fenced_off())
+    }
+
     fn is_causal_read(&self) -> bool {
         matches!(self.kind, Kind::Read { linearizable: false, .. })
     }
 
     /// The next step. `is_up` is false for nodes that the driver cannot reach.
     pub fn poll(&mut self, session: &Session, is_up: impl Fn(ReplicaId) -> bool) -> Result<Step, CallError> {
+        if self.is_fenced_off() {
+            return Err(CallError::FencedOff);
+        }
         if let Some(group) = self.missing_registration(session)? {
             return Ok(Step::Register(group));
         }
+        self.plan_probe(session);
+
         let route = session.group(self.group)?.route();
         let step = if self.is_causal_read() {
             let other = self.failed_reader.take().and_then(|failed| route.other_reader(failed, &is_up));
@@ -154,6 +185,16 @@ impl Call {
             route.target(self.failures, is_up).map(Step::Send)
         };
         step.ok_or(CallError::UnknownGroup(self.group))
+    }
+
+    fn plan_probe(&mut self, session: &Session) {
+        let Kind::Register { probe, .. } = &mut self.kind else { return };
+        *probe = if matches!(probe, Probe::Answered) || !session.fences().needs_probe(self.group) {
+            Probe::None
+        } else {
+            let nothing = Update::new(FsOp::ReleaseOrphans { home: self.group, inodes: Vec::new() });
+            Probe::Sent(command(session, &nothing, &[self.group]))
+        };
     }
 
     /// A group in which the session must be registered first. If there is none, an update has a valid id afterwards.
@@ -183,6 +224,9 @@ impl Call {
     pub fn request(&self, session: &Session) -> (Request, Expect) {
         let group = self.group;
         match &self.kind {
+            Kind::Register { probe: Probe::Sent(sent), .. } => {
+                (Request::Update { group, command: sent.command.clone() }, Expect::Other)
+            }
             Kind::Register { label, .. } => (
                 Request::OpenSession { group, session: session.id(), label: label.clone() },
                 Expect::Registration(group),
@@ -214,7 +258,23 @@ impl Call {
         reply: &Reply,
         waited: Duration,
     ) -> Result<Option<Retry>, CallError> {
-        match (&self.kind, reply) {
+        match (&mut self.kind, reply) {
+            (Kind::Register { start, probe: Probe::Sent(_), is_renewal: true, .. }, Reply::Updated { .. }) => {
+                session.group(self.group)?.finish_registration(*start);
+                self.learn_primary(session, self.group, node);
+            }
+            (
+                Kind::Register { probe: probe @ Probe::Sent(_), .. },
+                Reply::Updated { .. } | Reply::UnknownSession { .. },
+            ) => {
+                *probe = Probe::Answered;
+                if matches!(reply, Reply::UnknownSession { .. }) {
+                    session.fences().expire(self.group);
+                    self.hints.has_expired = true;
+                }
+                self.learn_primary(session, self.group, node);
+                return Ok(Some(Retry { why: "the session is not registered yet".into(), at_once: true }));
+            }
             (Kind::Register { start, .. }, Reply::Session(_)) => session.group(self.group)?.finish_registration(*start),
             (Kind::Read { linearizable: true, .. }, Reply::Read { .. }) => {
                 _ = self.learn_primary(session, self.group, node)

@@ -3,7 +3,7 @@
 //! * [`session`]: the state of one client, and what replies and events do to it. [`group`] and [`route`] are its view
 //!   of one group, [`progress`] holds its vector clock and the positions of its streams.
 //! * [`call`]: one request over all its attempts, with [`backoff`] between them. [`pending`] and [`window`] keep the
-//!   ids under which updates execute once.
+//!   ids under which updates execute once. [`fence`] stops those whose lock has expired.
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
 //!   replies, and [`multi_group`] does so for updates of several groups.
 //! * What to prefetch: [`streams`] within a file, [`scan`] across the files of a directory, [`walk`] of metadata.
@@ -20,6 +20,7 @@ pub mod changes;
 pub mod compaction;
 pub mod content;
 pub mod copies;
+pub mod fence;
 pub mod fill;
 pub mod group;
 pub mod journal;

@@ -12,6 +12,7 @@ use multicast::ids::{GroupId, SessionId, VectorClock};
 use multicast::{command::Command, ids::CommandId};
 use parking_lot::Mutex;
 
+use crate::fence::Fence;
 use crate::window::SequenceGuard;
 
 /// An operation that executes at most once. Clones share its id; its groups keep its reply until all are dropped.
@@ -21,6 +22,8 @@ pub struct Update {
     pub op: Arc<FsOp>,
     /// Its groups, and what it touches there.
     pub destinations: Arc<[Destination]>,
+    /// It is not sent once this has expired.
+    pub fence: Option<Fence>,
     payload: Bytes,
     sent: Arc<Mutex<Option<Arc<SentCommand>>>>,
 }
@@ -42,7 +45,19 @@ impl Update {
     #[must_use]
     pub fn new(op: FsOp) -> Update {
         let (destinations, payload) = (op.destinations().into(), encode_op(&op));
-        Update { op: Arc::new(op), destinations, payload, sent: Arc::default() }
+        Update { op: Arc::new(op), destinations, fence: None, payload, sent: Arc::default() }
+    }
+
+    /// The same, for an update that may rely on a lock.
+    #[must_use]
+    pub fn fenced(op: FsOp, fence: Option<Fence>) -> Update {
+        Update { fence, ..Update::new(op) }
+    }
+
+    /// True if the lock on which it relies is gone.
+    #[must_use]
+    pub fn is_fenced_off(&self) -> bool {
+        self.fence.as_ref().is_some_and(Fence::has_expired)
     }
 
     /// Its groups.

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use crate::append_only_map::AppendOnlyMap;
 use crate::cache::Cache;
 use crate::call::CallError;
+use crate::fence::Fences;
 use crate::fill::{self, Validity};
 use crate::group::{Group, Stream};
 use crate::multi_group::MultiGroupUpdates;
@@ -113,6 +114,7 @@ pub struct Session {
     cache: Arc<Cache>,
     progress: Arc<Progress>,
     groups: AppendOnlyMap<GroupId, Group>,
+    fences: Fences,
     pub(crate) window: Arc<Mutex<SequenceWindow>>,
     /// Locked before the cache, and for as long as an outcome is applied: each counts once, whichever group reports it.
     pub(crate) multi_group: Mutex<MultiGroupUpdates>,
@@ -136,6 +138,7 @@ impl Session {
             groups: groups.into_iter().map(|(id, voters)| (id, Group::new(voters))).collect(),
             window: Arc::new(Mutex::new(SequenceWindow::beginning_at(config.first_sequence))),
             multi_group: Mutex::default(),
+            fences: Fences::default(),
             levels: Mutex::default(),
             lost_ms: Mutex::default(),
         }
@@ -159,6 +162,11 @@ impl Session {
     /// The vector clock and the positions of the streams.
     pub fn progress(&self) -> &Progress {
         &self.progress
+    }
+
+    /// The fences of the session's locks.
+    pub fn fences(&self) -> &Fences {
+        &self.fences
     }
 
     /// All known groups, deleted ones included.

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use fs_client::fencing::{Fence, fenced};
 use fs_client::fs::FsResult;
 use fs_client::fs::Usage;
 use fs_client::{Errno, Warmed};
@@ -82,7 +83,14 @@ impl FuseFilesystem {
     }
 
     /// `set.kill_privileges` arrives as the kernel's flag, which older kernels never set.
-    pub(super) fn set_attr(&self, req: &Request, ino: INodeNo, mut set: SetAttr, reply: ReplyAttr) {
+    pub(super) fn set_attr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mut set: SetAttr,
+        fence: Option<Fence>,
+        reply: ReplyAttr,
+    ) {
         let request = self.begin_locked(ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         // Set-id bits are cleared when the owner changes, and when an unprivileged caller changes the content.
@@ -97,7 +105,7 @@ impl FuseFilesystem {
                 true => fs.attrs().stat(node).await?,
                 false => {
                     let (file, end) = (fs.table().file(ino), set.size.unwrap_or(0));
-                    extending(file.as_deref(), end, fs.attrs().set_attr(node, set)).await?
+                    extending(file.as_deref(), end, fenced(fence, fs.attrs().set_attr(node, set))).await?
                 }
             };
             // During a truncation the kernel writes no page back, so an invalidation could wait for ever.

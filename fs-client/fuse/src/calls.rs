@@ -58,7 +58,7 @@ impl Filesystem for FuseFilesystem {
     fn getattr(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let number = self.number(number);
         let _span = self.begin(RequestKind::GetAttr, req, number);
-        if let Err(error) = self.handles.check(fh) {
+        if let Err(error) = self.check_handle(number, fh) {
             return reply.error(errno(error));
         }
         self.get_attr(req, number, fh, move |attr| reply_attr(attr, reply));
@@ -99,12 +99,13 @@ impl Filesystem for FuseFilesystem {
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::SetAttr, req, ino);
-        if let Err(error) = self.handles.check(fh) {
-            return reply.error(errno(error));
-        }
+        let fence = match self.fence(ino, fh) {
+            Ok(fence) => fence.filter(|_| size.is_some()),
+            Err(error) => return reply.error(errno(error)),
+        };
         let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
         let set = SetAttr { mode, uid, gid, size, atime, mtime, kill_privileges: drops_privileges };
-        self.set_attr(req, ino, set, reply);
+        self.set_attr(req, ino, set, fence, reply);
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -260,7 +261,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyData,
     ) {
         let _span = self.begin(RequestKind::Read, req, ino);
-        if let Err(error) = self.handles.check(fh) {
+        if let Err(error) = self.check_handle(ino, fh) {
             return reply.error(errno(error));
         }
         // Only reads that bypass the page cache name an owner.
@@ -310,7 +311,7 @@ impl Filesystem for FuseFilesystem {
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _span = self.begin(RequestKind::Fsync, req, ino);
-        if let Err(error) = self.handles.check(fh) {
+        if let Err(error) = self.check_handle(ino, fh) {
             // Those who open the file from now on need not hear of it again.
             let _ = self.fs.losses().report(InodeId(ino.0), fh.0);
             return reply.error(errno(error));
@@ -456,10 +457,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino);
-        if let Err(error) = self.handles.check(fh) {
-            return reply.error(errno(error));
-        }
-        self.allocate(req, ino, offset, length, mode, reply);
+        self.allocate(req, FileOffset { ino, fh, offset }, length, mode, reply);
     }
 
     fn lseek(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
@@ -471,7 +469,7 @@ impl Filesystem for FuseFilesystem {
         &self,
         req: &Request,
         ino_in: INodeNo,
-        _fh_in: FileHandle,
+        fh_in: FileHandle,
         offset_in: u64,
         ino_out: INodeNo,
         fh_out: FileHandle,
@@ -481,13 +479,10 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyWrite,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino_out);
-        if let Err(error) = self.handles.check(fh_out) {
-            return reply.error(errno(error));
-        }
         self.copy_range(
             req,
-            FileOffset { ino: ino_in, offset: offset_in },
-            FileOffset { ino: ino_out, offset: offset_out },
+            FileOffset { ino: ino_in, fh: fh_in, offset: offset_in },
+            FileOffset { ino: ino_out, fh: fh_out, offset: offset_out },
             len,
             reply,
         );

@@ -1,14 +1,38 @@
 //! Lock requests of fcntl(2) and flock(2).
 
-use fs_client::fs::LockRequest;
-use fuser::{INodeNo, ReplyEmpty, ReplyLock, Request};
+use fs_client::fencing::Fence;
+use fs_client::fs::{FsResult, LockRequest};
+use fuser::{FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
+use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
 use crate::convert::lock_number;
+use crate::opening::OpenHandle;
 use crate::signals::has_signal;
 use crate::{FuseFilesystem, errno};
 
 impl FuseFilesystem {
+    /// Fails for a handle that has lost its lock, or data in a crash.
+    pub(super) fn check_handle(&self, ino: INodeNo, fh: impl Into<Option<FileHandle>>) -> FsResult<()> {
+        let Some(fh) = fh.into() else { return Ok(()) };
+        self.handles.check(fh)?;
+        self.fs.locks().check_handle(InodeId(ino.0), fh.0, OpenHandle::may_write(fh))
+    }
+
+    /// As [`FuseFilesystem::check_handle`], for a change of the contents, which must run under the returned fence.
+    pub(super) fn fence(&self, ino: INodeNo, fh: impl Into<Option<FileHandle>>) -> FsResult<Option<Fence>> {
+        let fence = self.fs.locks().fence(InodeId(ino.0));
+        self.check_handle(ino, fh).map(|()| fence)
+    }
+
+    /// The kernel writes a page back through any handle that has mapped the file, whoever has changed the page.
+    pub(super) fn check_mappers(&self, ino: InodeId) -> FsResult<()> {
+        if !self.fs.locks().has_lost(ino) {
+            return Ok(());
+        }
+        self.check_handle(INodeNo(ino.0), self.handles.first_mapper(ino))
+    }
+
     pub(super) fn test_lock(&self, req: &Request, ino: INodeNo, request: LockRequest, reply: ReplyLock) {
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let asker = fs.clone();

@@ -26,6 +26,7 @@ pub(crate) struct OpenHandles {
 
 #[derive(Debug)]
 struct Open {
+    ino: InodeId,
     directory: Option<Arc<Directory>>,
     _recorded: Recorded,
 }
@@ -72,7 +73,7 @@ impl OpenHandles {
     fn add(&self, ino: InodeId, handle: FileHandle, directory: Option<Arc<Directory>>) -> FileHandle {
         let (may_write, is_broken) = (OpenHandle::may_write(handle), self.check(handle).is_err());
         let _recorded = self.handover.record(Record::Handle { number: handle.0, ino, may_write, is_broken });
-        self.open.lock().insert(handle.0, Open { directory, _recorded });
+        self.open.lock().insert(handle.0, Open { ino, directory, _recorded });
         handle
     }
 
@@ -85,8 +86,15 @@ impl OpenHandles {
         self.open.lock().get(&handle.0)?.directory.clone()
     }
 
+    /// The earliest handle through which the file may be mapped for writing.
+    pub fn first_mapper(&self, ino: InodeId) -> Option<FileHandle> {
+        let all = self.open.lock();
+        let mappers = all.iter().filter(|(number, open)| open.ino == ino && OpenHandle::may_map(FileHandle(**number)));
+        mappers.map(|(number, _)| *number).min().map(FileHandle)
+    }
+
     /// Fails for a handle that has lost data.
-    pub fn check(&self, handle: impl Into<Option<FileHandle>>) -> FsResult<()> {
-        if handle.into().is_some_and(|handle| self.broken.contains(&handle.0)) { Err(Errno::EIO) } else { Ok(()) }
+    pub fn check(&self, handle: FileHandle) -> FsResult<()> {
+        if self.broken.contains(&handle.0) { Err(Errno::EIO) } else { Ok(()) }
     }
 }

@@ -205,6 +205,11 @@ impl OpenHandle {
         handle.0 & OpenHandle::MAY_WRITE != 0
     }
 
+    /// True if programs can write to memory that they have mapped through the handle.
+    pub(super) fn may_map(handle: FileHandle) -> bool {
+        handle.0 & OpenHandle::MAY_MAP != 0
+    }
+
     /// True if writes through the handle bypass the kernel's page cache.
     pub(super) fn is_direct(handle: FileHandle) -> bool {
         handle.0 & OpenHandle::IS_DIRECT != 0
@@ -218,7 +223,7 @@ const _: () = assert!(
 
 /// The open file of this handle, if programs can write to memory that they have mapped through it.
 fn mapped(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
-    if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table().file(ino) }
+    if OpenHandle::may_map(handle) { fs.table().file(ino) } else { None }
 }
 
 /// Registers an inherited handle, or the first of a new file before the kernel gets it.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use fs_client::Errno;
+use fs_client::fencing::{Fence, fenced, fenced_now};
 use fs_client::fs::Padding;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
 use fs_client::fs::{Fs, FsResult, Write, WriteOutcome};
@@ -38,6 +39,7 @@ pub(super) struct WriteRequest {
     /// Signals of a caller that is not visible from here.
     interrupt: Option<InterruptWatch>,
     recipient: ErrorRecipient,
+    fence: Option<Fence>,
 }
 
 /// Data that the kernel writes back from a mapping. It drops them if the request fails, and no program gets that error.
@@ -54,10 +56,11 @@ pub(super) fn refuse_write(mapped: Option<MappedWrite>, error: Errno, reply: Rep
     reply.error(errno(error));
 }
 
-/// One end of a copy between files.
+/// A position in an open file.
 #[derive(Clone, Copy)]
 pub(super) struct FileOffset {
     pub ino: INodeNo,
+    pub fh: FileHandle,
     pub offset: u64,
 }
 
@@ -72,12 +75,15 @@ impl FuseFilesystem {
         write_flags: WriteFlags,
         flags: OpenFlags,
     ) -> FsResult<WriteRequest> {
-        self.handles.check(fh)?;
+        let fence = self.fence(ino, fh)?;
         let file = self.file(ino)?;
         self.fs.writes().note_write(file.ino, req.pid());
         file.kernel_view.note_write();
         // Data from a memory mapping go to their offset, whatever the handle's flags are.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if mapped {
+            self.check_mappers(file.ino)?;
+        }
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let other = self.fs.table().stands_for(file.ino).and_then(|ino| self.fs.table().file(ino));
         let is_direct = OpenHandle::is_direct(fh) && !mapped;
@@ -94,6 +100,7 @@ impl FuseFilesystem {
             thread: req.pid(),
             interrupt: self.interrupts.watch(req),
             recipient: self.recipient(fh),
+            fence,
         })
     }
 
@@ -140,7 +147,12 @@ impl FuseFilesystem {
         });
     }
 
-    pub(super) fn allocate(&self, req: &Request, ino: INodeNo, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+    pub(super) fn allocate(&self, req: &Request, at: FileOffset, length: u64, mode: i32, reply: ReplyEmpty) {
+        let FileOffset { ino, fh, offset } = at;
+        let fence = match self.fence(ino, fh) {
+            Ok(fence) => fence,
+            Err(error) => return reply.error(errno(error)),
+        };
         let file = match self.file(ino) {
             Ok(file) => file,
             Err(error) => return reply.error(errno(error)),
@@ -150,10 +162,14 @@ impl FuseFilesystem {
             let end = if mode & libc::FALLOC_FL_KEEP_SIZE == 0 { offset.saturating_add(length) } else { 0 };
             extending(Some(&file), end, fs.writes().allocate(&file, offset, length, mode, kill)).await
         };
-        self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
+        self.answer_anyway(req, fenced(fence, work), move |allocated| reply_empty(allocated, reply));
     }
 
     pub(super) fn copy_range(&self, req: &Request, from: FileOffset, to: FileOffset, len: u64, reply: ReplyWrite) {
+        let fence = match self.check_handle(from.ino, from.fh).and(self.fence(to.ino, to.fh)) {
+            Ok(fence) => fence,
+            Err(error) => return reply.error(errno(error)),
+        };
         let target = match self.file(to.ino) {
             Ok(file) => file,
             Err(error) => return reply.error(errno(error)),
@@ -164,7 +180,7 @@ impl FuseFilesystem {
             let copying = fs.writes().copy_range((source, from.offset), (&target, to.offset), len, kill);
             extending(Some(&target), to.offset.saturating_add(len), copying).await
         };
-        self.answer_anyway(req, work, move |copied| match copied {
+        self.answer_anyway(req, fenced(fence, work), move |copied| match copied {
             Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
             Err(error) => reply.error(errno(error)),
         });
@@ -181,7 +197,7 @@ impl WriteRequest {
         let written = match &self.other {
             // The other file's earlier writes must be committed first, or they would overwrite this one.
             Some(other) if other.is_dirty() => Ok(WriteOutcome::FlushFirst),
-            _ => self.fs.writes().write(&self.file, self.write(bytes)),
+            _ => fenced_now(self.fence.clone(), || self.fs.writes().write(&self.file, self.write(bytes))),
         };
         self.note_direct();
         written
@@ -217,7 +233,7 @@ impl WriteRequest {
                 flushed?;
             }
         }
-        self.fs.writes().write_once_possible(&self.file, self.write(bytes)).await
+        fenced(self.fence.clone(), self.fs.writes().write_once_possible(&self.file, self.write(bytes))).await
     }
 
     /// Does what [`WriteRequest::take_now`] has left. `bytes`: needed only if nothing was taken yet.

@@ -62,6 +62,8 @@ pub struct ClientOptions {
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
     pub prefetch: bool,
+    /// See [`ClientConfig::ignores_lost_locks`].
+    pub ignores_lost_locks: bool,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
     /// Directory and size of the disk cache for blobs.
@@ -101,6 +103,7 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            ignores_lost_locks: false,
             snapshots: true,
             root: None,
             as_user: None,
@@ -140,6 +143,7 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            ignores_lost_locks: false,
             snapshots: true,
             root: None,
             as_user: None,
@@ -280,6 +284,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
+        ignores_lost_locks: client_options.ignores_lost_locks,
         snapshots: client_options.snapshots,
         root: client_options.root.clone(),
         as_user: client_options.as_user,

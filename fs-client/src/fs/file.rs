@@ -9,6 +9,7 @@ use metadata::wire::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use super::kernel_view::KernelView;
+use super::locks::LostLocks;
 use super::losses::Losses;
 use super::writes::copies::Unsynced;
 use super::writes::drafts::Draft;
@@ -36,6 +37,7 @@ pub struct OpenFile {
     /// What other regions must still get before `close` or `fsync` returns.
     pub unsynced: Mutex<Unsynced>,
     pub(super) tails: Tails,
+    pub(super) lost_locks: Mutex<LostLocks>,
     state: Mutex<FileState>,
     /// Locked after `state`.
     records: Mutex<(RecordList, KeptWrites)>,
@@ -69,6 +71,7 @@ impl OpenFile {
             kernel_view: KernelView::default(),
             unsynced: Mutex::new(Unsynced::new(ino, handover)),
             tails: Tails::default(),
+            lost_locks: Mutex::default(),
             state: Mutex::default(),
             records: Mutex::new((RecordList::new(handover), KeptWrites::new(ino, handover))),
             losses,

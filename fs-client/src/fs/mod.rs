@@ -39,10 +39,11 @@ use tokio::sync::watch;
 use crate::config::{ClientConfig, Consistency, Durability, Limits, Timeouts};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::fencing;
 use crate::fs::table::Table;
 use crate::session::journaling::Journaling;
 use crate::session::traffic::Traffic;
-use crate::session::volume::Volume;
+use crate::session::volume::{Update, Volume};
 use crate::tenancy::Tenancy;
 use crate::token::ClockToken;
 use blobs::Blobs;
@@ -286,7 +287,8 @@ impl Fs {
     fn update<'a>(self: &'a Arc<Self>, op: FsOp, facts: &'a mut Facts) -> BoxFuture<'a, FsResult<Option<Done>>> {
         Box::pin(async move {
             self.writes().settle_drafts_before(&op).await;
-            match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
+            let update = Update::fenced(op, fencing::current());
+            match self.volume.settle(&update).await.map_err(|error| log_errno(&error))? {
                 Ok(done) => Ok(Some(done)),
                 Err(error) => {
                     facts.learn(&self.table, error).await?;

@@ -36,6 +36,7 @@ impl Fs {
                     self.table.stand_for(ino, self.node(other));
                 }
                 Record::Unsynced(ino) => _ = self.table.file(ino).inspect(|file| file.unsynced.lock().inherit()),
+                Record::LostLock { ino, handle, opened_below } => self.locks().note_lost(ino, handle, opened_below),
                 Record::Lock { ino, owner, handle } => {
                     self.locks().inherit(ino, owner, handle);
                     // The release of a closed handle's locks was under way.
@@ -54,10 +55,11 @@ impl Fs {
                 _ => {}
             }
         }
+        self.locks().watch_expiries();
         self.resume_writes();
     }
 
-    async fn await_takeover(&self) {
+    pub(super) async fn await_takeover(&self) {
         while self.handover().is_taking_over() {
             tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
         }
@@ -100,8 +102,13 @@ impl Fs {
         }
     }
 
-    /// False if a piece cannot be read.
+    /// False if a piece cannot be read, or may have been written under a lock that is lost.
     fn write_again(self: &Arc<Self>, ino: InodeId, pieces: &[(u64, Record)]) -> bool {
+        let fence = self.locks().fence(ino);
+        if self.locks().has_lost(ino) {
+            return false;
+        }
+
         // The file's last handle may be gone, as after munmap(2).
         let NodeRef { kind, home, .. } = self.node(ino);
         self.table.open(ino, kind, home);
@@ -111,7 +118,7 @@ impl Fs {
             let Some(bytes) = self.handover().inherited_block(block, len) else { return false };
             let write = Write { offset, bytes: &bytes, append: false, kill_privileges };
             self.writes().with_state(&file, |state| {
-                let is_taken = state.try_write(write, Instant::now());
+                let is_taken = state.try_fence(fence.clone()) && state.try_write(write, Instant::now());
                 if is_taken {
                     file.keep(state, write, self.limits.dirty_bytes_max);
                 }

@@ -7,7 +7,7 @@ use multicast::ids::{GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 
 /// One fact. Add variants only at the end, and change none.
 ///
@@ -75,6 +75,8 @@ pub enum Record {
     Cluster { fingerprint: [u8; 32], restored: Option<u64> },
     /// Whether a journal has lost changes since the last commit of the whole mount.
     JournalOwes(bool),
+    /// A lock of this handle has expired, when the handles below that number had been opened.
+    LostLock { ino: InodeId, handle: u64, opened_below: u64 },
 }
 
 /// Numbers that a mount must never issue twice.

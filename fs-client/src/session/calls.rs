@@ -40,6 +40,11 @@ impl Engine {
             for &group in &groups {
                 self.renew_session(group).await?;
             }
+            // The file may have left the group of its lock after that had expired.
+            if let Some(fence) = update.fence.as_ref().filter(|fence| !groups.contains(&fence.group)) {
+                self.ensure_session(fence.group).await?;
+                self.renew_session(fence.group).await?;
+            }
             self.run(Call::update(group, update.clone()), self.config.patience()).await
         };
         match self.watched(&groups, Purpose::Quorum, call).await.inspect_err(|_| update.rest())? {
@@ -143,9 +148,12 @@ impl Engine {
     /// Boxed, because [`Engine::run`] calls it in turn.
     pub(super) fn register(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let call = Call::register(self.core(), group, self.config.label.clone(), now_ms());
-            self.dispatcher.records.note_group(group);
             let revision = self.revision();
+            let has_news = self.permits(group)?.revision.load(Ordering::Relaxed) < revision;
+            let begin = if has_news || !self.group(group)?.is_registered() { Call::register } else { Call::renew };
+            let call = begin(self.core(), group, self.config.label.clone(), now_ms());
+
+            self.dispatcher.records.note_group(group);
             self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await?;
             self.permits(group)?.revision.store(revision, Ordering::Relaxed);
             Ok(())
@@ -209,6 +217,9 @@ impl Engine {
         if link.connection().is_none() {
             link.connected(until).await?;
         }
+        if call.is_fenced_off() {
+            return Err(NoReply::NotSent("the file's lock has expired".into()));
+        }
         if follow {
             // The subscription goes first, so that the first answer may be cached.
             self.follow(call.group(), link);
@@ -223,6 +234,9 @@ impl Engine {
         }
         if let Some(link) = hints.alive.and_then(|node| self.links.get(node)) {
             link.vouch();
+        }
+        if let Some(handler) = self.on_expiry.get().filter(|_| hints.has_expired) {
+            handler();
         }
         if hints.refresh_members {
             self.dispatcher.refresh_members.notify_one();
@@ -253,6 +267,7 @@ impl Engine {
             CallError::UnknownGroup(group) => Error::Config(format!("group {group} is unknown")),
             CallError::DeletedGroup => Error::Posix(Errno::ESTALE),
             CallError::SessionLost => Error::SessionLost { group },
+            CallError::FencedOff => Error::Posix(Errno::EIO),
             CallError::Overtaken => Error::Overtaken { group },
             CallError::Refused(node, why) => Error::Refused { node: name(node), why },
         }

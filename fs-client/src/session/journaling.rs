@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_core::cache::Cache;
+use client_core::fence::Fences;
 use client_core::journal::{Caller, Journals, Loss, Position, ReadStep, UpdateStep};
 use metadata::wire::access::{KeyVersion, Secret, Voucher};
 use metadata::wire::journal::Batch;
@@ -26,7 +27,7 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
-use super::volume::{BoxFuture, OrphanBox, Update, Volume};
+use super::volume::{BoxFuture, ExpiryHandler, OrphanBox, Update, Volume};
 use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -148,6 +149,10 @@ impl Journaling {
             Caller { after: journals.position(), losses: journals.losses(), origin, may_journal, is_uploading }
         };
         let decide = |journals: &mut Journals| {
+            // Entries need no fence, because leases end with the session too. But a new lease must not take this one.
+            if update.is_fenced_off() {
+                return Some(Err(Errno::EIO.into()));
+            }
             let position = journals.position();
             match journals.update(now(), self.cache().progress(), &update.op, caller) {
                 UpdateStep::Answer(outcome) => {
@@ -358,6 +363,14 @@ impl Volume for Journaling {
 
     fn session(&self) -> SessionId {
         self.inner.session()
+    }
+
+    fn fences(&self) -> Option<&Fences> {
+        self.inner.fences()
+    }
+
+    fn on_expiry(&self, handler: ExpiryHandler) {
+        self.inner.on_expiry(handler);
     }
 
     fn orphans(&self) -> &Arc<OrphanBox> {

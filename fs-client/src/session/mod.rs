@@ -22,14 +22,15 @@ mod writers;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_core::append_only_map::AppendOnlyMap;
 use client_core::cache::Cache;
 use client_core::call::CallError;
+use client_core::fence::Fences;
 use client_core::group::Group;
 use client_core::pending::Update;
 use client_core::route::Member;
@@ -55,7 +56,7 @@ use directory::Links;
 use dispatch::Dispatcher;
 use link::Link;
 use reach::{Purpose, Reach};
-use volume::{BoxFuture, OrphanBox, Volume};
+use volume::{BoxFuture, ExpiryHandler, OrphanBox, Volume};
 
 /// One session with one cluster.
 pub struct Engine {
@@ -71,6 +72,7 @@ pub struct Engine {
     rounds: quota::Rounds,
     confirmed: regions::Confirmed,
     update_counts: writers::UpdateCounts,
+    on_expiry: OnceLock<ExpiryHandler>,
     /// See [`ClockToken::cluster`].
     cluster: [u8; 6],
 }
@@ -141,8 +143,10 @@ impl Engine {
             rounds,
             confirmed,
             update_counts,
+            on_expiry: OnceLock::new(),
             cluster,
         });
+        engine.inherit_fences();
         engine.spawn_keep_alive();
         engine.spawn_directory();
         if engine.config.on_cut == OnCut::Error {
@@ -340,6 +344,14 @@ impl Volume for Engine {
 
     fn session(&self) -> SessionId {
         self.core().id()
+    }
+
+    fn fences(&self) -> Option<&Fences> {
+        (!self.config.ignores_lost_locks).then(|| self.core().fences())
+    }
+
+    fn on_expiry(&self, handler: ExpiryHandler) {
+        self.on_expiry.get_or_init(|| handler);
     }
 
     fn orphans(&self) -> &Arc<OrphanBox> {

@@ -65,6 +65,17 @@ impl SessionRecords {
 }
 
 impl Engine {
+    /// The previous process's locks may have expired unnoticed, so even the first registrations need a probe.
+    pub(super) fn inherit_fences(&self) {
+        let has_locks = self.config.handover.inherited().any(|record| matches!(record, Record::Lock { .. }));
+        let Some(fences) = self.fences().filter(|_| has_locks) else { return };
+        for record in self.config.handover.inherited() {
+            if let Record::Registered(group) = record {
+                fences.inherited(group);
+            }
+        }
+    }
+
     /// Registers wherever the previous process had: those groups wait for this session's keep-alives and holdings. Call
     /// it once the open files are known, or the removed ones among them are released.
     pub(crate) fn resume(self: &Arc<Self>) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_core::cache::Cache;
+use client_core::fence::Fences;
 pub use client_core::pending::Update;
 use metadata::wire::access::{KeyVersion, Secret, Voucher};
 use metadata::wire::op::FsOp;
@@ -26,6 +27,9 @@ use crate::token::ClockToken;
 
 /// A boxed future: remote operations are too slow for one allocation to matter.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// See [`Volume::on_expiry`].
+pub type ExpiryHandler = Box<dyn Fn() + Send + Sync>;
 
 /// Metadata of one cluster for one session.
 pub trait Volume: Send + Sync + 'static {
@@ -73,6 +77,14 @@ pub trait Volume: Send + Sync + 'static {
 
     /// This client's session.
     fn session(&self) -> SessionId;
+
+    /// The fences of the session's locks; `None` if the session never expires, or lost locks are ignored.
+    fn fences(&self) -> Option<&Fences> {
+        None
+    }
+
+    /// Sets, once, what runs after fences have expired and before the session is registered again.
+    fn on_expiry(&self, _handler: ExpiryHandler) {}
 
     /// The queue of orphans to release.
     fn orphans(&self) -> &Arc<OrphanBox>;

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
 use metadata::wire::protocol::Position;
 use multicast::ids::{LogIndex, SessionId};
 
@@ -106,4 +106,60 @@ fn voter_that_returns_during_a_registration_calls_for_another_one() {
     assert!(session.may_have_expired(GROUP, 2002));
     confirm(&session, registration(&session, 2002));
     assert!(!session.may_have_expired(GROUP, 2003));
+}
+
+fn opens(session: &Session, call: &mut Call) -> bool {
+    call.poll(session, |_| true).unwrap();
+    matches!(call.request(session).0, Request::OpenSession { .. })
+}
+
+fn executed() -> Reply {
+    let position = Position { index: LogIndex(1), dependencies: VectorClock::new(), settled: LogIndex::ZERO };
+    Reply::Updated { outcome: Ok(Done::Nothing), position, is_noted: false, elsewhere: Vec::new() }
+}
+
+#[test]
+fn unanswered_update_under_a_lock_is_fenced_off_before_its_session_returns() {
+    let session = registered_session();
+    let op = FsOp::Collected { home: GROUP, blobs: Vec::new() };
+    let mut write = Call::update(GROUP, Update::fenced(op, Some(session.fences().current(GROUP))));
+    send(&session, &mut write);
+    write.handle_failure(&session, NEAR, &NoReply::Lost(String::new()));
+
+    let mut renewal = Call::renew(&session, GROUP, String::new(), 0).unwrap();
+    assert!(!opens(&session, &mut renewal));
+    reply(&session, &mut renewal, &EXPIRED).unwrap();
+    assert!(renewal.take_hints().has_expired);
+    assert_eq!(write.poll(&session, |_| true), Err(CallError::FencedOff));
+
+    assert!(opens(&session, &mut renewal));
+    assert!(session.fences().inherited(GROUP).has_expired());
+    assert!(!session.fences().current(GROUP).has_expired());
+}
+
+#[test]
+fn locks_outlast_a_silence_that_the_session_has_outlasted() {
+    let session = registered_session();
+    let fence = session.fences().current(GROUP);
+    assert!(session.may_have_expired(GROUP, 5000));
+
+    let mut renewal = Call::renew(&session, GROUP, String::new(), 5000).unwrap();
+    assert!(!opens(&session, &mut renewal));
+    assert_eq!(reply(&session, &mut renewal, &executed()), Ok(None));
+    assert!(!fence.has_expired() && !session.may_have_expired(GROUP, 5000));
+}
+
+#[test]
+fn each_attempt_to_register_follows_a_probe_once_the_session_has_locked() {
+    let session = registered_session();
+    let mut call = registration(&session, 0);
+    assert!(opens(&session, &mut call));
+
+    session.fences().current(GROUP);
+    for _ in 0..2 {
+        call.handle_failure(&session, NEAR, &NoReply::Lost(String::new()));
+        assert!(!opens(&session, &mut call));
+        reply(&session, &mut call, &executed()).unwrap();
+        assert!(opens(&session, &mut call));
+    }
 }

@@ -14,6 +14,7 @@ use multicast::levels::NEXT_ERA_LEVEL;
 use super::Attrs;
 use super::changed_files::ChangedFiles;
 use crate::errno::Errno;
+use crate::fencing;
 use crate::fs::file::OpenFile;
 use crate::fs::names::facts::Facts;
 use crate::fs::writes::causes::spawn_for_asker;
@@ -148,7 +149,8 @@ impl<'a> Attrs<'a> {
             Some(file) if set.size == Some(0) && file.draft().is_none() && !self.fs.writes().holds_attrs(&file) => {
                 // In a task of its own: cancellation would neither discard nor restore the buffered data.
                 let fs = self.fs.clone();
-                let task = spawn_for_asker(waiting::since(), async move { fs.attrs().empty(node, &set, &file).await });
+                let emptying = async move { fs.attrs().empty(node, &set, &file).await };
+                let task = spawn_for_asker(waiting::since(), fencing::fenced(fencing::current(), emptying));
                 return task.await.unwrap_or(Err(Errno::EIO));
             }
             Some(file) => {

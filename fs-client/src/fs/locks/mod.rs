@@ -1,13 +1,16 @@
 //! Byte-range locks and flock(2).
 
+mod lost;
 mod owners;
 mod releases;
 pub(super) mod requests;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use super::Fs;
 
+pub(super) use lost::LostLocks;
 pub use requests::LockRequest;
 
 /// Byte-range locks and flock(2).
@@ -22,6 +25,8 @@ pub struct Locks<'a> {
 pub(super) struct State {
     owners: owners::LockOwners,
     releases: Arc<releases::LockReleases>,
+    /// Spares a healthy mount the search for lost locks.
+    is_any_lost: AtomicBool,
 }
 
 impl Fs {

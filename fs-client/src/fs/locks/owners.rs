@@ -5,7 +5,7 @@
 //! Therefore the requests of one owner and inode are serialized, and a closed handle releases only ranges that no later
 //! handle has taken over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +16,7 @@ use metadata::wire::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::fencing::Fence;
 use crate::handover::{Handover, Record, Recorded};
 
 /// The whole of a file.
@@ -41,6 +42,8 @@ struct Owner {
     calls: usize,
     /// When a descriptor was last closed of a handle through which the owner holds locks.
     closed_at: Option<Instant>,
+    /// Set from a grant until the owner holds nothing, or its loss is noted.
+    fence: Option<Fence>,
     recorded: Recorded,
 }
 
@@ -106,6 +109,24 @@ impl LockOwners {
         owners.range(keys_of(ino)).filter(|(_, owner)| is_by(owner)).map(|((_, owner), _)| *owner).collect()
     }
 
+    /// The fence of the locks on a file.
+    pub fn fence(&self, ino: InodeId) -> Option<Fence> {
+        self.owners.lock().range(keys_of(ino)).find_map(|(_, owner)| owner.fence.clone())
+    }
+
+    /// Passes the handles of expired locks to `note`, once, and returns their files. The ranges are still released as
+    /// usual: a deposed primary may deny a session that lives.
+    pub fn take_expired(&self, note: impl Fn(InodeId, u64)) -> BTreeSet<InodeId> {
+        let mut inodes = BTreeSet::new();
+        for (&(ino, _), owner) in self.owners.lock().iter_mut() {
+            if owner.fence.take_if(|fence| fence.has_expired()).is_some() {
+                owner.parts.iter().for_each(|part| note(ino, part.handle));
+                inodes.insert(ino);
+            }
+        }
+        inodes
+    }
+
     /// Records that a descriptor of this handle was closed.
     pub fn note_close(&self, ino: InodeId, handle: u64) {
         for (_, owner) in self.owners.lock().range_mut(keys_of(ino)) {
@@ -163,6 +184,11 @@ impl Call<'_> {
         self.with(|parts| lock(parts, Part { range, handle, number, is_unreported: true }));
     }
 
+    /// Records the fence under which a lock was granted.
+    pub fn note_fence(&self, fence: Option<Fence>) {
+        self.owners_of.owners.lock().entry(self.key).or_default().fence = fence;
+    }
+
     /// Records that this request's grant is reported to the owner.
     pub fn note_reported(&self, number: u64) {
         self.with(|parts| {
@@ -175,6 +201,9 @@ impl Call<'_> {
     /// Records that the range is free. The caller holds `turn`.
     pub fn note_unlocked(&self, range: LockRange) {
         self.with(|parts| drop(cut(parts, range)));
+        if self.with(|parts| parts.is_empty()) {
+            self.note_fence(None);
+        }
         self.owners_of.released.notify_waiters();
     }
 

@@ -17,6 +17,7 @@ use crate::errno::Errno;
 use crate::fs::names::facts::Facts;
 use crate::fs::writes::causes::spawn_for_asker;
 use crate::fs::{Fs, FsResult, log_errno};
+use crate::session::volume::Update;
 use crate::waiting::{self, awaited};
 
 const POLL_MIN: Duration = Duration::from_millis(10);
@@ -180,6 +181,7 @@ impl Locks<'_> {
         let (call, number) = (self.state.owners.begin((ino, owner)), self.state.owners.next());
         call.record(self.fs.handover(), handle);
         call.note_locked(WHOLE, handle, number);
+        call.note_fence(self.fs.volume.fences().map(|fences| fences.inherited(self.fs.node(ino).home)));
         call.note_reported(number);
     }
 
@@ -202,8 +204,9 @@ impl Locks<'_> {
     ) -> Result<(), LockError> {
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
+            let node = facts.at_home(node);
             let op = FsOp::Lock {
-                node: facts.at_home(node),
+                node,
                 owner: request.owner,
                 flock: false,
                 range: request.range,
@@ -212,13 +215,25 @@ impl Locks<'_> {
             };
             // The lock's next holder may learn of the drafts that this owner knows.
             self.fs.writes().settle_drafts_before(&op).await;
-            let answer = self.fs.volume.update(op).await;
+
+            let fence = request.kind.and(self.fs.volume.fences()).map(|fences| fences.current(node.home));
+            let update = Update::fenced(op, fence);
+            let answer = self.fs.volume.settle(&update).await;
             match request.kind {
                 // A request without an answer may have been granted, so its lock must be released, too.
                 Some(_) if !matches!(answer, Ok(Err(_))) => call.note_locked(request.range, request.handle, number),
                 None if matches!(answer, Ok(Ok(_))) => call.note_unlocked(request.range),
                 _ => {}
             }
+            if request.kind.is_some() && matches!(answer, Ok(Ok(_))) {
+                call.note_fence(update.fence.clone());
+            }
+            if update.is_fenced_off() {
+                // A grant would have ended with the session, so the lock is requested in the new one.
+                self.note_expired();
+                continue;
+            }
+
             match answer.map_err(|error| log_errno(&error))? {
                 Ok(_) => return Ok(()),
                 Err(OpError::LockHeld { range, .. }) => {

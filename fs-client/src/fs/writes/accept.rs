@@ -10,6 +10,7 @@ use metadata::wire::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
 use super::Writes;
 use super::buffer::WriteBuffer;
 use crate::errno::Errno;
+use crate::fencing::{self, Fence};
 use crate::fs::blobs::blob_range;
 use crate::fs::file::{FileState, OpenFile};
 use crate::fs::{FsResult, Write, log_errno};
@@ -41,7 +42,11 @@ impl Writes<'_> {
         if !write.append && end > FILE_BYTES_MAX || write.append && write.bytes.len() > APPENDS_MAX {
             return Err(Errno::EFBIG);
         }
+        let fence = fencing::current();
         let written = self.with_state(file, |state| {
+            if fence.as_ref().is_some_and(Fence::has_expired) {
+                return Err(Errno::EIO);
+            }
             if state.is_closed() {
                 // An interrupted copy_file_range(2) has outlived the last handle: nothing would ever flush its data.
                 return Err(Errno::EBADF);
@@ -56,7 +61,7 @@ impl Writes<'_> {
             let no_room = state.memory_bytes() > 0 && self.is_full();
             // While the bucket is full, data that need it are not accepted, so that the writer gets the error at once.
             let no_bucket = state.memory_bytes() > self.fs.limits.inline_bytes_max as usize && self.is_bucket_full();
-            if too_long || no_room || no_bucket || !state.try_write(write, Instant::now()) {
+            if too_long || no_room || no_bucket || !state.try_fence(fence) || !state.try_write(write, Instant::now()) {
                 return Ok(WriteOutcome::FlushFirst);
             }
             // Programs that read what they have written open their files for both.

@@ -9,6 +9,7 @@
 //! repeated over newer data of other clients. The outcome stays unknown only if the group has forgotten the session, or
 //! has answered so many later updates that it need not remember. Then a write at an offset is sent as a new update (it
 //! overwrites other clients' data as if it had come later), and appends count as lost.
+//! Data that were written under a lock are dropped once that has [expired](client_core::fence), also if in doubt.
 //!
 //! Blobs that no update has named, or only refused ones, are deleted when the file no longer needs them.
 
@@ -255,6 +256,10 @@ impl<'a> Writes<'a> {
 
     /// Uploads and commits. `delivery` records the progress, so that a failure does not undo it.
     async fn deliver(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
+        if self.with_state(file, |state| state.fence()).is_some_and(|fence| fence.has_expired()) {
+            return Err(Failure::Dropped(Errno::EIO));
+        }
+
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         if self.may_be_inline(file, delivery)
             && let Some(changes) = inline_changes(&delivery.segments, |offset, bytes| Change::Inline { offset, bytes })
@@ -429,14 +434,15 @@ impl<'a> Writes<'a> {
                 return Err(Failure::Dropped(errno));
             }
             let draft = file.draft();
-            let update = Arc::new(Update::new(match &draft {
+            let op = match &draft {
                 // A new file is empty, so appends start at offset zero, too.
                 Some(draft) => draft.op(changes.clone()),
                 None => {
                     let node = facts.at_home(self.fs.node(file.ino));
                     self.write_op(file, node, changes.clone(), delivery).await.map_err(Failure::Retry)?
                 }
-            }));
+            };
+            let update = Arc::new(Update::fenced(op, self.with_state(file, |state| state.fence())));
             // The file may have moved to a group that an upgrade has not reached.
             if update.op.has_tail()
                 && update.destinations.iter().any(|to| self.fs.volume.level(to.group) < update.op.level())
@@ -570,6 +576,7 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
     let errno = log_errno(error);
     match error {
         Error::Denied(_) => Failure::Dropped(errno),
+        _ if update.is_fenced_off() => Failure::Dropped(Errno::EIO),
         _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
         // The outcome will never be known, and a repeated append might appear twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),

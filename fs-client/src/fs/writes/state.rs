@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::fence::Fence;
 use client_core::pending::Update;
 use client_core::uploads::{Claim, Uploads};
 use metadata::wire::op::{SetAttr, WriteAt};
@@ -51,6 +52,8 @@ pub struct WriteState<D> {
     kill_privileges: bool,
     /// Changes of attributes that are committed together with the data; see `held_attrs.rs`.
     held: Option<SetAttr>,
+    /// Some of the uncommitted data were written under a lock, and all are dropped if it expires.
+    fence: Option<Fence>,
     /// When the wait for the next background flush began: at the oldest buffered write, or at a failed flush.
     waiting_since: Option<Instant>,
     version: Version,
@@ -183,6 +186,7 @@ impl<D> Default for WriteState<D> {
             counts: WriteCounts::default(),
             kill_privileges: false,
             held: None,
+            fence: None,
             waiting_since: None,
             version: Version(0),
             direct_writes: 0,
@@ -212,6 +216,17 @@ impl<D> WriteState<D> {
             self.waiting_since.get_or_insert(now);
         }
         is_accepted
+    }
+
+    /// Takes the fence of the next write. Returns false if a flush must first drop the data of an expired one.
+    #[must_use]
+    pub fn try_fence(&mut self, fence: Option<Fence>) -> bool {
+        let earlier = self.fence();
+        if earlier.as_ref().is_some_and(Fence::has_expired) {
+            return false;
+        }
+        self.fence = earlier.or(fence);
+        true
     }
 
     /// Adds to the changes of attributes that the next flush commits. Returns false and changes nothing unless data
@@ -493,6 +508,11 @@ impl<D> WriteState<D> {
     /// The changes of attributes that wait for the data.
     pub fn held(&self) -> Option<&SetAttr> {
         self.held.as_ref()
+    }
+
+    /// The fence of the uncommitted data.
+    pub fn fence(&self) -> Option<Fence> {
+        self.fence.clone().filter(|_| self.is_dirty())
     }
 
     /// The current [`Version`].
