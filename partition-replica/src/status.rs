@@ -137,7 +137,7 @@ pub struct SessionStatus {
     pub label: String,
     /// The time since the last keep-alive.
     pub silence_ms: u64,
-    /// The client's version knows fewer levels than the node's.
+    /// The client's version is older than `place set --survive`, and commits before its blobs are copied.
     #[serde(default)]
     pub is_older: bool,
 }

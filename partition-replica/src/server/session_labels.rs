@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use multicast::ids::{Level, SessionId};
+use multicast::ids::SessionId;
+use multicast::levels::SURVIVAL_LEVEL;
 use parking_lot::Mutex;
 
 use super::client::Client;
@@ -26,7 +27,7 @@ struct SessionOwner {
 
 impl SessionOwner {
     fn new(client: &Client, label: String) -> SessionOwner {
-        let is_older = !client.knows(Level::NEWEST);
+        let is_older = !client.knows(SURVIVAL_LEVEL);
         SessionOwner { client: client.name().to_owned(), label, heard: Instant::now(), is_older }
     }
 }
@@ -49,7 +50,7 @@ impl SessionLabels {
     pub fn on_keep_alive(&self, session: SessionId, client: &Client) {
         // A reload keeps the session, and may change the version.
         let renew =
-            |owner: &mut SessionOwner| (owner.heard, owner.is_older) = (Instant::now(), !client.knows(Level::NEWEST));
+            |owner: &mut SessionOwner| (owner.heard, owner.is_older) = (Instant::now(), !client.knows(SURVIVAL_LEVEL));
         let is_known = self.sessions.lock().get_mut(&session).map(renew).is_some();
         if !is_known {
             self.put(session, SessionOwner::new(client, String::new()));

@@ -48,7 +48,7 @@ pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     found
 }
 
-/// The labels of the live sessions whose version is older than their node's.
+/// The labels of the live sessions whose version is older than `place set --survive`.
 pub fn older_clients(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<String> {
     let sessions = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.sessions);
     let alive = sessions.filter(|session| u128::from(session.silence_ms) < cluster.timeouts.session.as_millis());
