@@ -187,10 +187,10 @@ pub struct Settings {
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
     /// Whether every directory has an unlisted .snapshots while history is on [default: on]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, env = "GLOBALFS_SNAPSHOTS", hide_env_values = true)]
     pub snapshots: Option<Snapshots>,
     /// Mount a directory of a snapshot, or of a time in the history window, read-only: /eu/app@v1
-    #[arg(long, value_name = "PATH@NAME")]
+    #[arg(long, value_name = "PATH@NAME", env = "GLOBALFS_SNAPSHOT", hide_env_values = true)]
     pub snapshot: Option<fs_client::bookmark::PastDirectory>,
     /// Mount only the subvolume at this path of the volume
     #[arg(long, value_name = "PATH")]
@@ -499,6 +499,20 @@ mod tests {
             parse(option).unwrap_or_else(|problem| panic!("{option}: {problem}"));
         }
         parse("remount,user_id=0,group_id=0,default_permissions,max_read=1,seclabel").unwrap();
+    }
+
+    #[test]
+    fn options_have_the_variables_that_the_reference_promises() {
+        let reference = include_str!("../../../docs/reference.md");
+        let (_, rule) = reference.split_once("An option with a value is also a flag").unwrap();
+        let (exceptions, _) = rule.split_once("environment variable").unwrap();
+
+        for setting in Settings::augment_args(Command::new("mount")).get_arguments() {
+            let name = setting.get_id().as_str();
+            let variable = OsString::from(format!("GLOBALFS_{}", name.to_uppercase()));
+            let is_promised = !exceptions.contains(&format!("`{name}`"));
+            assert_eq!(setting.get_env(), is_promised.then_some(&*variable), "{name}");
+        }
     }
 
     #[test]

@@ -77,10 +77,20 @@ pub fn check(plan: &Plan, format: u32) -> Result {
     if format > FORMAT {
         return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
     }
+    // Earlier releases have ignored the variable, and the new worker would inherit it.
+    if plan.client_options.root.is_some() && !may_show_snapshot(&mounts::ours_at(&plan.point)?, format) {
+        let problem = "it shows the live volume, but was started with GLOBALFS_SNAPSHOT; unmount and mount again";
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
     // The running worker is asked, because the records of format 2 do not name their cluster.
     let attribute = format!("{CLOCK_ATTRIBUTE}.{}", ClockToken::of_cluster(plan.fingerprint()?));
     match rustix::fs::getxattr(&plan.point, attribute, &mut [0_u8; 0][..]) {
         Err(Errno::INVAL) => Err(Failure::new(ErrorKind::Conflict, OTHER_CLUSTER)),
         _ => Ok(()),
     }
+}
+
+/// A worker of format 2 does not say whether it does.
+fn may_show_snapshot(entry: &MountEntry, format: u32) -> bool {
+    entry.is_snapshot() || (format <= 2 && entry.is_read_only)
 }
