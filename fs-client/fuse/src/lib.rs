@@ -19,6 +19,7 @@ mod gate;
 mod handles;
 mod interrupts;
 mod kernel_cache;
+mod linux;
 mod locks;
 mod mount;
 pub mod mounts;
@@ -69,6 +70,7 @@ use timing::Requests;
 
 pub use control::{CommitReport, Control, ProcessReport, Reloads};
 pub use gate::Paused;
+pub use linux::check_nosymfollow;
 pub use mount::{Mount, Observer, check_mountpoint, unmount};
 pub use newest::{CLOCK_ATTRIBUTE, SYNC_ATTRIBUTE};
 pub use options::{KernelCache, MountOptions};

@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 use crate::options::MountOptions;
 use crate::session::{FuseSession, Target, serve};
-use crate::{Inherited, Paused, Reloads, mounts};
+use crate::{Inherited, Paused, Reloads, check_nosymfollow, mounts};
 
 const DEVICE: &str = "/dev/fuse";
 /// The setuid program that mounts and unmounts for users other than root.
@@ -292,7 +292,12 @@ fn mount(path: &Path, options: &MountOptions, is_partial: bool) -> Result<Target
     }
     let data = CString::new(data).map_err(|error| Failure::new(ErrorKind::Config, error.to_string()))?;
     match rustix::mount::mount(options.source.as_str(), path, FS_TYPE, flags, Some(data.as_c_str())) {
-        Ok(()) => Ok(Target::Device(device)),
+        Ok(()) => {
+            if !options.symlinks {
+                check_nosymfollow(path).inspect_err(|_| _ = unmount(path, UnmountFlags::DETACH))?;
+            }
+            Ok(Target::Device(device))
+        }
         Err(rustix::io::Errno::PERM) => helper(),
         Err(error) => Err(kernel_error("mounting")(error.into())),
     }

@@ -16,7 +16,7 @@ use crate::name_leases::{self, NameLeases};
 use crate::notify::notify_of_changes;
 use crate::takeover::{self, Inherited, Kernel};
 use crate::timing::Requests;
-use crate::{FuseFilesystem, MountOptions, REQUEST_BYTES_MAX, Reloads, mounts, pruning};
+use crate::{FuseFilesystem, MountOptions, REQUEST_BYTES_MAX, Reloads, linux, mounts, pruning};
 
 /// Background requests, such as read-ahead, that the kernel may have pending. Those for a region that is cut off stay
 /// for long, and must leave room for others.
@@ -85,7 +85,8 @@ pub(crate) fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags
 
 /// Warnings for the user about missing capabilities.
 fn warnings(missing: InitFlags, fs: &Arc<Fs>) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let system = rustix::system::uname();
+    let mut warnings = Vec::from_iter(linux::invalidation_warning(&system.release().to_string_lossy()));
     if fs.is_linearizable() && missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
         warnings.push(
             "this kernel cannot map files (mmap) on a mount with consistency=linearizable: programs that use mmap, \

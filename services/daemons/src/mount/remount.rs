@@ -42,6 +42,12 @@ impl Flags {
 pub fn run(entry: &MountEntry, wanted: Flags, progress: &Progress) -> Result {
     let shown = entry.point.display();
     set_flags(entry, wanted)?;
+    if wanted.no_symlinks
+        && let Err(failure) = fs_fuse::check_nosymfollow(&entry.point)
+    {
+        set_flags(entry, Flags::of(entry))?;
+        return Err(failure);
+    }
     if entry.ask(Control::Remounted { is_read_only: wanted.read_only }, Wait::Fully.grace()) == Err(Errno::ROFS) {
         set_flags(entry, Flags::of(entry))?;
         let problem = format!("{shown} cannot be made writable: its region is read-only; see `globalfs region set`");
