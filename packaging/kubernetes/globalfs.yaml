@@ -56,6 +56,7 @@ spec:
               exec:
                 command: [timeout, "600", sh, -c, "while grep -q '/kubelet/pods/.* - fuse.globalfs ' /proc/1/mountinfo; do sleep 1; done"]
           # Without a request it would get the least share of a busy machine.
+          # The memory is for GLOBALFS_MEMORY=256MiB: raise both together.
           resources: { requests: { cpu: 250m, memory: 384Mi } }
           envFrom: [{ configMapRef: { name: globalfs } }]
           securityContext: { privileged: true }

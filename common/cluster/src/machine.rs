@@ -21,13 +21,14 @@ pub(crate) fn memory_share(divisor: u64, least: u64, most: u64) -> ByteSize {
 fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
     let limit = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (top, file) = match controllers {
-            "" => (mount.to_owned(), "memory.max"),
-            "memory" => (mount.join("memory"), "memory.limit_in_bytes"),
+        let (top, files) = match controllers {
+            "" => (mount.to_owned(), &["memory.max", "memory.high"][..]),
+            "memory" => (mount.join("memory"), &["memory.limit_in_bytes"][..]),
             _ => return None,
         };
-        let read = |group: &Path| fs::read_to_string(top.join(group).join(file)).ok()?.trim().parse().ok();
-        Path::new(group).ancestors().filter_map(read).min()
+        let directories = Path::new(group).ancestors().map(|group| top.join(group));
+        let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
+        paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok()).min()
     };
     groups.lines().filter_map(limit).min()
 }
@@ -40,15 +41,19 @@ mod tests {
     #[test]
     fn lowest_limit_of_all_ancestors_holds() {
         let mount = tempfile::tempdir().unwrap();
-        for (file, limit) in
-            [("a/memory.max", "700\n"), ("a/b/memory.max", "max\n"), ("memory/memory.limit_in_bytes", "500\n")]
-        {
+        for (file, limit) in [
+            ("a/memory.max", "700\n"),
+            ("a/b/memory.max", "max\n"),
+            ("a/c/memory.high", "600\n"),
+            ("memory/memory.limit_in_bytes", "500\n"),
+        ] {
             let file = mount.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, limit).unwrap();
         }
         let limit = |groups| cgroup_limit(groups, mount.path());
         assert_eq!(limit("0::/a/b\n"), Some(700));
+        assert_eq!(limit("0::/a/c\n"), Some(600));
         assert_eq!(limit("0::/\n"), None);
         // A container of version 1 sees its own group at the top.
         assert_eq!(limit("5:cpu:/a\n4:memory:/docker/1\n"), Some(500));
