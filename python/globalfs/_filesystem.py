@@ -199,6 +199,12 @@ class GlobalFileSystem(AbstractFileSystem):  # type: ignore[misc]
         for one in map(self._strip_protocol, paths):
             if glob.has_magic(one) and self.exists(one):
                 found.update(self.find(one, maxdepth, withdirs=True) if recursive else [one])
+            elif glob.has_magic(one):
+                # Older versions of `expand_path` take each match for a pattern again.
+                for match in self.glob(one, maxdepth=maxdepth):
+                    found.add(match)
+                    if recursive and maxdepth != 1:
+                        found.update(self.find(match, maxdepth and maxdepth - 1, withdirs=True))
             else:
                 # As in fsspec, it is enough that one of the paths matches.
                 with contextlib.suppress(FileNotFoundError):

@@ -194,6 +194,12 @@ def test_move_keeps_modes_and_takes_names_for_names(cluster, fs, root):
     assert cluster.mounted(f"{team}/d/f1").read_bytes() == content and not fs.exists(f"{root}/d")
 
 
+def test_matches_of_a_pattern_are_removed_as_names(fs, root):
+    fs.pipe({f"{root}/{name}": b"" for name in ["f[1]", "f1", "f[2]/below", "f2/below"]})
+    fs.rm(f"{root}/f???", recursive=True)
+    assert fs.find(root) == [f"{root}/f1", f"{root}/f2/below"]
+
+
 def test_put_that_creates_loses_against_a_quicker_writer(fs, far, root, tmp_path):
     class Rival(fsspec.Callback):
         def relative_update(self, inc=1):
