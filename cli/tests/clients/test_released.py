@@ -15,7 +15,8 @@ def accepts_all_calls(new, old):
     return (
         by_place[1][: len(by_place[0])] == by_place[0]
         and all(name in new and new[name].kind == one.kind for name, one in old.items())
-        and all(one.default is one.empty or new[name].default == one.default for name, one in old.items())
+        and all(one.default in (one.empty, ..., new[name].default) for name, one in old.items())
+        and all(one.default is one.empty or new[name].default is not one.empty for name, one in old.items())
         and all(
             one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
             for name, one in new.items()

@@ -95,7 +95,9 @@ def python():
             is_public = member in ("__iter__", "__next__") or (name, member) == ("GlobalFileSystem", "__init__")
             if inspect.isfunction(value) and (is_public or not member.startswith("_")):
                 parameters = inspect.signature(value).parameters.values()
-                yield f"{name}.{member}{inspect.Signature([one.replace(annotation=one.empty) for one in parameters])}"
+                signature = inspect.Signature([one.replace(annotation=one.empty) for one in parameters])
+                # `...` stands for a default that has no literal.
+                yield re.sub(r"<[^>]*>", "...", f"{name}.{member}{signature}")
 
 
 def main():

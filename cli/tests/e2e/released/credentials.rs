@@ -2,18 +2,21 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use fs_client::{Client, ConnectOptions, Cursor, Errno, Error};
 
-use super::{RELEASED, join, s3, start_initialised, unpack};
-use crate::common::cluster::{Cluster, Service};
+use super::{PATIENCE, RELEASED, join, s3, start_initialised, unpack};
+use crate::common::cluster::{Cluster, Service, run_ok};
 
 #[test]
 fn configuration_with_every_released_key_is_understood() {
-    let file = cluster::config::Cluster::load(&Path::new(RELEASED).join("6f4ab90-cluster.toml")).unwrap();
-    assert_eq!(file.region_names(), ["us", "eu", "ap"]);
-    assert_eq!((file.limits.inline.0, file.timeouts.session), (4096, Duration::from_secs(60)));
+    for name in ["6f4ab90-cluster.toml", "9d3daff1-cluster.toml"] {
+        let file = cluster::config::Cluster::load(&Path::new(RELEASED).join(name)).unwrap();
+        assert_eq!(file.region_names(), ["us", "eu", "ap"]);
+        assert_eq!((file.limits.inline.0, file.timeouts.session), (4096, Duration::from_secs(60)));
+    }
 }
 
 /// The archive has a cluster of one region, and beside it what its release has handed out.
@@ -23,6 +26,14 @@ fn keys_and_tokens_of_the_third_release_are_understood() {
     check_tenant(&cluster);
     check_clock_token_and_cursor(&cluster);
     check_gateway(&cluster);
+}
+
+/// Its parts are in an encrypted subvolume, and the bucket's top has only a pointer.
+#[test]
+fn upload_of_the_fourth_release_into_a_subvolume_is_completed() {
+    let cluster = start_initialised(unpack("9d3daff1-upload"));
+    let _gateway = start_gateway(&cluster);
+    complete_upload(&cluster, "bucket/team/parts");
 }
 
 fn kept(cluster: &Cluster, name: &str) -> String {
@@ -64,8 +75,7 @@ fn check_gateway(cluster: &Cluster) {
     assert!(listed.contains(r#""tenant":"acme""#), "{listed}");
     // With it, the gateway would look for the tenant in this machine's own configuration.
     cluster.globalfs_ok(&["gateway", "key", "remove", "partner", "--keys", keys]);
-    let arguments = ["gateway", "--region=us", "--bucket=bucket=/us/bucket", "--listen=0", "--keys", keys];
-    let _gateway = Service::start(cluster, "gateway", &arguments);
+    let _gateway = start_gateway(cluster);
 
     let object = s3(cluster, "reader", "bucket/object", &[]);
     for part in ["c5d2e83d5c17a3d29807c060e97c675f", "content-type: text/x-old", "x-amz-meta-colour: blue", "an object"]
@@ -73,10 +83,23 @@ fn check_gateway(cluster: &Cluster) {
         assert!(object.contains(part), "{part}: {object}");
     }
     assert!(s3(cluster, "reader", "bucket/object", &["--request", "DELETE"]).contains("AccessDenied"));
+    complete_upload(cluster, "bucket/parts");
+}
 
+fn start_gateway(cluster: &Cluster) -> Service {
+    // A gateway removes the uploads that have been idle for a week.
+    let mut touch = Command::new("find");
+    touch.arg(cluster.path("us", "us/bucket")).args(["-type", "d", "-exec", "touch", "{}", "+"]);
+    run_ok(touch, PATIENCE);
+
+    let keys = format!("--keys={}/gateway.keys", cluster.folder().display());
+    Service::start(cluster, "gateway", &["gateway", "--region=us", "--bucket=bucket=/us/bucket", "--listen=0", &keys])
+}
+
+fn complete_upload(cluster: &Cluster, object: &str) {
     let part = "<Part><PartNumber>1</PartNumber><ETag>\"9db120e8880f33acf4ddeb40892c390c\"</ETag></Part>";
     let body = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-    let upload = format!("bucket/parts?uploadId={}", kept(cluster, "upload"));
+    let upload = format!("{object}?uploadId={}", kept(cluster, "upload"));
     let completed = s3(cluster, "writer", &upload, &["--header", "content-type: text/xml", "--data", &body]);
-    assert!(s3(cluster, "reader", "bucket/parts", &[]).ends_with("a part"), "{completed}");
+    assert!(s3(cluster, "reader", object, &[]).ends_with("a part"), "{completed}");
 }

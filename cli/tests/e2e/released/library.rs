@@ -78,6 +78,7 @@ fn whole_files(client: &Client, path: &str, bytes: &[u8], mut new: NewFile, read
 fn placement(client: &Client, path: &str, group: GroupId, policy: &InodePolicy, calls: &mut u64) {
     gives::<()>(client.set_placement(path, group));
     gives::<MoveProgress>(client.move_tree(path, group, |_: MoveProgress| *calls += 1));
+    gives::<BTreeSet<u16>>(client.keep_group_policies(path, group, true));
     gives::<Vec<Placed>>(client.placements(0_usize));
     gives::<Explanation>(client.explain(path));
     gives::<InodePolicy>(client.policy(path));

@@ -145,8 +145,11 @@ fn released_fields_and_metrics_are_still_told() {
     options.extra.push("--json".into());
     let (mut cluster, mut recorded) = (Cluster::up(options), Recorded::load());
     recorded.check("up", &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap());
+    // Later it would wait for the deletion of blobs.
+    recorded.run(&cluster, "purge", "");
     check_commands_on_files(&cluster, &mut recorded);
     check_administration(&cluster, &mut recorded);
+    check_placement(&cluster, &mut recorded);
     cluster.stop();
     recorded.run(&cluster, "fsck", "");
     assert!(recorded.0.is_empty(), "recorded, but never run: {:?}", recorded.0.keys());
@@ -331,6 +334,22 @@ fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
         ("node drain", "us-9 --to us-1"),
         ("node remove", "us-9"),
         ("group delete", "extra"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+}
+
+fn check_placement(cluster: &Cluster, recorded: &mut Recorded) {
+    for name in ["us/work", "vital"] {
+        fs::create_dir(cluster.path("us", name)).unwrap();
+    }
+    for (command, arguments) in [
+        ("place auto", "/us/work --regions us,ap"),
+        ("place advise", ""),
+        ("place set --dry-run", "/vital --group ap"),
+        ("place set --survive", "us,eu,ap /vital"),
+        ("group move --dry-run", "ap --to eu"),
+        ("group move", "ap --to eu --yes"),
     ] {
         recorded.run(cluster, command, arguments);
     }

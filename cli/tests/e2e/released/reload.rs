@@ -21,7 +21,7 @@ use rustix::net::{
 use serde_json::Value;
 
 use super::{PATIENCE, RELEASED, json, new_folder, start_initialised};
-use crate::common::cluster::{Cluster, Options, binary, eventually, run_ok};
+use crate::common::cluster::{Cluster, Options, binary, eventually, run, run_ok};
 
 /// A program with a lock, data that it has not flushed, and a removed file. It is a process of its own, because the
 /// test could not start a worker while it had files open that wait for one.
@@ -64,7 +64,7 @@ assert os.pread(removed.fileno(), 300_000, 0) == bytes(range(256)) * 1000
     }
 }
 
-/// Does what the keeper of 6f4ab90 does, with the same arguments and bytes.
+/// Does what the keepers of 6f4ab90 and 9d3daff1 do, with the same arguments and bytes.
 struct Keeper {
     config: PathBuf,
     point: PathBuf,
@@ -145,9 +145,17 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     let program = Program::start(&point);
 
     // What an old worker asks of the installed program, before it gives way.
+    for format in ["--check-handover=2", "--check-handover=3"] {
+        let mut check = Command::new(binary());
+        check.args(["mount", "--region", "us", "--config"]).arg(&config).arg(&point).arg(format);
+        run_ok(check, PATIENCE);
+    }
+    // Those have ignored this variable, and a live mount must not become a snapshot under its programs.
     let mut check = Command::new(binary());
-    check.args(["mount", "--region", "us", "--config"]).arg(config).arg(&point).arg("--check-handover=2");
-    run_ok(check, PATIENCE);
+    check.args(["mount", "--region", "us", "--config"]).arg(config).arg(&point).arg("--check-handover=3");
+    check.env("GLOBALFS_SNAPSHOT", "/us@v1");
+    assert!(String::from_utf8_lossy(&run(check, PATIENCE).stderr).contains("shows the live volume"));
+
     await_settled(&point);
     ask(&point, "system.globalfs.reload");
     keeper.expect(&socket, r#"{"Descriptor":"next program"}"#);
@@ -201,7 +209,7 @@ fn released_records_keep_their_meaning() {
 
 /// Once the new program is installed, its commands talk to old workers.
 #[test]
-fn commands_can_talk_to_a_worker_of_the_third_release() {
+fn commands_can_talk_to_released_workers() {
     for (control, attribute) in [
         (Control::Process, "process"),
         (Control::Reload, "reload"),
@@ -216,6 +224,8 @@ fn commands_can_talk_to_a_worker_of_the_third_release() {
     }
     let process = r#"{"pid":21013,"version":"0.1.0","generation":0,"is_settled":true,"problem":null}"#;
     assert!(serde_json::from_str::<ProcessReport>(process).unwrap().is_settled);
+    let fourth = r#"{"pid":7,"version":"0.2.0","generation":0,"is_settled":true,"problem":null,"is_snapshot":true}"#;
+    assert!(serde_json::from_str::<ProcessReport>(fourth).unwrap().is_snapshot);
     let commit = r#"{"pid":21013,"patience":{"secs":25,"nanos":0},"uncommitted":null}"#;
     assert_eq!(serde_json::from_str::<CommitReport>(commit).unwrap().patience.as_secs(), 25);
 }

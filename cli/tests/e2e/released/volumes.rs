@@ -26,6 +26,7 @@ struct Release {
 const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1, has_history: false };
 const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3, has_history: false };
 const THIRD: Release = Release { commit: "6f4ab90", level: 5, members: 3, has_history: true };
+const FOURTH: Release = Release { commit: "9d3daff1", level: 6, members: 3, has_history: true };
 
 /// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length;
 /// then what is in it. Sorted, as names are any bytes.
@@ -131,7 +132,7 @@ fn volume_opens(release: &Release, state: &str) {
     }
     let told = json(&cluster, "upgrade status");
     cluster.globalfs_ok(&["upgrade", "finish"]);
-    assert!(level(&cluster) >= THIRD.level);
+    assert_eq!(level(&cluster), u64::from(multicast::Level::NEWEST.0));
     // The latest release has nothing to finish until there is a newer level.
     let was_behind = level(&cluster) > release.level;
     assert_eq!(told["finished"], Value::Bool(!was_behind), "{told}");
@@ -194,4 +195,15 @@ fn stopped_volume_of_the_third_release_opens_and_upgrades() {
 fn killed_volume_of_the_third_release_opens_and_restores() {
     volume_opens(&THIRD, "killed");
     backup_restores(&THIRD, "killed");
+}
+
+#[test]
+fn stopped_volume_of_the_fourth_release_opens_and_upgrades() {
+    volume_opens(&FOURTH, "stopped");
+}
+
+#[test]
+fn killed_volume_of_the_fourth_release_opens_and_restores() {
+    volume_opens(&FOURTH, "killed");
+    backup_restores(&FOURTH, "killed");
 }
