@@ -2,9 +2,16 @@
 //!
 //! Cubic takes each loss for congestion, so at 140 ms and 1 % of loss it sends about 1 Mbit/s. quinn's BBR has no pacing
 //! of its own, and its estimate never falls. This controller is Cubic with a floor under its window: the bytes that the
-//! path has recently delivered within its shortest round trip. So much fits the path without any queue. All that builds
-//! a queue, and so competes with other flows, is still Cubic's. Alone on a line, it keeps that queue short: clients'
-//! calls wait in it too.
+//! path has recently delivered within its shortest round trip. So much fits the path without any queue. The floor
+//! yields when a queue [overflows](overflow), so that Cubic competes with other flows. Alone on a line, Cubic keeps its
+//! queue short: clients' calls wait in it too.
+
+mod base_rtt;
+#[cfg(test)]
+mod model;
+mod overflow;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -13,6 +20,9 @@ use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
+
+use base_rtt::BaseRtt;
+use overflow::Overflows;
 
 /// The path's rate is the best of so many rounds, one of which probes for more.
 const ROUNDS_PER_PROBE: usize = 8;
@@ -35,8 +45,6 @@ const QUEUE_MAX: Duration = Duration::from_millis(50);
 const FOREIGN_QUEUE: (Duration, u32) = (Duration::from_millis(75), 4);
 /// Cubic competes for this long before it looks again whether it is alone.
 const CONTEST: Duration = Duration::from_secs(30);
-/// After this time a quiet moment measures the shortest round trip anew, because routes change.
-const BASE_RTT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Makes a controller for each path.
 pub(crate) struct Factory {
@@ -100,6 +108,8 @@ struct Round {
     acknowledged: u64,
     lost: u64,
     least_rtt: Duration,
+    /// The shortest round trip beside a loss.
+    loss_rtt: Option<Duration>,
     /// The sender had more to send than the window allowed, so the round's rate is the path's.
     was_limited: bool,
     /// A router has marked a packet instead of dropping it.
@@ -108,7 +118,15 @@ struct Round {
 
 impl Round {
     fn new(began: Instant) -> Round {
-        Round { began, acknowledged: 0, lost: 0, least_rtt: Duration::MAX, was_limited: false, was_marked: false }
+        Round {
+            began,
+            acknowledged: 0,
+            lost: 0,
+            least_rtt: Duration::MAX,
+            loss_rtt: None,
+            was_limited: false,
+            was_marked: false,
+        }
     }
 }
 
@@ -119,9 +137,10 @@ struct Floor {
     /// The rates of the latest rounds that tell anything about the path, in bytes per second.
     rates: VecDeque<f64>,
     rounds: usize,
-    /// The shortest round trip, and the shortest since the time beside it.
-    base_rtt: Duration,
-    next_base_rtt: (Duration, Instant),
+    base_rtt: BaseRtt,
+    latest_ack: Instant,
+    latest_rtt: Duration,
+    overflows: Overflows,
     /// Until the path is found full: the last rate that was a gain, and the rounds since.
     startup: Option<(f64, u32)>,
     /// The most that Cubic gets.
@@ -133,15 +152,16 @@ struct Floor {
 
 impl Floor {
     fn new(now: Instant, bytes: u64) -> Floor {
-        let (base_rtt, startup) = (Duration::MAX, Some((0.0, 0)));
         Floor {
             bytes,
             round: Round::new(now),
             rates: VecDeque::new(),
             rounds: 0,
-            base_rtt,
-            next_base_rtt: (base_rtt, now),
-            startup,
+            base_rtt: BaseRtt::new(now),
+            latest_ack: now,
+            latest_rtt: Duration::ZERO,
+            overflows: Overflows::default(),
+            startup: Some((0.0, 0)),
             cap: u64::MAX,
             queued_rounds: 0,
             contest_ends: now,
@@ -149,12 +169,21 @@ impl Floor {
     }
 
     fn window(&self, of_cubic: u64) -> u64 {
-        of_cubic.min(self.cap).max(self.bytes)
+        let window = of_cubic.min(self.cap).max(self.overflows.limit(self.bytes));
+        let Some(share) = self.base_rtt.drain_share() else { return window };
+
+        let drained = share * window as f64;
+        window.min(drained.max(ALLOWANCE_BYTES) as u64)
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool) {
         let rtt = now.saturating_duration_since(sent);
-        (self.base_rtt, self.next_base_rtt.0) = (self.base_rtt.min(rtt), self.next_base_rtt.0.min(rtt));
+        self.base_rtt.sample(rtt);
+        // Of the packets in one acknowledgement, only the last has not waited for it.
+        if std::mem::replace(&mut self.latest_ack, now) < now {
+            self.overflows.sample(now, self.latest_rtt);
+        }
+        self.latest_rtt = rtt;
         self.round.acknowledged += bytes;
         self.round.least_rtt = self.round.least_rtt.min(rtt);
         self.round.was_limited |= !app_limited;
@@ -165,6 +194,9 @@ impl Floor {
     }
 
     fn on_loss(&mut self, bytes: u64, is_persistent: bool) {
+        // A gap is acknowledged at once, so the latest round trip is that of the lost packet's neighbour.
+        self.round.loss_rtt = Some(self.round.loss_rtt.unwrap_or(Duration::MAX).min(self.latest_rtt));
+
         self.round.lost += bytes;
         self.round.was_marked |= bytes == 0;
         // Nothing has got through for several round trips, so nothing is known about the path.
@@ -183,13 +215,24 @@ impl Floor {
         let rate = round.acknowledged as f64 / length.max(Duration::from_micros(1)).as_secs_f64();
         let loss = round.lost as f64 / (round.lost + round.acknowledged).max(1) as f64;
         let is_overrun = round.was_marked || (loss > LOSS_MAX && round.lost >= LOST_BYTES_MIN);
+
         // A round that has waited for the sender says only that the path is at least so fast.
-        let is_telling = round.was_limited && length < 2 * rtt && round.acknowledged + round.lost >= self.bytes / 2;
-        if !is_telling && now.saturating_duration_since(self.next_base_rtt.1) > BASE_RTT_LIFETIME {
-            self.base_rtt = std::mem::replace(&mut self.next_base_rtt, (Duration::MAX, now)).0;
+        let is_filled = round.acknowledged + round.lost >= self.overflows.limit(self.bytes) / 2;
+        let is_telling = round.was_limited && length < 2 * rtt && is_filled && self.base_rtt.drain_share().is_none();
+
+        if self.base_rtt.end_round(now, round.least_rtt, is_telling.then_some(rate)) {
+            // The old round trip has held the rate down.
+            self.startup = Some((0.0, 0));
         }
+        let queue = self.base_rtt.queue_in(round.least_rtt);
+        if let Some(rtt) = round.loss_rtt.filter(|_| round.was_limited) {
+            let is_full = !self.base_rtt.queue_in(rtt).is_zero() && self.overflows.is_unusually_long(rtt);
+            self.overflows.on_lossy_round(is_full, self.bytes);
+        }
+
         if is_overrun {
-            let remaining = rate.max(self.best_rate() * BACKOFF).min(self.bytes as f64 / self.base_rtt.as_secs_f64());
+            let remaining =
+                rate.max(self.best_rate() * BACKOFF).min(self.bytes as f64 / self.base_rtt.get().as_secs_f64());
             (self.rates, self.rounds, self.startup) = ([remaining].into(), 0, None);
         } else if is_telling || rate > self.best_rate() {
             self.rates.push_front(rate);
@@ -199,7 +242,7 @@ impl Floor {
             return;
         }
         let best = self.best_rate();
-        let is_queued = is_telling && round.least_rtt > self.base_rtt.saturating_add(FOREIGN_QUEUE.0);
+        let is_queued = is_telling && queue > FOREIGN_QUEUE.0;
         self.queued_rounds = if is_queued && now >= self.contest_ends { self.queued_rounds + 1 } else { 0 };
         if self.queued_rounds > FOREIGN_QUEUE.1 {
             self.contest_ends = now + CONTEST;
@@ -210,7 +253,7 @@ impl Floor {
             Some((known, flat)) if is_telling => (flat + 1 < FLAT_ROUNDS_MAX).then_some((known, flat + 1)),
             unchanged => unchanged,
         };
-        let held = best * self.base_rtt.as_secs_f64();
+        let held = best * self.base_rtt.get().as_secs_f64();
         let is_alone = self.startup.is_none() && now >= self.contest_ends;
         self.cap = if is_alone { (held + best * QUEUE_MAX.as_secs_f64()) as u64 } else { u64::MAX };
         self.bytes = match self.startup {
@@ -221,137 +264,5 @@ impl Floor {
             }
             None => (held + ALLOWANCE_BYTES) as u64,
         };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PACKET: u64 = 1400;
-    const RTT: Duration = Duration::from_millis(140);
-
-    /// A line of one sender, whose Cubic has a fixed window.
-    struct Line {
-        floor: Floor,
-        now: Instant,
-        /// Each packet's time of sending, when its fate is known, and whether it has arrived.
-        flight: VecDeque<(Instant, Instant, bool)>,
-        free_at: Instant,
-        dice: u64,
-        cubic: u64,
-        /// The queue of other flows.
-        delay: Duration,
-    }
-
-    impl Line {
-        fn new() -> Line {
-            let now = Instant::now();
-            Line {
-                floor: Floor::new(now, 256 << 10),
-                now,
-                flight: VecDeque::new(),
-                free_at: now,
-                dice: 0,
-                cubic: 2 * PACKET,
-                delay: Duration::ZERO,
-            }
-        }
-
-        /// Returns the share of the line that was used, and the share of the packets that its queue has dropped.
-        fn run(&mut self, seconds: u64, mbit: f64, queue: Duration, loss: f64) -> (f64, f64) {
-            let (slot, mut credit) = (Duration::from_secs_f64(PACKET as f64 * 8e-6 / mbit), 0.0);
-            let (mut sent, mut carried, mut dropped) = (0.0, 0.0, 0.0);
-            for _ in 0..seconds * 1000 {
-                self.now += Duration::from_millis(1);
-                while let Some((at, _, has_arrived)) =
-                    self.flight.front().copied().filter(|packet| packet.1 <= self.now)
-                {
-                    self.flight.pop_front();
-                    if has_arrived {
-                        self.floor.on_ack(self.now, at, PACKET, false)
-                    } else {
-                        self.floor.on_loss(PACKET, false)
-                    }
-                }
-                // quinn paces at a quarter more than a window per round trip.
-                let window = self.floor.window(self.cubic) / PACKET;
-                let pace = 1.25 * window as f64 / RTT.as_millis() as f64;
-                credit = (credit + pace).min(10.0_f64.max(2.0 * pace));
-                while credit >= 1.0 && (self.flight.len() as u64) < window {
-                    (credit, sent, self.dice) = (credit - 1.0, sent + 1.0, self.dice + 1);
-                    self.free_at = self.free_at.max(self.now);
-                    let has_room = self.free_at - self.now <= queue;
-                    let is_lost = (crate::mix(self.dice) % 10_000) as f64 / 100.0 < loss;
-                    if has_room {
-                        (self.free_at, carried) = (self.free_at + slot, carried + 1.0);
-                    } else {
-                        dropped += 1.0;
-                    }
-                    self.flight.push_back((self.now, self.free_at + RTT + self.delay, has_room && !is_lost));
-                }
-            }
-            (carried * slot.as_secs_f64() / seconds as f64, dropped / sent)
-        }
-    }
-
-    #[test]
-    fn lossy_line_is_filled_without_overrunning_its_queue() {
-        for (queue_ms, loss) in [(300, 0.0), (300, 1.0), (300, 3.0), (10, 1.0)] {
-            let (mut line, queue) = (Line::new(), Duration::from_millis(queue_ms));
-            line.run(5, 100.0, queue, loss);
-            let (used, dropped) = line.run(30, 100.0, queue, loss);
-            assert!(used > 0.75 && dropped < 0.03, "{used} {dropped} with {queue:?} and {loss} %");
-        }
-    }
-
-    #[test]
-    fn floor_follows_a_line_that_narrows_and_widens() {
-        let (mut line, queue) = (Line::new(), Duration::from_millis(50));
-        line.run(10, 100.0, queue, 1.0);
-        line.run(5, 4.0, queue, 1.0);
-        let (used, dropped) = line.run(20, 4.0, queue, 1.0);
-        assert!(used > 0.75 && dropped < 0.05, "{used} {dropped}");
-        line.run(25, 100.0, queue, 1.0);
-        assert!(line.run(10, 100.0, queue, 1.0).0 > 0.75);
-    }
-
-    #[test]
-    fn own_queue_stays_short_and_that_of_others_is_contested() {
-        let (mut line, queue) = (Line { cubic: 200_000, ..Line::new() }, Duration::from_millis(250));
-        line.run(3, 4.0, queue, 0.0);
-        for _ in 0..20 {
-            assert!(line.run(1, 4.0, queue, 0.0).0 > 0.75);
-            assert!(line.free_at - line.now < Duration::from_millis(100), "{:?}", line.free_at - line.now);
-        }
-        line.delay = Duration::from_millis(200);
-        line.run(4, 4.0, queue, 0.0);
-        assert!(line.run(100, 4.0, queue, 0.0).0 > 0.9);
-        line.delay = Duration::ZERO;
-        line.run(35, 4.0, queue, 0.0);
-        assert!(line.free_at - line.now < Duration::from_millis(100));
-    }
-
-    #[test]
-    fn heavy_loss_is_congestion() {
-        let mut line = Line::new();
-        line.run(10, 100.0, RTT, 0.0);
-        line.run(5, 100.0, RTT, 30.0);
-        assert!(line.run(10, 100.0, RTT, 30.0).0 < 0.05);
-    }
-
-    #[test]
-    fn idle_time_keeps_the_floor_and_an_outage_clears_it() {
-        let mut line = Line::new();
-        line.run(10, 100.0, RTT, 1.0);
-        line.floor.on_ack(line.now + 2 * RTT, line.now + RTT, 30, true);
-        let before = line.floor.bytes;
-        for second in 1..200 {
-            let sent = line.now + Duration::from_secs(second);
-            line.floor.on_ack(sent + RTT, sent, 30, true);
-        }
-        assert!(before > 1 << 20 && line.floor.bytes == before);
-        line.floor.on_loss(PACKET, true);
-        assert_eq!(line.floor.bytes, 0);
     }
 }
