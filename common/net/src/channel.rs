@@ -341,13 +341,17 @@ impl FrameReceiver {
     /// The next frame; `None` when the peer has finished. Safe to cancel. A frame may share memory with its
     /// neighbours: copy what is to be kept for long.
     pub async fn recv(&mut self) -> Result<Option<Bytes>> {
+        self.recv_counting(drop).await
+    }
+
+    /// As [`FrameReceiver::recv`], and passes the length of each part that arrives to `count`.
+    pub async fn recv_counting(&mut self, mut count: impl FnMut(usize)) -> Result<Option<Bytes>> {
         loop {
             if let Some(frame) = self.ready.pop_front() {
                 return Ok(Some(frame));
             }
-            if !self.fill().await? {
-                return Ok(None);
-            }
+            let Some(bytes) = self.fill().await? else { return Ok(None) };
+            count(bytes);
         }
     }
 
@@ -355,7 +359,7 @@ impl FrameReceiver {
     /// when the peer has finished. One wake-up for a batch. Safe to cancel.
     pub async fn recv_many(&mut self, frames: &mut Vec<Bytes>, count_max: usize) -> Result<usize> {
         while self.ready.is_empty() {
-            if !self.fill().await? {
+            if self.fill().await?.is_none() {
                 return Ok(0);
             }
         }
@@ -372,15 +376,15 @@ impl FrameReceiver {
     /// Waits until the acceptor has answered the hello: from then on it is known to have taken the channel.
     pub(crate) async fn established(&mut self) -> Result<()> {
         while self.hello.is_some() {
-            if !self.fill().await? {
+            if self.fill().await?.is_none() {
                 return Err(Error::Protocol("the channel ended before its hello message".into()));
             }
         }
         Ok(())
     }
 
-    /// Reads the available chunks, waiting for at least one; false at the end of the stream.
-    async fn fill(&mut self) -> Result<bool> {
+    /// Reads the available chunks, waiting for at least one, and returns their length; `None` at the end of the stream.
+    async fn fill(&mut self) -> Result<Option<usize>> {
         let mut chunks: [Bytes; READ_CHUNKS] = Default::default();
         let read = self.stream.read_chunks(&mut chunks).await.map_err(|error| match error {
             ReadError::Reset(code) => Error::Lost(format!("channel reset by the peer, code {code}")),
@@ -389,8 +393,9 @@ impl FrameReceiver {
         })?;
         let Some(count) = read else {
             let whole = self.decoder.is_between_frames() && self.hello.is_none();
-            return if whole { Ok(false) } else { Err(Error::Protocol("the stream ended inside a frame".into())) };
+            return if whole { Ok(None) } else { Err(Error::Protocol("the stream ended inside a frame".into())) };
         };
+        let bytes = chunks[..count].iter().map(Bytes::len).sum();
         for chunk in &mut chunks[..count] {
             let mut chunk = mem::take(chunk);
             if let Some(hello) = &mut self.hello {
@@ -402,6 +407,6 @@ impl FrameReceiver {
             }
             self.decoder.push(chunk, &mut self.ready)?;
         }
-        Ok(true)
+        Ok(Some(bytes))
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quinn::{
-    AckFrequencyConfig, ClientConfig, EndpointConfig as QuicEndpointConfig, IdleTimeout, MtuDiscoveryConfig, Runtime,
+    AckFrequencyConfig, ClientConfig, EndpointConfig as QuicEndpointConfig, IdleTimeout, MtuDiscoveryConfig,
     ServerConfig, TokioRuntime, TransportConfig, VarInt, crypto::rustls::HandshakeData,
 };
 use rustls_pki_types::CertificateDer;
@@ -25,6 +25,7 @@ use crate::{
     congestion,
     handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket},
     hello::{self, HELLO_LEN},
+    offload::SplittingSocket,
     pki,
     reset::{RandomIds, ResetKey},
     socket::{self, WanSocket},
@@ -216,7 +217,7 @@ impl Endpoint {
         let (client, server) = configs(&identity, accepts, &limits, &tuning)?;
         let socket = socket::bind(bind, tuning.socket_buffer_bytes)?;
         let failed = |source| Error::Socket { address: bind, source };
-        let mut socket = TokioRuntime.wrap_udp_socket(socket).map_err(failed)?;
+        let mut socket = SplittingSocket::wrap(socket).map_err(failed)?;
         if let Some(side) = wan {
             socket = WanSocket::new(socket, side)?;
         }
@@ -421,6 +422,27 @@ impl Connection {
     /// trip after a request, the peer is probably gone; the idle timeout takes far longer to show that.
     pub fn heard(&self) -> u64 {
         self.quic.stats().udp_rx.datagrams
+    }
+
+    /// Awaits `work`; `None` once no channel has moved any data for `limit`.
+    pub async fn unless_stalled<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        const CHECKS: u32 = 8;
+        let moved = || {
+            let stats = self.quic.stats();
+            stats.frame_tx.stream + stats.frame_rx.stream
+        };
+
+        let mut work = std::pin::pin!(work);
+        let mut seen = moved();
+        let mut idle_checks = 0;
+        while idle_checks < CHECKS {
+            if let Ok(output) = tokio::time::timeout(limit / CHECKS, &mut work).await {
+                return Some(output);
+            }
+            let before = std::mem::replace(&mut seen, moved());
+            idle_checks = if seen == before { idle_checks + 1 } else { 0 };
+        }
+        None
     }
 
     /// Opens a channel. Frames may be sent at once; the peer's acceptance shows at the first receive.

@@ -4,7 +4,6 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     hash::{BuildHasher, RandomState},
-    net::SocketAddr,
     pin::pin,
     sync::{
         Arc,
@@ -441,13 +440,14 @@ async fn run(
 }
 
 async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind: ChannelKind) -> Result<Connection> {
-    let address = resolve(address, endpoint.local_addr()).await?;
+    let addresses = endpoint.resolve(address).await?;
     let timeout = shared.config.connect_timeout;
     let late = |_| {
         let problem = format!("no answer within {timeout:?}");
-        Error::Connect { node: shared.node.clone(), address, problem }
+        Error::Connect { node: shared.node.clone(), address: addresses[0], problem }
     };
-    let connection = tokio::time::timeout(timeout, endpoint.connect(address, &shared.node)).await.map_err(late)??;
+    let connection =
+        tokio::time::timeout(timeout, endpoint.connect_any(&addresses, &shared.node)).await.map_err(late)??;
     // The peer has answered, so it is up, however distant: the next round trips get a fresh timeout.
     let open = async {
         let (sender, mut receiver) = connection.open(kind).await?;
@@ -458,18 +458,6 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
     let (sender, receiver) = tokio::time::timeout(timeout, open).await.map_err(late)??;
     shared.become_connected(sender, receiver, &connection);
     Ok(connection)
-}
-
-/// Resolves `host:port` to an address that a socket bound to `local` can reach.
-async fn resolve(address: &str, local: SocketAddr) -> Result<SocketAddr> {
-    let failed = |source| Error::Resolve { address: address.into(), source };
-    let mut found = tokio::net::lookup_host(address).await.map_err(failed)?;
-    found.find(|address| local.is_ipv6() || address.is_ipv4()).ok_or_else(|| {
-        failed(std::io::Error::new(
-            std::io::ErrorKind::NotFound,
-            "the host has no address in the socket's address family",
-        ))
-    })
 }
 
 /// Doubles with each failure; half of it is random, so that peers do not return in step.

@@ -6,5 +6,6 @@ mod common;
 mod hostile;
 mod links;
 mod measure;
+mod paths;
 mod pki;
 mod wan;

@@ -1,0 +1,81 @@
+//! Keeps segmentation offload from hiding that the MTU has fallen.
+//!
+//! The kernel refuses a whole batch of datagrams if the first exceeds the MTU, and quinn ignores that error. The batch's
+//! short last datagram is lost too, so quinn does not blame the size, and repeats the same batch for ever.
+
+use std::{
+    io::{self, IoSliceMut},
+    net::{SocketAddr, UdpSocket},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use quinn::{
+    AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller,
+    udp::{RecvMeta, Transmit, UdpSocketState},
+};
+use rustix::io::Errno;
+
+/// Sends the datagrams of a refused batch one by one, so that only those which are too long get lost.
+#[derive(Debug)]
+pub(crate) struct SplittingSocket {
+    inner: Arc<dyn AsyncUdpSocket>,
+    /// The same socket, whose errors can be seen.
+    raw: UdpSocket,
+    state: UdpSocketState,
+}
+
+impl SplittingSocket {
+    pub(crate) fn wrap(raw: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let state = UdpSocketState::new((&raw).into())?;
+        let inner = TokioRuntime.wrap_udp_socket(raw.try_clone()?)?;
+        Ok(Arc::new(SplittingSocket { inner, raw, state }))
+    }
+}
+
+impl AsyncUdpSocket for SplittingSocket {
+    fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
+        let Some(segment_size) = transmit.segment_size else { return self.inner.try_send(transmit) };
+        let Err(error) = self.state.try_send((&self.raw).into(), transmit) else { return Ok(()) };
+
+        // quinn handles the rest: it waits for a full buffer, and ends the offload on the EINVAL of older kernels.
+        if Errno::from_io_error(&error) != Some(Errno::MSGSIZE) {
+            return self.inner.try_send(transmit);
+        }
+
+        for contents in transmit.contents.chunks(segment_size) {
+            self.inner.try_send(&Transmit { contents, segment_size: None, ..*transmit })?;
+        }
+        Ok(())
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.inner.clone().create_io_poller()
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.inner.poll_recv(cx, bufs, meta)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.inner.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.inner.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.inner.may_fragment()
+    }
+}
