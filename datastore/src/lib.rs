@@ -19,6 +19,7 @@ mod error;
 pub mod faulty;
 mod id;
 mod keyring;
+pub mod progress;
 mod read;
 mod relay;
 mod store;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
+use crate::progress::{Progress, timeout_at};
 use crate::read::ahead::ReadAhead;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, Cache, Direct, Error, ErrorClass, Region, Result, StoreLimits};
@@ -107,7 +108,8 @@ impl StoreInner {
         let (id, deadline) = (blob.id, Instant::now() + self.limits.deadline);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut reason = "no answer before the deadline".to_owned();
-        while let Ok(result) = timeout_at(deadline, attempt()).await {
+        let progress = Progress::default();
+        while let Ok(result) = timeout_at(deadline + progress.time(), progress.record(attempt())).await {
             reason = match result {
                 Ok(done) => return Ok(done),
                 Err(RelayError::Unavailable(reason)) => reason,
@@ -120,7 +122,10 @@ impl StoreInner {
                     });
                 }
             };
-            let Some(next) = Some(Instant::now() + backoff.next_pause()).filter(|next| *next < deadline) else { break };
+            let next = Instant::now() + backoff.next_pause();
+            if next >= deadline + progress.time() {
+                break;
+            }
             sleep_until(next).await;
         }
         Err(Error::Relay { id, reason, class: ErrorClass::Retry })

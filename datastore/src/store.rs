@@ -17,6 +17,7 @@ use crate::backoff::Backoff;
 use crate::bucket::backend::{Backend, Backends};
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::memory::MemoryCache;
+use crate::progress::Progress;
 use crate::read::fetch::Flights;
 use crate::read::scattered::History;
 use crate::relay::Relayed;
@@ -24,11 +25,10 @@ use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClas
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
 pub(crate) const CORRUPT_ATTEMPTS_MAX: u32 = 2;
-/// Attempts after which other blobs' progress no longer extends a put's deadline: a blob that is too large for the link
-/// will never arrive.
+/// Attempts after which other blobs' progress no longer extends a put's deadline.
 const SHARED_ATTEMPTS_MAX: u32 = 16;
 
-/// Limits of a [`BlobStore`]. Every wait ends by `deadline`, except that puts on a slow link wait while others succeed.
+/// Limits of a [`BlobStore`]. Every wait ends by `deadline`, not counting the time of [progress](crate::progress).
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
     /// Longest blob. Default [`BLOB_LEN_BYTES_MAX`].
@@ -36,8 +36,8 @@ pub struct StoreLimits {
     /// How long a put or get is retried. For a put that only lacks bandwidth it counts from the last successful put.
     /// Default 30 s.
     pub deadline: Duration,
-    /// Total time for one request: with 4 MiB blobs, 10 s need 3.4 Mbit/s. A read may take half of `deadline` if that
-    /// is more. Default 10 s.
+    /// Time for one request, apart from that in which its bytes move. A read may take half of `deadline` if that is
+    /// more. Default 10 s.
     pub attempt_timeout: Duration,
     /// How long one request may take without any progress that can be seen. Default 5 s.
     pub stall_timeout: Duration,
@@ -134,6 +134,8 @@ pub(crate) struct StoreInner {
     pub(crate) limits: StoreLimits,
     pub(crate) flights: Flights,
     pub(crate) fetch_budget: Semaphore,
+    /// The progress of the fetches that hold the budget.
+    pub(crate) fetches: Progress,
     pub(crate) memory: Mutex<MemoryCache>,
     pub(crate) history: History,
     pub(crate) relayed: OnceLock<Relayed>,
@@ -189,6 +191,7 @@ impl BlobStore {
                 limits,
                 flights: Mutex::new(HashMap::new()),
                 fetch_budget: Semaphore::new(fetch_budget),
+                fetches: Progress::default(),
                 memory: Mutex::new(MemoryCache::new()),
             }),
         })
@@ -341,6 +344,7 @@ impl StoreInner {
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut state = PutState { overwrite: false, different: 0 };
         let (mut attempts, mut last, mut since) = (0, None, started);
+        let progress = Progress::default();
         loop {
             // Unless the last attempt failed with something other than a timeout, other puts' successes extend the
             // deadline.
@@ -348,11 +352,17 @@ impl StoreInner {
             if shares {
                 since = backend.puts.idle_since(started);
             }
-            let until = || if shares { backend.puts.idle_since(started) } else { since } + self.limits.deadline;
-            let turn = backend.puts.turn(until).await;
+            let until = || {
+                let since = if shares { backend.puts.idle_since(started) } else { since };
+                since.max(started + progress.time()) + self.limits.deadline
+            };
+            let turn = progress.record(backend.bucket.transfers().follow(backend.puts.turn(until))).await;
             let deadline = until();
             let attempt = match turn {
-                Some(_) => backend.request(deadline, 0, self.put_once(backend, &path, blob, &data, &mut state)).await,
+                Some(_) => {
+                    let put = self.put_once(backend, &path, blob, &data, &mut state);
+                    progress.record(backend.request(deadline, 0, put)).await
+                }
                 None => None,
             };
             let (Some(turn), Some(attempt)) = (turn, attempt) else {

@@ -5,15 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::breaker::{Admission, Breaker, Permit};
 use super::failure::{Failure, FailureKind};
 use super::limiter::ConcurrencyLimiter;
+use crate::progress::{Progress, timeout_at};
 use crate::read::ahead::ReadAhead;
 use crate::read::nearest::Sightings;
 use crate::store::{StoreInner, StoreLimits, Traffic};
 use crate::{BlobStore, Bucket, Link, Region};
+
+/// A request that fails sooner, or so long after the last transfer has moved, did not fail for lack of bandwidth.
+const CROWDED_AFTER: Duration = Duration::from_secs(2);
 
 /// The regions' buckets. They can be added and replaced at run time.
 #[derive(Default)]
@@ -143,30 +147,34 @@ impl Backend {
         bytes: usize,
         attempt: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let Some(slot) = self.requests.turn(|| deadline).await else {
+        let transfers = self.bucket.transfers();
+        let queued = Progress::default();
+        let turn = self.requests.turn(|| deadline + queued.time());
+        let Some(slot) = queued.record(transfers.follow(turn)).await else {
             return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for the bucket"));
         };
         if bytes > 0 && permit.is_outdated() {
             // Fail the read early: another bucket may have the blob.
             return Err(Failure::new(FailureKind::Transient, self.last_reason()));
         }
-        // Reads get more time: concurrent ones may need it on a slow link, and a stall is detected separately.
+        // Reads get more time: a stall is detected separately.
         let reads = if bytes > 0 { self.deadline / 2 } else { Duration::ZERO };
-        let limit = deadline.min(Instant::now() + self.attempt_timeout.max(reads));
+        let limit = (deadline + queued.time()).min(Instant::now() + self.attempt_timeout.max(reads));
         let allowed = limit.saturating_duration_since(Instant::now());
         // What is left before the deadline may be next to nothing.
         let cut_short = allowed < self.attempt_timeout.min(self.deadline) / 2;
         let began = Instant::now();
-        let result = timeout_at(limit, async {
+        let timed = timeout_at(limit, async {
             if self.region != self.local
                 && let Err(cut) = self.link.cross(self.local, self.region, bytes).await
             {
                 return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
             }
             attempt.await
-        })
-        .await
-        .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
+        });
+        // An attempt that others crowd off the line may fail, but does not use up its caller's deadline.
+        let result =
+            transfers.follow(timed).await.unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
         {
             let mut traffic = self.traffic.lock();
             traffic.requests += 1;
@@ -184,7 +192,10 @@ impl Backend {
             Err(failure) if failure.cut_short => drop(permit),
             Err(failure) => {
                 *self.last_failure.lock() = Some(failure.reason.clone());
+                let is_crowded = began.elapsed() > CROWDED_AFTER && transfers.has_moved_within(CROWDED_AFTER);
                 match failure.kind {
+                    // The bucket works, and the line is full.
+                    FailureKind::Transient if is_crowded => drop(permit),
                     FailureKind::Transient => permit.failed(failure.slow),
                     // Asking again costs nothing, and a healed link is to be noticed at once.
                     FailureKind::Unreachable => drop(permit),

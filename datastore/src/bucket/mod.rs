@@ -12,6 +12,7 @@ mod folder;
 mod following;
 pub(crate) mod foreign;
 mod hedge;
+mod http_client;
 pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
@@ -20,6 +21,7 @@ mod objects;
 mod odd_keys;
 #[cfg(test)]
 mod s3_tests;
+mod send_queues;
 pub(crate) mod stamp;
 mod transport;
 
@@ -43,6 +45,7 @@ use crate::bucket::clouds::ServerTraits;
 use crate::bucket::failure::{Failure, FailureKind, ignore_missing};
 use crate::bucket::hedge::Hedges;
 use crate::bucket::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
+use crate::progress::{self, Progress};
 use crate::{BlobId, BucketConfig, Error, Owner, Region, Result};
 
 /// Folder of the objects that [`Bucket::check`] writes.
@@ -96,6 +99,8 @@ struct Capabilities {
     /// The server has answered a ranged get with the whole object.
     ignores_ranges: AtomicBool,
     hedges: Hedges,
+    /// See [`Bucket::transfers`].
+    transfers: Progress,
     /// The server has no bulk delete.
     deletes_singly: AtomicBool,
     /// The bucket retains overwritten and deleted objects.
@@ -290,7 +295,7 @@ impl Bucket {
         attempt: impl Fn() -> F,
     ) -> Result<T> {
         let timed = || {
-            let attempt = timeout(CHECK_STEP_TIMEOUT, attempt());
+            let attempt = progress::timeout(CHECK_STEP_TIMEOUT, attempt());
             async move { attempt.await.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) }
         };
         self.retry(step, timed).await
@@ -422,7 +427,11 @@ impl Bucket {
             found => found?,
         };
         // An oversized one is returned as empty, and so reported as damaged.
-        Ok(Some(if found.meta.size > bytes_max { Bytes::new() } else { found.bytes().await? }))
+        let len_bytes = found.meta.size;
+        if len_bytes > bytes_max {
+            return Ok(Some(Bytes::new()));
+        }
+        self.receive(found, len_bytes, CHECK_STEP_TIMEOUT).await.map(Some)
     }
 
     /// Fails if the stamp names another owner. Sends no request once the owner is confirmed.

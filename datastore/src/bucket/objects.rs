@@ -10,19 +10,22 @@ use object_store::path::Path;
 use object_store::{
     Attribute, GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt, PutMode, PutOptions, PutResult,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::failure::{Failure, FailureKind, is_not_implemented, is_range_ignored, may_be_checksum_mismatch};
 use super::following::VerifyByCrc;
 use super::transport::DamageInTransit;
 use super::{Bucket, CHECK_STEP_TIMEOUT, Capabilities};
 use crate::block::{TABLE_ATTRIBUTE, has_blocks};
+use crate::progress::{self, Meter, Progress};
 use crate::{BlobRef, BlockTable};
 
 /// A get without a response after this time is always repeated: usually the request is slow, not the bucket.
 const HEDGE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Damaged puts that a server must refuse in a row. One refusal could be chance.
 const REFUSALS_MIN: u32 = 2;
+/// So many stall timeouts in a row end a download even while others move.
+const STALLS_MAX: u32 = 6;
 
 /// How a server has answered a put that tries its checksums.
 #[derive(PartialEq)]
@@ -33,6 +36,11 @@ enum Verdict {
 }
 
 impl Bucket {
+    /// The progress of this process's uploads and downloads.
+    pub(crate) fn transfers(&self) -> &Progress {
+        &self.capabilities.transfers
+    }
+
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
     pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
         if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
@@ -40,7 +48,7 @@ impl Bucket {
             let put = || self.store.put_opts(path, data.clone().into(), options.clone());
             let put = match self.folder {
                 Some(_) => put().await,
-                None => self.capabilities.hedges.of_puts(data.len()).run(None, put).await,
+                None => self.transfers().record(self.capabilities.hedges.of_puts(data.len()).run(None, put)).await,
             };
             match put {
                 Err(error) if is_not_implemented(&error) => {
@@ -64,7 +72,8 @@ impl Bucket {
     /// Puts an object over whatever is there.
     pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
         let options = self.put_options(PutMode::Overwrite, &data);
-        let put = self.store.put_opts(path, data.into(), options).await.map_err(Failure::of_put)?;
+        let put = self.store.put_opts(path, data.into(), options);
+        let put = self.transfers().record(put).await.map_err(Failure::of_put)?;
         self.note_version(&put);
         Ok(())
     }
@@ -165,12 +174,11 @@ impl Bucket {
     /// The whole object, which must be `len_bytes` long. Never holds more than that; fails when nothing arrives for
     /// `stall_timeout`.
     pub(crate) async fn read(&self, path: &Path, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
-        let found =
-            timeout(stall_timeout, self.answer(path, None)).await.map_err(|_| Failure::slow(stall_timeout))??;
+        let found = self.unless_stalled(stall_timeout, self.answer(path, None)).await??;
         if found.meta.size != len_bytes {
             return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
         }
-        receive(found, len_bytes, stall_timeout).await
+        self.receive(found, len_bytes, stall_timeout).await
     }
 
     /// False for a server that has ignored a range.
@@ -187,7 +195,7 @@ impl Bucket {
         stall_timeout: Duration,
     ) -> Result<Option<(BlockTable, Bytes)>, Failure> {
         let answer = self.answer(path, Some(GetRange::Bounded(range.start.into()..range.end.into())));
-        let found = match timeout(stall_timeout, answer).await.map_err(|_| Failure::slow(stall_timeout))? {
+        let found = match self.unless_stalled(stall_timeout, answer).await? {
             Err(error) if is_range_ignored(&error) => {
                 if !self.capabilities.ignores_ranges.swap(true, Ordering::Relaxed) {
                     let bucket = self.url();
@@ -204,32 +212,55 @@ impl Bucket {
         let Some(table) = table.and_then(|text| BlockTable::decode(text)).filter(|table| table.describes(blob)) else {
             return Ok(None);
         };
-        Ok(Some((table, receive(found, range.len() as u64, stall_timeout).await?)))
+        Ok(Some((table, self.receive(found, range.len() as u64, stall_timeout).await?)))
     }
-}
 
-/// The body of a response, which must be `len_bytes` long.
-async fn receive(found: GetResult, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
-    let short = |len: usize| Failure::corrupt(format!("the bucket returned {len} of {len_bytes} bytes"));
-    if let GetResultPayload::File(..) = found.payload {
-        // Read the file in one call: as a stream it comes in small pieces, each through another thread.
-        let whole = found.bytes().await?;
-        return if whole.len() as u64 == len_bytes { Ok(whole) } else { Err(short(whole.len())) };
+    /// Awaits the next part of a response. On a full line, TCP lets some connections starve for a while.
+    async fn unless_stalled<T>(&self, stall_timeout: Duration, part: impl Future<Output = T>) -> Result<T, Failure> {
+        let began = Instant::now();
+        let mut part = std::pin::pin!(part);
+        for _ in 0..STALLS_MAX {
+            match timeout(stall_timeout, &mut part).await {
+                Ok(part) => return Ok(part),
+                Err(_) if self.transfers().has_moved_within(stall_timeout / 2) => progress::credit(began),
+                Err(_) => break,
+            }
+        }
+        Err(Failure::slow(stall_timeout))
     }
-    let mut stream = found.into_stream();
-    let mut whole = BytesMut::new();
-    while let Some(piece) = timeout(stall_timeout, stream.next()).await.map_err(|_| Failure::slow(stall_timeout))? {
-        let piece = piece?;
-        if whole.len() as u64 + piece.len() as u64 > len_bytes {
-            return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
+
+    /// The body of a response, which must be `len_bytes` long.
+    pub(super) async fn receive(
+        &self,
+        found: GetResult,
+        len_bytes: u64,
+        stall_timeout: Duration,
+    ) -> Result<Bytes, Failure> {
+        let short = |len: usize| Failure::corrupt(format!("the bucket returned {len} of {len_bytes} bytes"));
+        if let GetResultPayload::File(..) = found.payload {
+            // Read the file in one call: as a stream it comes in small pieces, each through another thread.
+            let whole = found.bytes().await?;
+            return if whole.len() as u64 == len_bytes { Ok(whole) } else { Err(short(whole.len())) };
         }
-        if piece.len() as u64 == len_bytes {
-            return Ok(piece);
+        let mut stream = found.into_stream();
+        let mut whole = BytesMut::new();
+        let mut meter = Meter::default();
+        while let Some(piece) = self.unless_stalled(stall_timeout, stream.next()).await? {
+            let piece = piece?;
+            if let Some(since) = meter.count(piece.len()) {
+                self.transfers().add(since);
+            }
+            if whole.len() as u64 + piece.len() as u64 > len_bytes {
+                return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
+            }
+            if piece.len() as u64 == len_bytes {
+                return Ok(piece);
+            }
+            if whole.capacity() == 0 {
+                whole.reserve(usize::try_from(len_bytes).unwrap_or(0));
+            }
+            whole.extend_from_slice(&piece);
         }
-        if whole.capacity() == 0 {
-            whole.reserve(usize::try_from(len_bytes).unwrap_or(0));
-        }
-        whole.extend_from_slice(&piece);
+        if whole.len() as u64 == len_bytes { Ok(whole.freeze()) } else { Err(short(whole.len())) }
     }
-    if whole.len() as u64 == len_bytes { Ok(whole.freeze()) } else { Err(short(whole.len())) }
 }

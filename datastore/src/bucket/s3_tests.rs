@@ -16,12 +16,14 @@ use parking_lot::Mutex;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::faulty::{Fault, Operation, with_faults};
 use crate::testing::blob;
 use crate::{
     BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Error, ErrorClass, ListedObject, Region, StoreLimits,
+    Uploader, UploaderConfig,
 };
 
 const KEY: &str = "GLOBALFSTESTKEY";
@@ -129,6 +131,10 @@ enum Line {
     StallAfter(usize),
     /// One bit is changed every so many bytes of answers.
     FlipEvery(usize),
+    /// New connections carry at most 800 kB/s.
+    Slow,
+    /// Slow connections are no longer read.
+    Deaf,
 }
 
 /// A forwarder with faults between client and server.
@@ -168,6 +174,11 @@ async fn forward(mut client: TcpStream, server: SocketAddr, line: Arc<Mutex<Line
     let mut server = TcpStream::connect(server).await.unwrap();
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = server.split();
+    if matches!(*line.lock(), Line::Slow | Line::Deaf) {
+        tokio::join!(copy_slowly(from_client, to_server, &line), copy_slowly(from_server, to_client, &line));
+        return;
+    }
+
     let answers = async {
         // Per answer: the server sends nothing before it is asked.
         let mut buffer = vec![0; 16 << 10];
@@ -176,7 +187,7 @@ async fn forward(mut client: TcpStream, server: SocketAddr, line: Arc<Mutex<Line
             let Ok(read @ 1..) = from_server.read(&mut buffer).await else { return };
             let mut piece = buffer[..read].to_vec();
             match *line.lock() {
-                Line::Good => {}
+                Line::Good | Line::Slow | Line::Deaf => {}
                 Line::Refuse => return,
                 Line::CutAfter(limit) if seen + read > limit => piece.truncate(limit.saturating_sub(seen)),
                 Line::StallAfter(limit) if seen + read > limit => piece.truncate(limit.saturating_sub(seen)),
@@ -202,6 +213,18 @@ async fn forward(mut client: TcpStream, server: SocketAddr, line: Arc<Mutex<Line
     tokio::select! {
         () = answers => {}
         _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
+    }
+}
+
+async fn copy_slowly(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, line: &Mutex<Line>) {
+    let mut buffer = vec![0; 16_000];
+    while let Ok(read @ 1..) = from.read(&mut buffer).await
+        && to.write_all(&buffer[..read]).await.is_ok()
+    {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        if *line.lock() == Line::Deaf {
+            return std::future::pending().await;
+        }
     }
 }
 
@@ -350,6 +373,41 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
     proxy.set(Line::Good);
     put.await.unwrap().unwrap();
     assert_eq!(alone.get(&late, 0..100_000).await.unwrap(), data);
+}
+
+#[tokio::test]
+async fn s3_transfer_outlasts_the_deadline_only_while_it_moves() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(server.address).await;
+    proxy.set(Line::Slow);
+    let bucket = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET)).await.unwrap();
+    let limits = StoreLimits {
+        deadline: Duration::from_secs(4),
+        fetch_bytes_max: 0,
+        memory_bytes_max: 0,
+        ..StoreLimits::default()
+    };
+    let store = BlobStore::new(Region(0), [(Region(0), bucket)], None, Arc::new(Direct), limits).unwrap();
+
+    // The budgets hold only the large blob, so the small one waits for it.
+    let blobs = [blob(0, 1, 4 << 20), blob(0, 2, 100_000)];
+    let config = UploaderConfig { buffer_bytes_max: 0, parallel_max: 2, submit_deadline: Duration::from_secs(4) };
+    let uploader = Uploader::new(store.clone(), config);
+    for (blob, data) in &blobs {
+        uploader.submit(blob.id, data.clone()).await.unwrap();
+    }
+    uploader.flush(&[blobs[0].0.id, blobs[1].0.id]).await.unwrap();
+
+    let gets =
+        blobs.iter().map(async |(blob, data)| assert!(store.get(blob, 0..blob.len_bytes).await.unwrap() == data));
+    futures::future::join_all(gets).await;
+    assert_eq!(store.status()[0].traffic.failures, 0);
+
+    // The kernel takes much of this blob too, but gets rid of none. Its own timeout would be another error.
+    let (blob, data) = blob(0, 3, 4 << 20);
+    proxy.set(Line::Deaf);
+    let error = store.put(blob.id, data).await.unwrap_err();
+    assert!(error.to_string().contains("no answer"), "{error}");
 }
 
 #[tokio::test]

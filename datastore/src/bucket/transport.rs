@@ -16,12 +16,12 @@ use md5::{Digest as _, Md5};
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::azure::{AzureAuthorizer, AzureCredential};
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, CredentialProvider};
 use parking_lot::Mutex;
 
-use super::{description, odd_keys};
+use super::{description, http_client, odd_keys};
 use crate::workers;
 
 /// The header in which S3 reports a bucket's region when it refuses a request.
@@ -99,7 +99,7 @@ impl HttpConnector for Connector {
         if let Some(client) = last.as_ref().filter(|_| self.reuses_last) {
             return Ok(client.clone());
         }
-        let inner = ReqwestConnector::default().connect(options)?;
+        let inner = http_client::connect(options)?;
         let transport =
             Transport { inner, protocol: self.protocol.clone(), is_foreign: self.is_foreign, needs_md5: false.into() };
         Ok(last.insert(HttpClient::new(transport)).clone())

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::store::StoreInner;
-use crate::{BlobRef, BlobStore, BlockTable};
+use crate::{BlobRef, BlobStore, BlockTable, progress};
 
 /// What to do about a blob in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl StoreInner {
     /// The shared cache's reply, if it is right. It gets half of the deadline, so that the buckets have the rest.
     pub(crate) async fn fetch_shared(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
         let asking = self.shared_cache.get()?.get(blob, blocks.clone());
-        let reply = tokio::time::timeout(self.limits.deadline / 2, asking).await.ok()??;
+        let reply = progress::timeout(self.limits.deadline / 2, asking).await.ok()??;
         let is_right = match &reply {
             SharedData::Whole(data) => blob.matches(data),
             SharedData::Blocks(table, data) => {

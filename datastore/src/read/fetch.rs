@@ -10,12 +10,13 @@ use futures::future::{BoxFuture, Shared as SharedFuture};
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
 use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
+use crate::progress::{Progress, timeout_at};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result, SharedData, workers};
 
@@ -24,7 +25,22 @@ const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
 const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fetch under way.
-pub(crate) type Flight = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
+#[derive(Clone)]
+pub(crate) struct Flight {
+    landed: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
+    progress: Progress,
+}
+
+impl Flight {
+    async fn wait(self) -> Result<Bytes> {
+        // Following needs a timer, which a runtime that has shut down lacks.
+        if let Some(landed) = self.landed.clone().now_or_never() {
+            return landed;
+        }
+        self.progress.follow(self.landed).await
+    }
+}
+
 /// The fetches in flight, one per awaited blob. The fetch budget bounds their data.
 pub(crate) type Flights = Mutex<HashMap<BlobRef, Flight>>;
 
@@ -50,49 +66,51 @@ impl StoreInner {
 
     /// Fetches the whole blob from the buckets. Concurrent callers share one fetch. It runs as a task of its own, so
     /// that an interrupted reader does not cancel it for the others.
-    pub(crate) fn fetch(self: &Arc<StoreInner>, blob: &BlobRef) -> Flight {
+    pub(crate) fn fetch(self: &Arc<StoreInner>, blob: &BlobRef) -> impl Future<Output = Result<Bytes>> + use<> {
         let (sender, receiver) = oneshot::channel();
         let id = blob.id;
         let flight = {
             let mut flights = self.flights.lock();
             if let Some(flight) = flights.get(blob) {
-                return flight.clone();
+                return flight.clone().wait();
             }
             let landed = receiver.map(move |landed| landed.unwrap_or(Err(Error::ShuttingDown { id })));
-            let flight = landed.boxed().shared();
+            let flight = Flight { landed: landed.boxed().shared(), progress: Progress::default() };
             flights.insert(*blob, flight.clone());
             flight
         };
         // Not under the lock: a runtime that is shutting down drops the task at once, and the guard then takes the
         // lock.
         let (shared, guard) = (Arc::clone(self), FlightGuard { shared: Arc::clone(self), blob: *blob });
+        let progress = flight.progress.clone();
         workers::spawn(blob.len_bytes as usize, async move {
             let guard = guard;
-            let _ = sender.send(shared.fetch_budgeted(&guard.blob).await);
+            let _ = sender.send(progress.record(shared.fetch_budgeted(&guard.blob, &progress)).await);
         });
-        flight
+        flight.wait()
     }
 
-    async fn fetch_budgeted(&self, blob: &BlobRef) -> Result<Bytes> {
+    async fn fetch_budgeted(&self, blob: &BlobRef, progress: &Progress) -> Result<Bytes> {
         // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok(data);
         }
         let deadline = Instant::now() + self.limits.deadline;
-        let Ok(Ok(_budget)) = timeout_at(deadline, self.fetch_budget.acquire_many(blob.len_bytes)).await else {
+        let budget = self.fetches.follow(self.fetch_budget.acquire_many(blob.len_bytes));
+        let Ok(Ok(_budget)) = timeout_at(deadline, budget).await else {
             let tried = Arc::from(Vec::new());
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
         let shared = match self.relay() {
-            Some(relay) => Some(self.fetch_relayed(relay, blob).await?),
-            None => self.fetch_shared(blob, None).await.map(SharedData::into_bytes),
+            Some(relay) => Some(self.fetches.record(self.fetch_relayed(relay, blob)).await?),
+            None => self.fetches.record(self.fetch_shared(blob, None)).await.map(SharedData::into_bytes),
         };
         // A second copy among the cache nodes would push out another blob's only one.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let data = match shared {
             Some(data) => data,
-            None => self.fetch_from_buckets(blob, deadline).await?,
+            None => self.fetches.record(self.fetch_from_buckets(blob, deadline + progress.time())).await?,
         };
         self.with_ahead(blob.id.origin, |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
         if !is_kept_by_peer {
@@ -139,6 +157,7 @@ impl StoreInner {
         let mut sources: Vec<Source> = self.ranked(blob.id.origin).into_iter().map(Source::new).collect();
         sources.retain(|source| Some(source.backend.region) != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
+        let progress = Progress::default();
         loop {
             let mut asked = false;
             let mut wait_until: Option<Instant> = None;
@@ -156,7 +175,8 @@ impl StoreInner {
                 source.attempts += 1;
                 let attempt = self.fetch_once(&backend, &path, blob);
                 let len = blob.len_bytes as usize;
-                match backend.request_admitted(permit, deadline, len, attempt).await {
+                let request = backend.request_admitted(permit, deadline + progress.time(), len, attempt);
+                match progress.record(request).await {
                     Ok(data) => {
                         backend.traffic.lock().read_bytes += len as u64;
                         return Ok((data, backend.region));
@@ -172,7 +192,7 @@ impl StoreInner {
                 Some(until) if !asked => until,
                 _ => now + backoff.next_pause(),
             };
-            if next >= deadline || !sources.iter().any(Source::is_worth_trying) {
+            if next >= deadline + progress.time() || !sources.iter().any(Source::is_worth_trying) {
                 return Err(get_error(blob, &sources));
             }
             sleep_until(next).await;

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::block::{has_blocks, widen};
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::lru::Lru;
+use crate::progress::timeout_at;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData};
 
@@ -104,7 +105,8 @@ impl StoreInner {
         let deadline = Instant::now() + self.limits.deadline / 4;
         let _budget =
             timeout_at(deadline, self.fetch_budget.acquire_many(blocks.end - blocks.start)).await.ok()?.ok()?;
-        let shared = timeout_at(deadline, self.fetch_shared(blob, Some(blocks.clone()))).await.ok()?;
+        let asking = self.fetches.record(self.fetch_shared(blob, Some(blocks.clone())));
+        let shared = timeout_at(deadline, asking).await.ok()?;
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let (table, data) = match shared {
             Some(SharedData::Blocks(table, data)) => (table, data),
@@ -115,7 +117,7 @@ impl StoreInner {
                 }
                 return Some(whole.slice(blocks.start as usize..blocks.end as usize));
             }
-            None => self.fetch_blocks_from_buckets(blob, &blocks, deadline).await?,
+            None => self.fetches.record(self.fetch_blocks_from_buckets(blob, &blocks, deadline)).await?,
         };
         self.history.with(blob, |history| history.table = Some(table));
         if !is_kept_by_peer {

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::timeout;
 
 use super::discard::Discards;
 use super::divert::{Handling, Targets};
+use crate::progress::{Progress, timeout};
 use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result, workers};
 
 /// So many released names of diverted blobs stay known, for reads that were under way.
@@ -58,6 +58,7 @@ struct UploaderInner {
     config: UploaderConfig,
     buffer: Arc<Semaphore>,
     parallel: Semaphore,
+    progress: Progress,
     uploads: Mutex<BTreeMap<BlobId, Upload>>,
     diverted: Mutex<Diverted>,
     discards: Arc<Discards>,
@@ -115,11 +116,18 @@ impl Uploader {
                 store,
                 buffer: Arc::new(Semaphore::new(buffer_bytes_max)),
                 parallel: Semaphore::new(parallel_max),
+                progress: Progress::default(),
                 config,
                 uploads: Mutex::new(BTreeMap::new()),
                 diverted: Mutex::default(),
             }),
         }
+    }
+
+    /// The progress of all uploads.
+    #[must_use]
+    pub fn progress(&self) -> &Progress {
+        &self.shared.progress
     }
 
     /// Takes a blob and starts its upload. Returns its reference as soon as there is room in the buffer, long before it
@@ -149,7 +157,8 @@ impl Uploader {
         Box::pin(async move {
             let shared = &self.shared;
             let blob = shared.store.describe(id, &data)?;
-            let room = timeout(shared.config.submit_deadline, self.room(blob.len_bytes)).await.unwrap_or(Ok(None))?;
+            let room = shared.progress.follow(self.room(blob.len_bytes));
+            let room = timeout(shared.config.submit_deadline, room).await.unwrap_or(Ok(None))?;
             let Some(room) = room else {
                 let failed = self.status().failed;
                 return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
@@ -299,7 +308,8 @@ impl Uploader {
             // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
             _turn = shared.parallel.acquire().await;
             if let Some((data, handling)) = completion.wanted() {
-                completion.result = Some(shared.store.put_or_divert(&blob, data, handling, &targets).await);
+                let put = shared.store.put_or_divert(&blob, data, handling, &targets);
+                completion.result = Some(shared.progress.record(put).await);
             }
         });
     }

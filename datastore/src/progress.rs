@@ -1,0 +1,178 @@
+//! Timeouts whose clock stands still while bytes move, so that a slow line is not taken for a dead one.
+//!
+//! The code that sees the bytes [`credit`]s their time to every [`timeout`] and [`Progress`] around it in its task.
+//! Other tasks [follow](Progress::follow) a `Progress`. The clock stops but never restarts: a server that takes each
+//! body and then fails still uses up the deadline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio::time::error::Elapsed;
+
+/// How often progress is looked for. Shorter transfers get no credit.
+pub const INTERVAL: Duration = Duration::from_millis(250);
+/// A trickle below 1 kB/s is a fault. That is half of what each of 64 transfers gets of 1 Mbit/s.
+const TIME_PER_BYTE_MAX: Duration = Duration::from_millis(1);
+
+tokio::task_local! {
+    static RECORDING: Vec<Progress>;
+}
+
+/// The time during which some transfers have moved. Clones are handles.
+#[derive(Clone, Debug, Default)]
+pub struct Progress(Arc<Mutex<Credited>>);
+
+#[derive(Debug, Default)]
+struct Credited {
+    time: Duration,
+    until: Option<Instant>,
+}
+
+impl Progress {
+    /// The total so far. Time in which several transfers moved counts once.
+    #[must_use]
+    pub fn time(&self) -> Duration {
+        self.0.lock().time
+    }
+
+    pub(crate) fn has_moved_within(&self, time: Duration) -> bool {
+        self.0.lock().until.is_some_and(|until| until.elapsed() < time)
+    }
+
+    pub(crate) fn add(&self, since: Instant) {
+        let mut credited = self.0.lock();
+        let now = Instant::now();
+        let since = credited.until.map_or(since, |until| until.max(since));
+        *credited = Credited { time: credited.time + (now - since), until: Some(now) };
+    }
+
+    /// Runs `work`, and adds up what it credits.
+    pub fn record<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
+        // Boxed here and below, because each wrapper would otherwise double the future's size.
+        let work = Box::pin(work);
+        async move {
+            let mut recording = RECORDING.try_with(Vec::clone).unwrap_or_default();
+            recording.push(self.clone());
+            RECORDING.scope(recording, work).await
+        }
+    }
+
+    /// Runs `work`, which waits for these transfers, and credits their progress to this task.
+    pub fn follow<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
+        watch(|| self.time(), work)
+    }
+}
+
+/// Says that this task's bytes have been moving from `since` until now.
+pub fn credit(since: Instant) {
+    let _ = RECORDING.try_with(|recording| recording.iter().for_each(|progress| progress.add(since)));
+}
+
+/// Runs `work`, and credits the time up to each rise of `counter`.
+pub(crate) fn watch<C: Ord, F: Future>(counter: impl Fn() -> C, work: F) -> impl Future<Output = F::Output> {
+    let mut work = Box::pin(work);
+    async move {
+        let mut highest = counter();
+        let mut since = Instant::now();
+        loop {
+            let ended = tokio::time::timeout(INTERVAL, &mut work).await;
+            if let Ok(output) = ended {
+                return output;
+            }
+
+            let count = counter();
+            if count > highest {
+                highest = count;
+                credit(std::mem::replace(&mut since, Instant::now()));
+            }
+        }
+    }
+}
+
+/// As tokio's, but the time that `work` credits does not count.
+pub fn timeout<F: Future>(limit: Duration, work: F) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    timeout_at(Instant::now() + limit, work)
+}
+
+/// As tokio's, but the time that `work` credits postpones the deadline.
+pub fn timeout_at<F: Future>(deadline: Instant, work: F) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    let work = Box::pin(work);
+    async move {
+        let progress = Progress::default();
+        let mut work = std::pin::pin!(progress.record(work));
+        loop {
+            let credited = progress.time();
+            match tokio::time::timeout_at(deadline + credited, &mut work).await {
+                Err(_) if progress.time() > credited => {}
+                ended => return ended,
+            }
+        }
+    }
+}
+
+/// Credits the time of a download, from its first bytes on.
+#[derive(Debug, Default)]
+pub struct Meter {
+    since: Option<Instant>,
+    bytes: u32,
+}
+
+impl Meter {
+    /// Counts bytes that have arrived. If that credits some time, returns its start.
+    pub fn count(&mut self, bytes: usize) -> Option<Instant> {
+        let now = Instant::now();
+        let since = *self.since.get_or_insert(now);
+        self.bytes = self.bytes.saturating_add(bytes.try_into().unwrap_or(u32::MAX));
+        if now - since < INTERVAL {
+            return None;
+        }
+
+        let is_moving = now - since <= TIME_PER_BYTE_MAX * self.bytes;
+        *self = Meter { since: Some(now), bytes: 0 };
+        is_moving.then_some(since).inspect(|since| credit(*since))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Receives so many bytes a second for a minute, and then hangs.
+    async fn download(bytes: usize) {
+        let mut meter = Meter::default();
+        for _ in 0..=60 {
+            meter.count(bytes);
+            tokio::time::sleep(SECOND).await;
+        }
+        std::future::pending().await
+    }
+
+    async fn seconds_until_timeout(work: impl Future) -> u64 {
+        let began = Instant::now();
+        assert!(timeout(10 * SECOND, work).await.is_err());
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clock_stands_still_while_bytes_move() {
+        assert_eq!(seconds_until_timeout(download(2000)).await, 70);
+        assert_eq!(seconds_until_timeout(timeout(20 * SECOND, download(2000))).await, 70);
+        assert_eq!(seconds_until_timeout(futures::future::join(download(2000), download(2000))).await, 70);
+        assert_eq!(seconds_until_timeout(download(10)).await, 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_transfers_count_only_for_who_follows_them() {
+        let progress = Progress::default();
+        let waited = tokio::join!(
+            seconds_until_timeout(progress.record(download(2000))),
+            seconds_until_timeout(progress.follow(std::future::pending::<()>())),
+            seconds_until_timeout(std::future::pending::<()>()),
+        );
+        assert_eq!(waited, (70, 70, 10));
+    }
+}
