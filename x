@@ -19,7 +19,7 @@ go_version=1.24.7
 deny_version=0.19.0
 
 # The long scenarios of cli/tests/clients. Those in Rust are marked in .config/nextest.toml.
-long_clients='test_clouds.py or test_compare_ or test_handover.py'
+long_clients='test_clouds.py or test_compare_ or test_handover.py or test_slow_line.py'
 
 say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 

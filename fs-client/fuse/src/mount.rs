@@ -159,6 +159,11 @@ impl Mount {
         self.client.fs().writes().commit_patience()
     }
 
+    /// Sleeps for [`Mount::commit_patience`], and for as long as uploads move.
+    pub async fn exhaust_patience(&self) {
+        self.client.fs().writes().unless_stalled(self.commit_patience(), std::future::pending::<()>()).await;
+    }
+
     /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and
     /// drops what is uncommitted then, so call [`Mount::commit`] first.
     pub async fn unmount(self) -> Result<()> {

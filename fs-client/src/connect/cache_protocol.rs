@@ -13,6 +13,7 @@ pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 pub const VERSION: u8 = 1;
 pub const DIALECT_OF_BLOCKS: u16 = 5;
 pub const DIALECT_OF_COPIES: u16 = 6;
+pub const DIALECT_OF_PROGRESS: u16 = 7;
 pub const REQUEST_BYTES_MAX: usize = 256;
 pub const REPLY_BYTES_MAX: usize = BLOB_LEN_BYTES_MAX as usize + 256;
 
@@ -108,6 +109,8 @@ pub enum Reply {
     /// Instead of `Failed`, for tenants.
     Refused(RelayError),
     AccessVersion(u64),
+    /// The bytes that the request waits for are moving, and another reply follows. Needs [`DIALECT_OF_PROGRESS`].
+    Moving,
 }
 
 impl Reply {

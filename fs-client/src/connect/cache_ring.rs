@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::config::topology::CacheEntry;
 use cluster::config::{self, Cluster};
+use datastore::progress::{self, Meter, Progress};
 use datastore::{BlobId, BlobRef, Region, Relay, RelayError, SharedCache, SharedData, Warm};
 use net::{Connection, Endpoint, FrameReceiver, codec};
 use parking_lot::{Mutex, RwLock};
@@ -53,8 +54,8 @@ pub struct Ring {
     members: RwLock<Vec<Arc<Member>>>,
     /// See [`Relay::describe`].
     regions: RwLock<BTreeMap<Region, (String, Region)>>,
-    /// The turns for copies, by their target.
-    copies: Mutex<BTreeMap<Region, Arc<Semaphore>>>,
+    /// The turns for copies, by their target, and the progress of those that have one.
+    copies: Mutex<BTreeMap<Region, (Arc<Semaphore>, Progress)>>,
 }
 
 /// One cache node, with the connection to it.
@@ -66,6 +67,8 @@ pub struct Member {
     /// While it is down: the last attempt, and why it failed.
     down: Mutex<Option<(Instant, String)>>,
     turns: Semaphore,
+    /// That of the requests which have a turn.
+    progress: Progress,
     tenancy: Option<Arc<Tenancy>>,
 }
 
@@ -127,8 +130,17 @@ fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
 }
 
 async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
-    let frame = receiver.recv().await?.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
-    Reply::decode(&frame)
+    loop {
+        let since = tokio::time::Instant::now();
+        let mut meter = Meter::default();
+        let frame = receiver.recv_counting(|bytes| _ = meter.count(bytes)).await?;
+        let frame = frame.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
+
+        match Reply::decode(&frame)? {
+            Reply::Moving => progress::credit(since),
+            reply => return Ok(reply),
+        }
+    }
 }
 
 /// The reply of the first node that is up.
@@ -199,9 +211,12 @@ impl Relay for Ring {
     }
 
     async fn put_copy(&self, blob: &BlobRef, data: Option<Bytes>, target: Region) -> Result<(), RelayError> {
-        let turns = self.copies.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(COPIES_MAX))).clone();
-        let _turn = turns.acquire().await;
-        match self.relay(blob, Request::Copy { blob: *blob, target, is_sent: data.is_some() }, data).await? {
+        let unused = || (Arc::new(Semaphore::new(COPIES_MAX)), Progress::default());
+        let (turns, progress) = self.copies.lock().entry(target).or_insert_with(unused).clone();
+        let _turn = progress.follow(turns.acquire()).await;
+
+        let request = Request::Copy { blob: *blob, target, is_sent: data.is_some() };
+        match progress.record(self.relay(blob, request, data)).await? {
             Reply::Stored => Ok(()),
             _ => Err(RelayError::Failed(UNEXPECTED.into())),
         }
@@ -221,6 +236,7 @@ impl Member {
             connection,
             down,
             turns: Semaphore::new(REQUESTS_MAX),
+            progress: Progress::default(),
             tenancy,
         })
     }
@@ -232,7 +248,7 @@ impl Member {
 
     /// As [`Member::ask`], with the blob of a [`Request::Put`] or [`Request::Copy`].
     pub async fn send(self: &Arc<Self>, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
-        let _turn = self.turns.acquire().await;
+        let _turn = self.progress.follow(self.turns.acquire()).await;
         if let Some((tried, why)) = &mut *self.down.lock() {
             if tried.elapsed() >= REDIAL_PAUSE {
                 *tried = Instant::now();
@@ -241,7 +257,7 @@ impl Member {
             }
             return Err(why.clone());
         }
-        self.exchange(request, body).await
+        self.progress.record(self.exchange(request, body)).await
     }
 
     async fn exchange(&self, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
@@ -299,12 +315,7 @@ impl Member {
             if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
                 return Ok(connection.clone());
             }
-            let failed = |source| net::Error::Resolve { address: self.entry.address.clone(), source };
-            let mut addresses = tokio::net::lookup_host(&self.entry.address).await.map_err(failed)?;
-            let address = addresses
-                .next()
-                .ok_or_else(|| failed(std::io::Error::other("the host name resolves to no address")))?;
-            Ok(kept.insert(self.endpoint.connect(address, &self.entry.name).await?).clone())
+            Ok(kept.insert(self.endpoint.dial(&self.entry.address, &self.entry.name).await?).clone())
         };
         tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?
     }

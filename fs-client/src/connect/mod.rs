@@ -165,13 +165,21 @@ pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(En
     if let Some(wan) = &wan {
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
-            nodes.push((node.resolve()?, node.region.clone()));
+            nodes.extend(node.resolve()?.into_iter().map(|address| (address, node.region.clone())));
         }
         config.wan = Some(WanSide::client(wan.clone(), client_options.region.clone(), nodes));
     }
-    if cluster.nodes.iter().filter_map(|node| node.resolve().ok()).any(|address| address.is_ipv6()) {
-        config.bind = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
+
+    // A name may have addresses of both families, now or later. A kernel without IPv6 refuses such a socket.
+    let caches = cluster.caches.iter().map(|cache| &cache.address);
+    let mut addresses = cluster.nodes.iter().map(|node| &node.address).chain(caches);
+    let dual_stack = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
+    if addresses.any(|address| address.parse::<std::net::SocketAddrV4>().is_err())
+        && let Ok(endpoint) = Endpoint::bind(EndpointConfig { bind: dual_stack, ..config.clone() })
+    {
+        return Ok((endpoint, wan));
     }
+
     Ok((Endpoint::bind(config).or_kind(ErrorKind::Other)?, wan))
 }
 

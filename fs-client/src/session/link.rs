@@ -366,11 +366,7 @@ pub(crate) async fn open_channel(
     endpoint: &Endpoint,
     NodeInfo { address, name, .. }: &NodeInfo,
 ) -> net::Result<Channel> {
-    let failed = |source| net::Error::Resolve { address: address.clone(), source };
-    let mut addresses = tokio::net::lookup_host(address.as_str()).await.map_err(failed)?;
-    let found =
-        addresses.next().ok_or_else(|| failed(std::io::Error::other("the host name resolves to no address")))?;
-    let connection = endpoint.connect(found, name).await?;
+    let connection = endpoint.dial(address, name).await?;
     let version = u8::try_from(CLIENT_PROTOCOL_VERSION).unwrap_or(u8::MAX);
     let (sender, receiver) = connection.open(ChannelKind::new(CLIENT_CHANNEL_KIND, version)).await?;
     Ok((sender, receiver, connection))

@@ -29,7 +29,7 @@ pub use send::{OutgoingCopy, send};
 pub const COPY_CHANNEL: ChannelKind = ChannelKind::new(3, 1);
 
 const VERSION: u8 = 1;
-/// Time that either side may take for one chunk. A hung disk does not break the connection, and a stuck copy would
+/// Time that either side may stall within a copy. A hung disk does not break the connection, and a stuck copy would
 /// block the next one.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that the receiver may take to flush and verify the whole copy.
@@ -195,10 +195,14 @@ impl CopyProgress {
     }
 }
 
-/// Awaits `step` for at most `timeout`.
-async fn within<T>(timeout: Duration, step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let late = |_| format!("the peer made no progress for {} s", timeout.as_secs());
-    tokio::time::timeout(timeout, step).await.map_err(late)?
+/// Awaits `step` until the connection has moved nothing for `timeout`.
+async fn within<T>(
+    connection: &net::Connection,
+    timeout: Duration,
+    step: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let late = || format!("the peer made no progress for {} s", timeout.as_secs());
+    connection.unless_stalled(timeout, step).await.ok_or_else(late)?
 }
 
 /// Keeps a copy registered until dropped.

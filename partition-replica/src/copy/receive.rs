@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use metadata::rows::volume;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::{OrderState, TransferHeader};
-use net::{FrameReceiver, Incoming, codec};
+use net::{Connection, FrameReceiver, Incoming, codec};
 use tokio::sync::oneshot;
 
 use super::{CHUNK_TIMEOUT, CopyGuard, FRAME_BYTES_MAX, ToReceiver, ToSender, VERSION, within};
@@ -42,7 +42,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
         receiver.limit_frames(FRAME_BYTES_MAX);
         let run = async {
             tokio::select! {
-                done = receive(&mut receiver, from, &node) => done,
+                done = receive(&connection, &mut receiver, from, &node) => done,
                 () = node.copies.cancelled() => Err("the node is stopping".into()),
             }
         };
@@ -70,8 +70,13 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
     }
 }
 
-async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<NodeContext>) -> Result<LogIndex, String> {
-    let ToReceiver::Begin { group, incarnation, transfer, charter, rows } = next(receiver).await? else {
+async fn receive(
+    connection: &Connection,
+    receiver: &mut FrameReceiver,
+    from: ReplicaId,
+    shared: &Arc<NodeContext>,
+) -> Result<LogIndex, String> {
+    let ToReceiver::Begin { group, incarnation, transfer, charter, rows } = next(connection, receiver).await? else {
         return Err("the state transfer does not begin with a header".into());
     };
     let replica = shared.replicas.get(group).ok_or("this node has no replica of that group")?;
@@ -87,7 +92,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     ask(&replica.mailbox, Input::CopyOffered { index, reply }, answer).await?;
     tracing::info!(%group, peer = %from, index = index.0, "receiving a state transfer");
     let staged = replica.state.stage().map_err(text)?;
-    let received = match receive_rows(receiver, &staged, &guard).await {
+    let received = match receive_rows(connection, receiver, &staged, &guard).await {
         Ok(()) => complete(group, &replica.state, &staged, transfer, &charter),
         Err(why) => Err(why),
     };
@@ -114,10 +119,15 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     Ok(index)
 }
 
-async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard: &CopyGuard) -> Result<(), String> {
+async fn receive_rows(
+    connection: &Connection,
+    receiver: &mut FrameReceiver,
+    staged: &StagedState,
+    guard: &CopyGuard,
+) -> Result<(), String> {
     let (mut count, mut all) = (0, 0);
     loop {
-        match next(receiver).await? {
+        match next(connection, receiver).await? {
             ToReceiver::Begin { .. } => return Err("the state transfer has a second header".into()),
             ToReceiver::Rows { crc, rows } => {
                 if crc32c::crc32c(&rows) != crc {
@@ -174,8 +184,8 @@ async fn ask(
     answer.await.map_err(|_| "the replica has stopped".to_owned())?.map_err(text)
 }
 
-async fn next(receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {
-    let frame = within(CHUNK_TIMEOUT, async { receiver.recv().await.map_err(text) })
+async fn next(connection: &Connection, receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {
+    let frame = within(connection, CHUNK_TIMEOUT, async { receiver.recv().await.map_err(text) })
         .await?
         .ok_or("the state transfer ended early")?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(text)

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use metadata::rows::store::DigestCheck;
 use multicast::TransferHeader;
 use multicast::ids::{GroupId, Incarnation, LogIndex};
-use net::{Endpoint, FrameSender, codec};
+use net::{Connection, Endpoint, FrameSender, codec};
 
 use super::{
     CHUNK_BYTES, CHUNK_TIMEOUT, COPY_CHANNEL, Copies, CopyGuard, FRAME_BYTES_MAX, INSTALL_TIMEOUT, ToReceiver,
@@ -95,21 +95,19 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     drop(taken);
     let rows = state.rows_estimate();
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
-    let address =
-        tokio::net::lookup_host(&to.address).await.map_err(text)?.next().ok_or("cannot resolve the peer's address")?;
-    let connection = copy.endpoint.connect(address, &to.name).await.map_err(text)?;
+    let connection = copy.endpoint.dial(&to.address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
     let (incarnation, header_bytes) = (copy.incarnation, copy.transfer.encode());
     let begin = ToReceiver::Begin { group, incarnation, transfer: header_bytes, charter: charter.into(), rows };
-    send_frame(&sender, &begin).await?;
+    send_frame(&connection, &sender, &begin).await?;
     // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));
-    let sent = send_rows(&sender, all_rows, guard);
+    let sent = send_rows(&connection, &sender, all_rows, guard);
     let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "the peer closed the channel".to_owned()) };
     tokio::pin!(answer);
     // The receiver may refuse at any time.
     let answer = tokio::select! {
-        sent = sent => { sent?; within(INSTALL_TIMEOUT, answer).await? }
+        sent = sent => { sent?; within(&connection, INSTALL_TIMEOUT, answer).await? }
         early = &mut answer => early?,
     };
     connection.close("done");
@@ -120,7 +118,12 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     }
 }
 
-async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard) -> Result<(), String> {
+async fn send_rows(
+    connection: &Connection,
+    sender: &FrameSender,
+    rows: CopiedRows<'_>,
+    guard: &CopyGuard,
+) -> Result<(), String> {
     let (mut chunk, mut in_chunk, mut count, mut all) = (BytesMut::new(), 0, 0, 0);
     let mut digest = DigestCheck::default();
     let mut rows = rows.peekable();
@@ -139,7 +142,7 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard
         let rows = chunk.split().freeze();
         all = crc32c::crc32c_append(all, &rows);
         let (crc, len) = (crc32c::crc32c(&rows), rows.len());
-        send_frame(sender, &ToReceiver::Rows { crc, rows }).await?;
+        send_frame(connection, sender, &ToReceiver::Rows { crc, rows }).await?;
         guard.progress.add(in_chunk, len);
         count += std::mem::take(&mut in_chunk);
         // Let a refusal or cancellation be noticed between chunks.
@@ -151,12 +154,12 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard
         tokio::time::sleep(DAMAGED_PAUSE).await;
         return Err("this replica's rows are corrupt: run `globalfs fsck --online` for details".to_owned());
     }
-    send_frame(sender, &ToReceiver::End { rows: count, crc: all }).await
+    send_frame(connection, sender, &ToReceiver::End { rows: count, crc: all }).await
 }
 
-async fn send_frame(sender: &FrameSender, message: &ToReceiver) -> Result<(), String> {
+async fn send_frame(connection: &Connection, sender: &FrameSender, message: &ToReceiver) -> Result<(), String> {
     let frame: Bytes = codec::encode(VERSION, message).map_err(text)?;
-    within(CHUNK_TIMEOUT, async { sender.send(frame).await.map_err(text) }).await
+    within(connection, CHUNK_TIMEOUT, async { sender.send(frame).await.map_err(text) }).await
 }
 
 fn text(error: impl std::fmt::Display) -> String {

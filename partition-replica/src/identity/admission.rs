@@ -136,7 +136,7 @@ async fn ask(
 ) -> Option<(ReplicaId, Connection, Answer)> {
     let connection = match known {
         Some(connection) => connection,
-        None => connect(&endpoint, &node).await?,
+        None => endpoint.dial(&node.address, &node.name).await.ok()?,
     };
     if connection.dialect() < ADMISSION_DIALECT {
         // An older release is no witness, but it is not this process either.
@@ -148,19 +148,4 @@ async fn ask(
     sender.send(frame).await.ok()?;
     let answer = postcard::from_bytes(&receiver.recv().await.ok()??).ok()?;
     Some((node.number, connection, answer))
-}
-
-/// Connects to whichever of the node's addresses answers first.
-async fn connect(endpoint: &Endpoint, node: &NodeInfo) -> Option<Connection> {
-    let mut attempts = JoinSet::new();
-    for address in lookup_host(&node.address).await.ok()? {
-        let endpoint = endpoint.clone();
-        let name = node.name.clone();
-        attempts.spawn(async move { endpoint.connect(address, &name).await });
-    }
-    loop {
-        if let Ok(Ok(connection)) = attempts.join_next().await? {
-            return Some(connection);
-        }
-    }
 }

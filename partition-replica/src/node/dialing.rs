@@ -65,8 +65,8 @@ pub(crate) fn endpoint_config(config: &NodeConfig, me: &NodeInfo) -> Result<Endp
         let mut nodes = Vec::new();
         for node in &config.nodes {
             let unknown = |error| Error::Config(format!("node {}: address {}: {error}", node.name, node.address));
-            let address = node.address.to_socket_addrs().map_err(unknown)?.next();
-            nodes.extend(address.map(|address| (address, node.region.clone())));
+            let addresses = node.address.to_socket_addrs().map_err(unknown)?;
+            nodes.extend(addresses.map(|address| (address, node.region.clone())));
         }
         endpoint.wan = Some(WanSide::node(wan.clone(), me.region.clone(), nodes));
     }
@@ -81,8 +81,7 @@ fn dials(name: &str, other: &str) -> bool {
 /// Prompts a node that dials this one to do so now. If that node is down, it dials when it starts.
 async fn knock(endpoint: Endpoint, node: NodeInfo) {
     let heard = async {
-        let address = tokio::net::lookup_host(node.address.as_str()).await.ok()?.next()?;
-        let connection = endpoint.connect(address, &node.name).await.ok()?;
+        let connection = endpoint.dial(&node.address, &node.name).await.ok()?;
         let _channel = connection.open(KNOCK_CHANNEL).await.ok()?;
         connection.closed().await;
         Some(())

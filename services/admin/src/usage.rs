@@ -115,7 +115,8 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
         let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
         let node = node.ok_or_else(|| unseen("the primary is not a known node of the cluster"))?;
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
+        let addresses = node.resolve()?;
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
         let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
         let mut see = |seen: ScanFact| {
             let ino = match &seen {

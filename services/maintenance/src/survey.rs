@@ -25,7 +25,8 @@ pub async fn ask(
     let unread = |why: &dyn std::fmt::Display| {
         Failure::new(ErrorKind::Unavailable, format!("cannot read group {} on {}: {why}", group.name, node.name))
     };
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
+    let addresses = node.resolve()?;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
     let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;
     counter.set_subject(format!("group {}", group.name));
     counter.set_done(0);

@@ -527,9 +527,9 @@ impl Region {
 }
 
 impl Node {
-    /// Resolves the node's address.
-    pub fn resolve(&self) -> Result<SocketAddr> {
-        resolve(&self.address).or_kind_with(ErrorKind::Config, || format!("address of node {:?}", self.name))
+    /// All addresses of the node: at least one.
+    pub fn resolve(&self) -> Result<Vec<SocketAddr>> {
+        resolve_all(&self.address).or_kind_with(ErrorKind::Config, || format!("address of node {:?}", self.name))
     }
 
     /// Resolves the node's listen address.
@@ -538,7 +538,7 @@ impl Node {
             Some(listen) => {
                 resolve(listen).or_kind_with(ErrorKind::Config, || format!("`listen` of node {:?}", self.name))
             }
-            None => self.resolve(),
+            None => Ok(self.resolve()?[0]),
         }
     }
 }
@@ -576,8 +576,13 @@ pub fn bucket_option(text: &str) -> Result<BucketConfig> {
     Ok(parsed.bucket)
 }
 
-/// Resolves `HOST:PORT`.
+/// Resolves `HOST:PORT` to an address to listen on.
 pub fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
-    let mut found = address.to_socket_addrs().with_context(|| format!("{address:?}"))?;
-    found.next().with_context(|| format!("{address:?} does not resolve to any address"))
+    Ok(resolve_all(address)?[0])
+}
+
+fn resolve_all(address: &str) -> anyhow::Result<Vec<SocketAddr>> {
+    let found: Vec<_> = address.to_socket_addrs().with_context(|| format!("{address:?}"))?.collect();
+    anyhow::ensure!(!found.is_empty(), "{address:?} does not resolve to any address");
+    Ok(found)
 }

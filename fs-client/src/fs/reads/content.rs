@@ -294,7 +294,7 @@ impl<'a> Reads<'a> {
             Access::Scattered => Either::Right(Box::pin(blobs.store.get_scattered(&blob, wanted))),
         };
         let until = since + self.fs.timeouts.deadline.saturating_add(DEADLINE_GRACE);
-        let error = match tokio::time::timeout_at(until.into(), getting).await {
+        let error = match datastore::progress::timeout_at(until.into(), getting).await {
             Ok(Ok(bytes)) => {
                 waiting::note_progress();
                 return Ok(bytes);

@@ -49,10 +49,16 @@ impl<'a> Writes<'a> {
 
     /// As [`Writes::flush_all`], within the configured time.
     pub async fn flush_bounded(self) -> Result<()> {
-        match tokio::time::timeout(self.fs.timeouts.close, self.flush_all()).await {
-            Ok(result) => result.map_err(Error::Posix),
-            Err(_) => Err(Error::Posix(Errno::ETIMEDOUT)),
+        match self.unless_stalled(self.fs.timeouts.close, self.flush_all()).await {
+            Some(result) => result.map_err(Error::Posix),
+            None => Err(Error::Posix(Errno::ETIMEDOUT)),
         }
+    }
+
+    /// Awaits `work` for up to `limit`, not counting the time in which uploads move.
+    pub async fn unless_stalled<T>(self, limit: std::time::Duration, work: impl Future<Output = T>) -> Option<T> {
+        let uploads = self.fs.blobs.as_ref().map(|blobs| blobs.uploader.progress().clone()).unwrap_or_default();
+        datastore::progress::timeout(limit, uploads.follow(work)).await.ok()
     }
 
     /// False if fsync(2) of the file has nothing to commit or to report.

@@ -286,6 +286,7 @@ impl Unpublished {
             copied.map_err(|error| log_errno(&error))
         };
         uploaded.await.inspect_err(|_| uploader.abandon(&[id]))?;
+        crate::waiting::note_progress();
         uploader.release(&[id]);
         Ok(blob_range(&blob))
     }

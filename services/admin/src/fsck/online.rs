@@ -277,8 +277,8 @@ impl Check<'_> {
     ) -> std::result::Result<(), inspect::Failed> {
         let failed = |why: String| inspect::Failed { why, is_damage: false };
         let _permit = job.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
-        let address = job.node.resolve().map_err(|failure| failed(failure.message()))?;
-        let connected = tokio::time::timeout(self.plan.timeout, endpoint.connect(address, &job.node.name)).await;
+        let addresses = job.node.resolve().map_err(|failure| failed(failure.message()))?;
+        let connected = tokio::time::timeout(self.plan.timeout, endpoint.connect_any(&addresses, &job.node.name)).await;
         let connection =
             connected.map_err(|_| failed("no answer".into()))?.map_err(|error| failed(error.to_string()))?;
         let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);

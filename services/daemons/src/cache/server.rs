@@ -12,14 +12,15 @@ use cluster::config::{self, Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::units::ByteSize;
+use datastore::progress::{self, Meter, Progress};
 use datastore::{BlobRef, BlobStore, Region, RelayError, workers};
 use fs_client::connect::cache_protocol::{
-    CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
+    CACHE_CHANNEL, DIALECT_OF_PROGRESS, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
 };
 use fs_client::connect::cache_ring::{Asker, Ring};
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
-use net::{Endpoint, EndpointConfig, FrameReceiver, FrameSender, Incoming, Role, codec};
+use net::{Connection, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Incoming, Role, codec};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -32,7 +33,7 @@ use crate::program::Program;
 /// The maximum number of replies in memory. Mounts and other cache nodes each have this many, because a cache node must
 /// not queue behind the mounts that wait for it.
 const REPLIES_MAX: usize = 64;
-/// The timeout for a peer to send its request, and to receive the reply.
+/// How long a peer may stall while it sends its request or receives the reply.
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 /// At its start, a cache node waits this long for the topology before it uses the saved one.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +61,8 @@ struct Server {
     for_nodes: Semaphore,
     usage: Mutex<Usage>,
     for_tenants: Semaphore,
+    /// That of the requests which have their turn.
+    progress: Progress,
     tenants: Arc<Tenants>,
 }
 
@@ -125,6 +128,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             for_mounts,
             for_nodes,
             for_tenants: Semaphore::new(2 * REPLIES_MAX),
+            progress: Progress::default(),
             tenants: tenants.clone(),
             usage: Mutex::default(),
         });
@@ -173,11 +177,31 @@ async fn receive_blob(blob: BlobRef, sender: &FrameSender, receiver: &mut FrameR
     receiver.allow_frames(blob.len_bytes as usize);
     let receive = async {
         sender.send(codec::encode(VERSION, &Reply::Ready)?).await?;
-        receiver.recv().await
+        let mut meter = Meter::default();
+        receiver.recv_counting(|bytes| _ = meter.count(bytes)).await
     };
-    match timeout(PEER_TIMEOUT, receive).await {
+    match progress::timeout(PEER_TIMEOUT, receive).await {
         Ok(Ok(Some(data))) if blob.matches(&data) => Ok(data),
         _ => Err(RelayError::Unavailable("the blob did not arrive whole".into())),
+    }
+}
+
+/// Tells the peer while the transfers of `work` move, so that its deadline waits for them.
+async fn report_progress<T>(connection: &Connection, sender: &FrameSender, work: impl Future<Output = T>) -> T {
+    let progress = Progress::default();
+    let mut work = std::pin::pin!(progress.record(work));
+    loop {
+        let reported = progress.time();
+        if let Ok(output) = timeout(progress::INTERVAL, &mut work).await {
+            return output;
+        }
+
+        if progress.time() > reported
+            && connection.dialect() >= DIALECT_OF_PROGRESS
+            && let Ok(frame) = codec::encode(VERSION, &Reply::Moving)
+        {
+            let _ = sender.try_send(frame);
+        }
     }
 }
 
@@ -190,7 +214,10 @@ impl Server {
         let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
         let (request, turn) = match peer.role {
             Role::Tenant => match codec::decode::<TenantRequest>(VERSION, &frame, REQUEST_BYTES_MAX) {
-                Ok(asked) => (Ok(asked.request), self.tenants.admit(&peer.name, &asked).await),
+                Ok(asked) => {
+                    let turn = self.progress.follow(self.tenants.admit(&peer.name, &asked));
+                    (Ok(asked.request), report_progress(&connection, &sender, turn).await)
+                }
                 Err(error) => (Err(error), Ok(None)),
             },
             Role::Node | Role::Client => (codec::decode(VERSION, &frame, REQUEST_BYTES_MAX), Ok(None)),
@@ -201,18 +228,23 @@ impl Server {
             Role::Client => &self.for_mounts,
             Role::Tenant => &self.for_tenants,
         };
-        let _room = if turn.is_ok() { Some(rooms.acquire().await) } else { None };
-        let reply = match (&turn, request, peer.role) {
-            (Err(refusal), ..) => Reply::Refused(refusal.clone()),
-            (_, Request::Put(blob), Role::Tenant) => {
-                self.put(blob, &sender, &mut receiver).await.unwrap_or_else(Reply::Refused)
+        let room = self.progress.follow(rooms.acquire());
+        let _room = if turn.is_ok() { Some(report_progress(&connection, &sender, room).await) } else { None };
+        let answer = async {
+            match (&turn, request, peer.role) {
+                (Err(refusal), ..) => Reply::Refused(refusal.clone()),
+                (_, Request::Put(blob), Role::Tenant) => {
+                    self.put(blob, &sender, &mut receiver).await.unwrap_or_else(Reply::Refused)
+                }
+                (_, Request::Copy { blob, target, is_sent }, Role::Tenant) => self
+                    .copy(blob, target, is_sent.then_some(&sender), &mut receiver)
+                    .await
+                    .unwrap_or_else(Reply::Refused),
+                (.., Role::Tenant) => self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into())),
+                _ => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
             }
-            (_, Request::Copy { blob, target, is_sent }, Role::Tenant) => {
-                self.copy(blob, target, is_sent.then_some(&sender), &mut receiver).await.unwrap_or_else(Reply::Refused)
-            }
-            (.., Role::Tenant) => self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into())),
-            _ => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
         };
+        let reply = report_progress(&connection, &sender, self.progress.record(answer)).await;
         let Ok(frame) = codec::encode(VERSION, &reply) else { return };
         drop(reply);
         // The peer ends the channel when it has the reply; until then that is in memory.
@@ -220,7 +252,7 @@ impl Server {
             sender.send(frame).await?;
             receiver.recv().await
         };
-        if timeout(PEER_TIMEOUT, delivered).await.is_err() {
+        if connection.unless_stalled(PEER_TIMEOUT, delivered).await.is_none() {
             connection.close("timed out sending the reply");
         }
     }

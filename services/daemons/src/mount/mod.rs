@@ -239,7 +239,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             if has_journals && unmounted.is_some() {
                 ended().await;
             }
-            tokio::time::sleep(mount.commit_patience()).await;
+            mount.exhaust_patience().await;
         };
         let left = end::commit(&mount, give_up).await;
         program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
