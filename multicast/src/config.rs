@@ -19,6 +19,9 @@ pub struct Founded {
 /// The most bytes of payload and footprint that any replica takes, whatever its limits say.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 
+/// The name of each node's region.
+pub type Regions = BTreeMap<ReplicaId, String>;
+
 /// A replica's identity, known groups, timeouts and limits.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -37,6 +40,12 @@ pub struct Config {
     /// Classic atomic multicast: every command conflicts with every other. For comparison and tests. Must be the same
     /// on all voters of all groups.
     pub classic: bool,
+    /// The machine lets commands overtake others in two cases: a command of one group that only reads a key does not
+    /// depend on additions to it, and every command of several groups obeys a [veto](crate::Machine::veto). Default
+    /// false.
+    pub allows_overtaking: bool,
+    /// The region of each node, as far as known. Default: none, so nothing waits for a second region.
+    pub regions: Regions,
     /// The level with which the log begins, if this replica begins it: all voters of the founding must know it. Later
     /// it is raised by [`crate::Core::raise_level`]. Default: the first.
     pub founding_level: Level,
@@ -118,6 +127,15 @@ pub struct Limits {
     pub subscribers_max: usize,
 }
 
+impl Timing {
+    /// A command that has waited so long for another group has *stalled*: that group has left a repeated request
+    /// unanswered.
+    #[must_use]
+    pub fn stall_ms(&self) -> u64 {
+        self.resend_ms.saturating_mul(2)
+    }
+}
+
 impl Default for Timing {
     fn default() -> Self {
         Timing {
@@ -167,6 +185,8 @@ impl Config {
             groups,
             auto_replace: true,
             classic: false,
+            allows_overtaking: false,
+            regions: Regions::new(),
             founding_level: Level::FIRST,
             seed: (u64::from(group.0) << 32) | u64::from(replica.0),
             timing: Timing::default(),

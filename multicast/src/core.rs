@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::command::Command;
-use crate::config::Config;
+use crate::config::{Config, Regions};
 use crate::error::Error;
 use crate::ids::{Ballot, CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId};
 use crate::log::Replicator;
@@ -42,6 +42,7 @@ use crate::order::OrderState;
 use crate::output::{Applied, Change, Decline, Event, Output};
 use crate::record::{Entry, Record};
 use crate::sequencer::proof::Proof;
+use crate::sequencer::spread::relay;
 use crate::sequencer::{CallContext, Sequencer};
 use crate::subscribers::Subscribers;
 use crate::time::Time;
@@ -147,7 +148,9 @@ impl Core {
         self.see_time(now);
         if from.0 == self.config.group {
             self.log.handle_message(self.now, from.1, message);
-            return self.follow_role();
+            self.follow_role();
+            self.with_sequencer(Sequencer::release_facts);
+            return;
         }
         if let Message::Members(members) = message {
             return self.hear_members(from, members);
@@ -381,6 +384,16 @@ impl Core {
         self.follow_role();
     }
 
+    /// Replaces [`Config::regions`], as nodes are added.
+    pub fn set_regions(&mut self, regions: Regions) {
+        self.config.regions = regions;
+    }
+
+    /// Sets [`Config::allows_overtaking`]. Call it right after [`Core::new`].
+    pub fn allow_overtaking(&mut self) {
+        self.config.allows_overtaking = true;
+    }
+
     /// The configuration with which this replica was started.
     #[must_use]
     pub fn config(&self) -> &Config {
@@ -591,7 +604,10 @@ impl Core {
     /// or [`Core::poll_timeout`] is due. Valid until the next input.
     #[must_use]
     pub fn unhurried(&self) -> DeferrableInputs {
-        self.log.unhurried()
+        match self.sequencer.as_ref().is_some_and(Sequencer::withholds_facts) {
+            true => DeferrableInputs::default(),
+            false => self.log.unhurried(),
+        }
     }
 
     /// True if [`Core::apply_next`] would apply something.
@@ -614,6 +630,9 @@ impl Core {
             self.with_sequencer(|sequencer, _| sequencer.needs_order_alone(command.id));
         }
         self.with_sequencer(|sequencer, cx| sequencer.handle_applied(cx, &applied));
+        if let (Change::Committed(id), None) = (&applied.change, &self.sequencer) {
+            self.outputs.extend(relay(&self.config, &self.directory, &self.order, *id));
+        }
         if matches!(applied.change, Change::Members(_)) && self.sequencer.is_some() {
             self.broadcast_members();
         }
@@ -629,7 +648,13 @@ impl Core {
     /// Runs `act` on the sequencer. False if there is none.
     fn with_sequencer(&mut self, act: impl FnOnce(&mut Sequencer, &mut CallContext<'_>)) -> bool {
         let Some(sequencer) = &mut self.sequencer else { return false };
-        let mut cx = CallContext { now: self.now, log: &mut self.log, order: &self.order, outputs: &mut self.outputs };
+        let mut cx = CallContext {
+            now: self.now,
+            log: &mut self.log,
+            order: &self.order,
+            regions: &self.config.regions,
+            outputs: &mut self.outputs,
+        };
         act(sequencer, &mut cx);
         true
     }
@@ -644,6 +669,7 @@ impl Core {
                         now: self.now,
                         log: &mut self.log,
                         order: &self.order,
+                        regions: &self.config.regions,
                         outputs: &mut self.outputs,
                     };
                     let sequencer = Sequencer::new(&self.config, &self.directory, &mut cx);

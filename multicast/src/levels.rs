@@ -89,3 +89,9 @@ pub const MOVES_LEVEL: Level = Level(6);
 pub const SURVIVAL_LEVEL: Level = Level(6);
 
 // Level 7, not released yet.
+
+/// A log may hold [`Record::Yield`](crate::Record::Yield), and a new directory may choose the counter of its number.
+pub const YIELD_LEVEL: Level = Level(7);
+/// Contributions wait until their entries are in a second region, and all nodes know
+/// [`Message::Relayed`](crate::Message::Relayed).
+pub const SPREAD_LEVEL: Level = Level(7);

@@ -63,6 +63,12 @@ pub trait Machine {
     /// empty. At most [`CONTRIBUTION_BYTES_MAX`].
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes;
 
+    /// The contribution of a command that has [yielded](crate::Record::Yield). With it the command must change nothing
+    /// in any destination, and its client should try again.
+    fn veto(&mut self, _context: &Context, _command: &Command) -> Bytes {
+        Bytes::new()
+    }
+
     /// Whether a command of several groups must know what its destinations contribute. If not, each of them executes it
     /// as soon as its place in the order is certain, with no contributions: this saves a log record and an exchange.
     /// Conflicting commands still execute in the same order everywhere, but that is all, as with any atomic multicast:

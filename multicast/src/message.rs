@@ -25,6 +25,7 @@
 //! | --- | --- | --- |
 //! | `Propose` | a primary that accepts or has prepared a command, where it lacks a timestamp | nothing |
 //! | `Facts` | a destination, when a fact about a command is committed, or when asked | each fact in it, for ever |
+//! | `Relayed` | a far replica that has applied a `Commit`, to the voters in its region | as `Facts` |
 //! | `Closed` | a destination that has executed commands; batched under load | it needs nothing more about them |
 //! | `NotPrimary` | a non-primary that got one of the above | nothing; names the probable primary |
 //! | `Busy` | a primary that has no room for a proposed command | nothing; asks to be asked again soon |
@@ -232,6 +233,8 @@ pub enum Message {
         /// An index in the receiver's log.
         index: LogIndex,
     },
+    /// As `Facts`, from a replica that is not the primary and expects no answer.
+    Relayed(Facts),
 }
 
 /// A destination's committed facts about a command.

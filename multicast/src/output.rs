@@ -201,6 +201,9 @@ pub enum Event {
         /// A membership version that excludes this replica.
         version: u64,
     },
+    /// No member in another region answers, so commands of several groups go on without them. The loss of this region
+    /// could now leave such a command half done.
+    FarMembersSilent,
 }
 
 /// The result of applying one entry.

@@ -207,6 +207,14 @@ pub enum Record {
         /// For [`Machine::session_owned`](crate::Machine::session_owned).
         owner: Bytes,
     },
+    /// As [`Record::Commit`], but ahead of a stalled command that conflicts with it. The contribution is therefore
+    /// [`Machine::veto`](crate::Machine::veto). From level 7.
+    Yield {
+        /// The command.
+        id: CommandId,
+        /// The maximum of all proposals.
+        timestamp: Timestamp,
+    },
 }
 
 impl Record {

@@ -20,6 +20,11 @@ impl Nodes {
         self.0.read().clone()
     }
 
+    /// The region of each known node.
+    pub fn regions(&self) -> multicast::Regions {
+        self.0.read().iter().map(|node| (node.number, node.region.clone())).collect()
+    }
+
     /// Looks a node up by number.
     pub fn get(&self, number: ReplicaId) -> Option<NodeInfo> {
         self.0.read().iter().find(|node| node.number == number).cloned()

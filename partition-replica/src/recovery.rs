@@ -239,6 +239,7 @@ pub(crate) fn core_config(config: &NodeConfig, group: GroupId, incarnation: Inca
     let groups = config.groups.iter().map(|group| (group.id, group.voters.clone())).collect();
     let mut core = multicast::Config::new(group, config.number, groups);
     core.incarnation = incarnation;
+    core.regions = config.nodes.iter().map(|node| (node.number, node.region.clone())).collect();
     let founded = config.groups.iter().find(|info| info.id == group).and_then(|info| info.founded);
     core.founding_level = founded.map_or(config.founding_level, |founded| founded.level);
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);

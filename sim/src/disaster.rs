@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 use multicast::{Core, Position};
 
+use crate::checks::availability;
 use crate::checks::fork::Fork;
 use crate::network::End;
 use crate::options::MS;
@@ -44,6 +45,12 @@ impl World {
     pub(crate) fn recover(&mut self) {
         if !self.faulty {
             return;
+        }
+        if self.options.faults.outage.is_some_and(|outage| self.now < outage.failover_at_ms * MS) {
+            if let Err(what) = availability::check(self) {
+                self.violate(what);
+            }
+            return self.after(ATTEMPT_NS, Event::Recover);
         }
         for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
             if !self.ledger.forks.contains_key(&group)

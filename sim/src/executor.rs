@@ -40,8 +40,15 @@ impl Apply for RecordingApplier<'_> {
     fn apply_next(&mut self, core: &mut Core, now: Time, namespace: &mut Namespace<'_>) -> Option<Applied> {
         namespace.set_step_rows(STEP_ROWS);
         let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
-        let mut executor =
-            Executor { namespace, own_time: now, bug: self.bug, odd: self.odd, sessions, moment: Moment::ZERO };
+        let mut executor = Executor {
+            namespace,
+            own_time: now,
+            bug: self.bug,
+            odd: self.odd,
+            sessions,
+            moment: Moment::ZERO,
+            vetoed: None,
+        };
         let closed = |core: &Core| match self.bug {
             Some(Bug::CloseUnfinished) => core.order().moment().previous(),
             _ => core.order().closed_moment(),
@@ -49,6 +56,7 @@ impl Apply for RecordingApplier<'_> {
         let closed_before = closed(core);
         let applied = core.apply_next(now, &mut executor)?;
         let moment = executor.moment;
+        self.ledger.vetoed.extend(executor.vetoed);
         // The result of reading a corrupted row is neither stored nor sent.
         if self.odd || namespace.failure().is_some() {
             return Some(applied);
@@ -87,6 +95,8 @@ struct Executor<'a, 's> {
     sessions: Vec<SessionId>,
     /// The moment of the command that has executed.
     moment: Moment,
+    /// The command that has yielded.
+    vetoed: Option<CommandId>,
 }
 
 impl Executor<'_, '_> {
@@ -136,6 +146,11 @@ impl Executor<'_, '_> {
 impl Machine for Executor<'_, '_> {
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
         Machine::contribute(self.namespace, context, &self.restored(command))
+    }
+
+    fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
+        self.vetoed = Some(command.id);
+        self.namespace.veto(context, command)
     }
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
@@ -246,6 +261,7 @@ mod tests {
                 bug: None,
                 odd: false,
                 sessions: Vec::new(),
+                vetoed: None,
                 moment: Moment::ZERO,
             };
             executor.contribute(&context, &command)

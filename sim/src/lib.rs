@@ -27,6 +27,7 @@ mod network;
 mod nodes;
 mod operator;
 pub mod options;
+pub mod outage;
 pub mod planted;
 mod replica;
 mod row_store;

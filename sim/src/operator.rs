@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Starts a replica on a node, not yet as a member.
-    fn host(&mut self, group: GroupId, id: ReplicaId, incarnation: Incarnation) {
+    pub(crate) fn host(&mut self, group: GroupId, id: ReplicaId, incarnation: Incarnation) {
         if self.hosts(group).contains(&id) {
             return;
         }
@@ -179,7 +179,7 @@ impl World {
         }
     }
 
-    fn change_members(&mut self, group: GroupId, primary: ReplicaId, change: MemberChange) -> bool {
+    pub(crate) fn change_members(&mut self, group: GroupId, primary: ReplicaId, change: MemberChange) -> bool {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&primary) else { return false };
         let time = node.clock.time(now);
@@ -328,6 +328,7 @@ impl World {
             }
         }
         self.raise_levels();
+        self.follow_groups();
         let broken: Vec<ReplicaId> = self.nodes.values().filter(|node| node.is_broken).map(|node| node.id).collect();
         for id in broken {
             if self.may_lose_a_disk(id) {
@@ -381,6 +382,9 @@ pub(crate) fn new_replica(
     config.timing = options.timing;
     config.founding_level = options.founding_level;
     config.limits = options.limits;
+    if bug != Some(Bug::IgnoreRegions) {
+        config.regions = options.nodes.iter().map(|(id, region)| (*id, region.to_string())).collect();
+    }
     Replica::new(config, options, bug)
 }
 

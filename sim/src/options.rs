@@ -6,6 +6,7 @@ use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::{Level, Limits, Timing};
 pub use sim_engine::{MS, US};
 
+use crate::outage::Outage;
 use crate::rng::Rnd;
 
 /// No run has so many entries: logs are cut only below what all members have.
@@ -84,6 +85,8 @@ pub struct Mix {
     pub history: u64,
     /// Operations that create subvolumes or change their quotas.
     pub subvolumes: u64,
+    /// Each operation reaches its directories from the root, instead of remembering them.
+    pub walks_paths: bool,
 }
 
 /// Operator actions during the fault phase.
@@ -166,6 +169,8 @@ pub struct Faults {
     pub rot: Option<(GroupId, ReplicaId, LogIndex)>,
     /// More nodes are lost than their groups survive.
     pub disaster: Option<Disaster>,
+    /// That disaster is the death of a region, and lasts.
+    pub outage: Option<Outage>,
 }
 
 /// The loss of several nodes, until the faults end.
@@ -183,6 +188,13 @@ impl Options {
     /// Draws everything.
     #[must_use]
     pub fn draw(seed: u64) -> Options {
+        let options = Options::any_cluster(seed);
+        if Rnd::new(seed, 20).chance(120) { options.with_outage(seed) } else { options }
+    }
+
+    /// Draws everything but an outage.
+    #[must_use]
+    pub fn any_cluster(seed: u64) -> Options {
         let (mut options, rnd) = (Options::basic(seed), &mut Rnd::new(seed, 4));
         options.mix.open_files = *rnd.pick(&[0, 150, 500]);
         options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
@@ -264,7 +276,7 @@ impl Options {
     /// All groups are spread as by `place set --survive`, with the shipped timeouts, and one region dies.
     #[must_use]
     pub fn surviving(seed: u64) -> Options {
-        let (mut options, rnd) = (Options::draw(seed), &mut Rnd::new(seed, 10));
+        let (mut options, rnd) = (Options::any_cluster(seed), &mut Rnd::new(seed, 10));
         let counts = *rnd.pick(&[[2, 2, 1], [1, 1, 1]]);
         let id = |region: usize, at: usize| ReplicaId((region * 10 + at + 1) as u32);
         options.delays_us = vec![vec![100, 35_000, 70_000], vec![35_000, 100, 40_000], vec![70_000, 40_000, 100]];
@@ -400,6 +412,7 @@ impl Mix {
             any_kind: 0,
             history: 0,
             subvolumes: 0,
+            walks_paths: false,
         }
     }
 }
@@ -442,6 +455,7 @@ impl Faults {
             expire_in_command: 0,
             rot: None,
             disaster: None,
+            outage: None,
         }
     }
 }

@@ -98,6 +98,10 @@ pub enum Bug {
     IgnoreQuota,
     /// A moment counts as closed although an unfinished command may execute at it.
     CloseUnfinished,
+    /// A directory's attributes wait for a stalled change of its entries.
+    WaitForStalled,
+    /// Replicas do not know the regions, so contributions overtake the entries that they come from.
+    IgnoreRegions,
 }
 
 impl Bug {

@@ -467,7 +467,11 @@ impl VolatileState {
                 Output::TransferState { to, incarnation } => self.actions.push(Action::SendCopy(to, incarnation)),
                 Output::Serve(read) => self.view.serve(&self.store, read, &mut self.actions),
                 Output::Primary(primary) => self.view.header.primary = primary,
-                Output::Progress => self.core.tell_progress(&self.view.header, &mut self.view.subscriptions),
+                Output::Progress => {
+                    self.core.tell_progress(&mut self.view.header, &mut self.view.subscriptions);
+                    self.tell(bug);
+                    self.view.serve_parked(time, &self.store, &mut self.actions);
+                }
                 Output::Quarantine(why) => quarantine = Some(why),
                 Output::LogEvent(note) => self.note(group, &note),
             }
@@ -498,6 +502,7 @@ impl VolatileState {
                 | Event::PeerMembers { .. }
                 | Event::UnknownGroup { .. }
                 | Event::DiskReplaced { .. }
+                | Event::FarMembersSilent
                 | Event::Expelled { .. },
             )
             | LogEvent::SessionExpired(_) => {}

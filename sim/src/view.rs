@@ -1,8 +1,6 @@
 //! A replica's read path: the shipped rules for reading, parking and invalidating, without a node's locks. Bugs are
 //! planted by altering the rules' inputs.
 
-use std::sync::Arc;
-
 use ::replica::{ClientMessage, Connection, ParkedReads, PendingRead, StateHeader, Subscriptions, Verdict};
 use metadata::wire::protocol::{Reply, ToClient};
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -158,7 +156,10 @@ impl View {
     fn shown(&self) -> StateHeader {
         let mut header = self.header.clone();
         if matches!(self.bug, Some(Bug::ReadPastLocks | Bug::ReadBehindClock)) {
-            header.locked = Arc::default();
+            header.locks.keys = [].into();
+        }
+        if self.bug == Some(Bug::WaitForStalled) {
+            header.locks.stalled_through = LogIndex::ZERO;
         }
         header
     }

@@ -353,7 +353,7 @@ impl Member {
                 }
                 Output::Serve(read) => self.serve(read)?,
                 Output::Primary(primary) => self.header.primary = primary,
-                Output::Progress => self.core.tell_progress(&self.header, &mut self.subscriptions),
+                Output::Progress => self.core.tell_progress(&mut self.header, &mut self.subscriptions),
                 Output::Quarantine(why) => return Err(Error::Broken(format!("{}: {why}", self.group))),
                 Output::LogEvent(note) => self.note(note)?,
             }
@@ -416,6 +416,7 @@ impl Member {
             LogEvent::Ordering(
                 Event::PeerMembers { .. }
                 | Event::UnknownGroup { .. }
+                | Event::FarMembersSilent
                 | Event::BecamePrimary { .. }
                 | Event::BecameReady { .. }
                 | Event::BecameFollower { .. },

@@ -113,6 +113,7 @@ impl<'a> World<'a> {
                 config.seed = Rnd::new(seed, 1_000 + member as u64).next();
                 config.classic = self.point.ordering == Ordering::Classic;
                 config.founding_level = Level::NEWEST;
+                config.regions = layout.nodes.iter().map(|(id, region)| (*id, region.to_string())).collect();
                 apply_node_defaults(&mut config, voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))));
                 // The preferred primary takes over quickly, so that results do not depend on the first election.
                 config.timing.return_ms = 500;

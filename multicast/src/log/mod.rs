@@ -261,6 +261,7 @@ impl Replicator {
             Message::Members(membership) => self.handle_members(&membership),
             Message::Propose { .. }
             | Message::Facts(_)
+            | Message::Relayed(_)
             | Message::Closed { .. }
             | Message::NotPrimary { .. }
             | Message::Busy { .. }

@@ -502,9 +502,7 @@ impl Replicator {
                 follower.sent = None;
             }
             // Other heartbeats follow the entries, which may take long on a thin line. This one is valid in any order.
-            if follower.member.is_voter()
-                && follower.unacknowledged_bytes > self.limits.append_window_bytes / BACKLOG_SHARE
-            {
+            if follower.unacknowledged_bytes > self.limits.append_window_bytes / BACKLOG_SHARE {
                 let (ballot, previous, entries) = (primary.ballot, Position::default(), Vec::new());
                 let message = Message::Append {
                     ballot,
@@ -565,6 +563,15 @@ impl Replicator {
         let all_quiet = primary.handing_over.is_none() && primary.followers.iter().all(is_quiet);
         let appended_through = if all_quiet { self.committed } else { LogIndex::ZERO };
         DeferrableInputs { persisted, appended_through }
+    }
+
+    /// The longest log among the chosen followers, and when one that is not waiting for a state transfer last answered.
+    /// `None` if none is chosen.
+    pub(crate) fn best_of(&self, is_chosen: impl Fn(ReplicaId) -> bool) -> Option<(LogIndex, Time)> {
+        let Role::Primary(primary) = &self.role else { return None };
+        let chosen = primary.followers.iter().filter(|follower| is_chosen(follower.member.replica));
+        let progress = chosen.map(|one| (one.matched, if one.beyond_help { Time::default() } else { one.heard }));
+        progress.reduce(|best, next| (best.0.max(next.0), best.1.max(next.1)))
     }
 
     pub(crate) fn followers(&self) -> Vec<FollowerStatus> {

@@ -44,8 +44,8 @@ impl Locks {
         self.changing_up_to(key, LogIndex(u64::MAX)).any(|other| other != id)
     }
 
-    pub(crate) fn changing(&self) -> impl Iterator<Item = (Key, LogIndex, CommandId)> + '_ {
+    pub(crate) fn changing(&self) -> impl Iterator<Item = (Key, LogIndex, CommandId, Mode)> + '_ {
         let changing = self.locks.iter().filter(|(_, (_, mode))| mode.changes());
-        changing.map(|(&(key, index), &(id, _))| (key, index, id))
+        changing.map(|(&(key, index), &(id, mode))| (key, index, id, mode))
     }
 }

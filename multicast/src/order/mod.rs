@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use crate::by_command::ByCommand;
 use crate::by_group::ByGroup;
-use crate::command::{Command, Key};
+use crate::command::{Command, Key, Mode};
 use crate::ids::{Ballot, CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
 use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys, Machine};
 use crate::membership::Membership;
@@ -82,6 +82,15 @@ pub(crate) struct CommitState {
     /// The final timestamp.
     pub(crate) timestamp: Timestamp,
     pub(crate) contribution: Contribution,
+}
+
+/// A command between its `Commit` and its `Finish`. Only such a command can have executed in another group and not here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contributed {
+    /// The index of its `Commit`.
+    pub index: LogIndex,
+    /// The earliest moment at which it may execute.
+    pub earliest: Moment,
 }
 
 /// What the destinations of a command have told each other.
@@ -183,7 +192,8 @@ impl OrderState {
             Record::Noop | Record::Skip { .. } => (Change::Nothing, None),
             Record::Single { command, timestamp } => self.apply_single(command, *timestamp, machine),
             Record::Prepare { command, timestamp } => self.apply_prepare(command, *timestamp),
-            Record::Commit { id, timestamp } => self.apply_commit(*id, *timestamp, machine),
+            Record::Commit { id, timestamp } => self.apply_commit(*id, *timestamp, false, machine),
+            Record::Yield { id, timestamp } => self.apply_commit(*id, *timestamp, true, machine),
             Record::Finish { id, contributions } => self.apply_finish(*id, contributions, machine),
             Record::Refuse { id, binding, groups, reason } => (self.apply_refuse(*id, *binding, groups, *reason), None),
             Record::Abort { id, rejection } => self.apply_abort(*id, *rejection),
@@ -287,6 +297,7 @@ impl OrderState {
         &mut self,
         id: CommandId,
         timestamp: Timestamp,
+        is_vetoed: bool,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
         let fits = |prepared: &&PreparedCommand| prepared.committed.is_none() && timestamp >= prepared.timestamp;
@@ -294,7 +305,7 @@ impl OrderState {
         let needs_contributions = machine.needs_contributions(&prepared.command);
         self.raise_clock(timestamp);
         if needs_contributions {
-            return (self.contribute(id, timestamp, machine), None);
+            return (self.contribute(id, timestamp, is_vetoed, machine), None);
         }
         let Some(prepared) = self.remove_prepared(id) else { return (Change::Skipped(id), None) };
         self.merge_dependencies(&prepared.command.clock);
@@ -305,7 +316,13 @@ impl OrderState {
         self.execute_prepared(id, prepared, committed, agreed, machine)
     }
 
-    fn contribute(&mut self, id: CommandId, timestamp: Timestamp, machine: &mut dyn Machine) -> Change {
+    fn contribute(
+        &mut self,
+        id: CommandId,
+        timestamp: Timestamp,
+        is_vetoed: bool,
+        machine: &mut dyn Machine,
+    ) -> Change {
         let depends_on = Arc::clone(&self.depends_on);
         let is_contended = self.prepared.get(id).is_some_and(|prepared| {
             let footprint = prepared.command.footprint(self.group).unwrap_or(&[]);
@@ -313,7 +330,10 @@ impl OrderState {
         });
         let context = Context { is_contended, ..self.context(timestamp) };
         let Some(prepared) = self.prepared.get(id) else { return Change::Skipped(id) };
-        let mut value = machine.contribute(&context, &prepared.command);
+        let mut value = match is_vetoed {
+            true => machine.veto(&context, &prepared.command),
+            false => machine.contribute(&context, &prepared.command),
+        };
         if value.len() > CONTRIBUTION_BYTES_MAX {
             value = Bytes::new();
         }
@@ -621,18 +641,18 @@ impl OrderState {
         self.depends_on.moment()
     }
 
-    /// The unfinished commands to which this group has contributed, in any order: the earliest moment at which each may
-    /// execute, and the index of its `Prepare`.
-    pub fn contributed(&self) -> impl Iterator<Item = (Moment, LogIndex)> + '_ {
+    /// The unfinished commands to which this group has contributed, in any order, each by the index of its `Prepare`.
+    pub fn contributed(&self) -> impl Iterator<Item = (LogIndex, Contributed)> + '_ {
         self.prepared.unsorted().filter_map(|(_, prepared)| {
-            Some((prepared.committed.as_ref()?.contribution.depends_on.moment(), prepared.index))
+            let Contribution { index, depends_on, .. } = &prepared.committed.as_ref()?.contribution;
+            Some((prepared.index, Contributed { index: *index, earliest: depends_on.moment() }))
         })
     }
 
     /// The latest moment at which nothing can execute here any more.
     #[must_use]
     pub fn closed_moment(&self) -> Moment {
-        self.contributed().map(|(earliest, _)| earliest).fold(self.moment(), Moment::min).previous()
+        self.contributed().map(|(_, command)| command.earliest).fold(self.moment(), Moment::min).previous()
     }
 
     /// Every command that was prepared here up to this index has executed in this state, or never will.
@@ -648,6 +668,11 @@ impl OrderState {
         self.prepared.get(id).map(|prepared| &prepared.command)
     }
 
+    /// All prepared commands that have not finished, in any order.
+    pub fn all_unfinished(&self) -> impl Iterator<Item = &Arc<Command>> {
+        self.prepared.unsorted().map(|(_, prepared)| &prepared.command)
+    }
+
     /// The unfinished command that a client must wait for before it reads `key`. `effects` is its clock's
     /// [`VectorClock::effects`] for this group.
     #[must_use]
@@ -657,7 +682,12 @@ impl OrderState {
 
     /// The locks that block readers: key, index of the `Prepare`, command. By key.
     pub fn changing_locks(&self) -> impl Iterator<Item = (Key, LogIndex, CommandId)> + '_ {
-        self.locks.changing()
+        self.locks.changing().map(|(key, index, id, _)| (key, index, id))
+    }
+
+    /// The same locks, each with its mode.
+    pub fn lock_modes(&self) -> impl Iterator<Item = (Key, LogIndex, Mode)> + '_ {
+        self.locks.changing().map(|(key, index, _, mode)| (key, index, mode))
     }
 
     /// True if the session is open.

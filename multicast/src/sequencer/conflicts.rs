@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::command::{Command, Key, Mode};
+use crate::config::Config;
 use crate::hash::BuildWordHasher;
 use crate::ids::{CommandId, GroupId, Timestamp};
 
@@ -19,6 +20,8 @@ const EVERYTHING: &[(Key, Mode)] = &[(Key(0), Mode::Write)];
 pub(super) struct Conflicts {
     group: GroupId,
     classic: bool,
+    /// See [`Config::allows_overtaking`].
+    pub(super) allows_overtaking: bool,
     /// The commands that wait at each key, in order.
     by_key: HashMap<Key, Queue, BuildWordHasher>,
     waiting: HashMap<CommandId, (Timestamp, Arc<Command>), BuildWordHasher>,
@@ -99,6 +102,10 @@ impl Queue {
     /// at this key.
     fn wake_heads(&self, mode: Mode, wake: &mut VecDeque<CommandId>) {
         let Some(((_, head), head_mode)) = self.firsts().min() else { return };
+        if mode == Mode::Write && self.adds.first().is_some() {
+            // These may be allowed to overtake the additions.
+            wake.extend(self.reads.iter().map(|(_, id)| id));
+        }
         if !head_mode.conflicts(mode) {
             return;
         }
@@ -113,15 +120,20 @@ impl Queue {
 }
 
 impl Conflicts {
-    pub(super) fn new(group: GroupId, classic: bool) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         Conflicts {
-            group,
-            classic,
+            group: config.group,
+            classic: config.classic,
+            allows_overtaking: config.allows_overtaking && !config.classic,
             by_key: HashMap::default(),
             waiting: HashMap::default(),
             #[cfg(feature = "explore")]
             planted: None,
         }
+    }
+
+    pub(super) fn contains(&self, id: CommandId) -> bool {
+        self.waiting.contains_key(&id)
     }
 
     pub(super) fn insert(&mut self, command: &Arc<Command>, timestamp: Timestamp) {
@@ -170,9 +182,16 @@ impl Conflicts {
             return None;
         }
         let place = (timestamp, command.id);
-        footprint(self.group, self.classic, command)
-            .iter()
-            .find_map(|&(key, mode)| self.by_key.get(&key)?.blocker(mode, place))
+        let overtakes_additions = self.allows_overtaking && !command.is_multi_group();
+        footprint(self.group, self.classic, command).iter().find_map(|&(key, mode)| {
+            let queue = self.by_key.get(&key)?;
+            match mode {
+                Mode::Read if overtakes_additions => {
+                    queue.writes.first().filter(|first| *first < place).map(|(_, id)| id)
+                }
+                _ => queue.blocker(mode, place),
+            }
+        })
     }
 
     /// A conflicting command that comes before this waiting one.

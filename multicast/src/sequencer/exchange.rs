@@ -55,6 +55,7 @@ impl Sequencer {
                 self.heard(cx, from);
                 self.handle_facts(cx, from, facts);
             }
+            Message::Relayed(facts) => self.handle_facts(cx, from, Facts { ask: false, ..facts }),
             Message::Closed { commands } => {
                 if commands.len() > CLOSED_BATCH {
                     return ignore(cx, from, "too many closed commands at once");
@@ -86,6 +87,7 @@ impl Sequencer {
     }
 
     fn heard(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId)) {
+        self.note_contact(cx);
         let pause_ms = self.timing.heartbeat_ms;
         let Some(peer) = self.peers.get_mut(&from.0) else { return };
         if peer.heard(cx.now, from.1, pause_ms) {
@@ -176,7 +178,11 @@ impl Sequencer {
             return self.handle_facts_of_unknown(cx, from, &facts);
         };
         let Some(remote) = multi.others.get_mut(from.0) else {
-            return ignore(cx, from, "facts from a group that is not a destination");
+            // The refusal of a lost command names only the first group that asked. The others ask again.
+            if multi.command.is_some() || !is_forced {
+                ignore(cx, from, "facts from a group that is not a destination");
+            }
+            return;
         };
         remote.closed |= facts.closed;
         // A group that has lost its `Prepare` may log another; see `forced.rs`.
@@ -277,7 +283,7 @@ impl Sequencer {
                 && !self.multis.contains(id)
             {
                 match is_refusal {
-                    true => self.refuse_lost(cx, to, id, binding),
+                    true => self.refuse_for_good(cx, to, id, binding),
                     false => cx.send(to, Message::Facts(closed(id, binding))),
                 }
             }
@@ -325,7 +331,7 @@ impl Sequencer {
 
     fn ask_about(&mut self, cx: &mut CallContext<'_>, id: CommandId, group: GroupId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let mut facts = own_facts(cx.order, id, multi.binding);
+        let mut facts = self.released_facts(cx.order, id, multi.binding);
         if facts.contribution.is_some() && multi.stage == Stage::Committing {
             facts.refused = multi.restamped_by.filter(|&group| self.may_have_lost(cx, group)).map(lost_by);
         }
@@ -355,11 +361,7 @@ impl Sequencer {
     /// Sends this group's facts about a command to the other destinations.
     pub(super) fn broadcast_facts(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let mut facts = own_facts(cx.order, id, multi.binding);
-        if multi.stage == Stage::Settled {
-            // They have the rest already, or will ask for it.
-            (facts.timestamp, facts.contribution) = (None, None);
-        }
+        let facts = self.released_facts(cx.order, id, multi.binding);
         for group in multi.others.groups() {
             if let Some(peer) = self.peers.get(&group) {
                 cx.send((group, peer.target()), Message::Facts(facts.clone()));
@@ -404,7 +406,7 @@ impl Sequencer {
     }
 
     fn answer(&mut self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        cx.send(to, Message::Facts(own_facts(cx.order, id, binding)));
+        cx.send(to, Message::Facts(self.released_facts(cx.order, id, binding)));
     }
 }
 
@@ -415,7 +417,7 @@ fn is_reasonable(contribution: &Contribution) -> bool {
 }
 
 /// Everything that the applied log says about a command.
-fn own_facts(order: &OrderState, id: CommandId, binding: u64) -> Facts {
+pub(super) fn own_facts(order: &OrderState, id: CommandId, binding: u64) -> Facts {
     let nothing = Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: false, ask: false };
     if let Some(prepared) = order.prepared().get(id) {
         let contribution = prepared.committed.as_ref().map(|committed| committed.contribution.clone());

@@ -16,6 +16,7 @@ use super::{CallContext, Sequencer};
 use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId};
 use crate::levels::DEPENDS_ON_LEVEL;
 use crate::message::{Message, UNASKED};
+use crate::order::CommandStatus;
 use crate::record::{Record, Refusal, Rejection};
 
 /// Most padding entries that may be uncommitted. The other group repeats its message until the log is long enough.
@@ -43,6 +44,25 @@ impl Sequencer {
     pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         // The asker believes that only of a forced group, unless it is one itself.
         answer_rejected(cx, to, id, binding, lost_by(self.group_to_blame(cx, to.0).unwrap_or(self.group)));
+    }
+
+    /// As [`Sequencer::refuse_lost`], for a command that this group might still prepare. The asker will finish it without
+    /// effect but keep its contribution, with which a retry would execute here alone. So the refusal is logged first.
+    pub(super) fn refuse_for_good(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        to: (GroupId, ReplicaId),
+        id: CommandId,
+        binding: u64,
+    ) {
+        let status = cx.order.command_status(id, binding);
+        let is_open = matches!(status, CommandStatus::New | CommandStatus::Refused(Refusal::UnknownSession));
+        if is_open && cx.log.membership().follows_force() {
+            let groups = vec![self.group.min(to.0), self.group.max(to.0)];
+            self.log_refusal(cx, (id, binding), groups, lost_by(self.group).reason);
+        } else {
+            self.refuse_lost(cx, to, id, binding);
+        }
     }
 
     /// Tells each forced group the index on which this state depends, until that group reports having reached it.

@@ -12,13 +12,15 @@ mod forced;
 mod multi;
 mod peers;
 pub(crate) mod proof;
+pub(crate) mod spread;
+mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::by_command::ByCommand;
 use crate::command::Command;
-use crate::config::{COMMAND_BYTES_MAX, Config, Limits, Timing};
+use crate::config::{COMMAND_BYTES_MAX, Config, Limits, Regions, Timing};
 use crate::core::{SessionChange, Unfinished, Wait};
 use crate::hash::BuildWordHasher;
 use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId, Timestamp};
@@ -36,6 +38,7 @@ use exchange::EarlyTimestamps;
 use multi::MultiCommand;
 use peers::Peer;
 use proof::{Proof, UnprovenCommand};
+use spread::Spread;
 
 /// The most destinations of one command: their contributions fit one record.
 pub const DESTINATIONS_MAX: usize = 8;
@@ -47,6 +50,7 @@ const TIMESTAMP_MAX: Timestamp = Timestamp(u64::MAX / 2);
 #[derive(Clone, Debug)]
 pub(crate) struct Sequencer {
     group: GroupId,
+    replica: ReplicaId,
     limits: Limits,
     timing: Timing,
     /// At least the largest timestamp in the log. A hybrid clock: at least the time, too.
@@ -61,6 +65,9 @@ pub(crate) struct Sequencer {
     /// A counter that orders `HowFar` questions and unproven commands.
     serial: u64,
     conflicts: Conflicts,
+    /// Those of `conflicts` that have stalled; see `stalls.rs`.
+    stalled: Conflicts,
+    spread: Spread,
     multis: ByCommand<MultiCommand>,
     load: Load,
     /// Timestamps that came before their command.
@@ -125,6 +132,7 @@ pub(crate) struct CallContext<'a> {
     pub(crate) now: Time,
     pub(crate) log: &'a mut Replicator,
     pub(crate) order: &'a OrderState,
+    pub(crate) regions: &'a Regions,
     pub(crate) outputs: &'a mut VecDeque<Output>,
 }
 
@@ -148,6 +156,7 @@ impl Sequencer {
     pub(crate) fn new(config: &Config, directory: &BTreeMap<GroupId, Membership>, cx: &mut CallContext<'_>) -> Self {
         let mut sequencer = Sequencer {
             group: config.group,
+            replica: config.replica,
             limits: config.limits,
             timing: config.timing,
             clock: cx.order.clock(),
@@ -157,7 +166,9 @@ impl Sequencer {
             proof_due: None,
             // Above the serials of earlier primaries, so that an old answer cannot match a new question.
             serial: cx.now.0,
-            conflicts: Conflicts::new(config.group, config.classic),
+            conflicts: Conflicts::new(config),
+            stalled: Conflicts::new(config),
+            spread: Spread::default(),
             multis: ByCommand::new(),
             load: Load::default(),
             early: BTreeMap::new(),
@@ -314,6 +325,7 @@ impl Sequencer {
     }
 
     pub(crate) fn handle_timeout(&mut self, cx: &mut CallContext<'_>) {
+        let mut has_stalled = false;
         while let Some(&(due, id)) = self.timers.first() {
             if due > cx.now {
                 break;
@@ -321,8 +333,14 @@ impl Sequencer {
             self.timers.remove(&(due, id));
             if self.is_due(id, cx.now) {
                 self.resend(cx, id);
+                has_stalled |= self.mark_if_stalled(cx, id);
             }
         }
+        if has_stalled {
+            self.wake_blocked();
+            self.run(cx);
+        }
+        self.release_facts(cx);
         if self.forget_due.is_some_and(|due| due <= cx.now) {
             self.forget_due = None;
             self.forget(cx);
@@ -367,7 +385,8 @@ impl Sequencer {
     /// Commands of this group alone that wait, the oldest first.
     pub(crate) fn held(&self) -> Vec<Unfinished> {
         let describe = |(&id, held): (&CommandId, &BlockedCommand)| {
-            let waits_for = self.conflicts.blocker_of(id).map(Wait::Conflict).into_iter().collect();
+            let stalled = || self.stalled.blocker(&held.command, Timestamp(u64::MAX));
+            let waits_for = self.conflicts.blocker_of(id).or_else(stalled).map(Wait::Conflict).into_iter().collect();
             Unfinished { id, groups: vec![self.group], since: held.since, locks_keys: false, waits_for }
         };
         let mut held: Vec<Unfinished> = self.held.iter().map(describe).collect();
@@ -385,6 +404,7 @@ impl Sequencer {
         let is_blocked = is_blocked && !self.has(Planted::SinglesOvertake);
         if is_blocked {
             self.conflicts.insert(&command, timestamp);
+            self.awake.push_back(command.id);
             self.held.insert(command.id, BlockedCommand { timestamp, command, since: cx.now });
         } else {
             cx.append(Record::Single { command, timestamp });
@@ -404,7 +424,10 @@ impl Sequencer {
         while let Some(id) = self.awake.pop_front() {
             if self.multis.contains(id) {
                 self.advance_multi(cx, id);
-            } else if self.held.contains_key(&id) && self.conflicts.blocker_of(id).is_none() {
+            } else if self.held.contains_key(&id)
+                && !self.steps_aside(cx, id)
+                && self.conflicts.blocker_of(id).is_none()
+            {
                 if let Some(BlockedCommand { timestamp, command, .. }) = self.held.remove(&id) {
                     cx.append(Record::Single { command, timestamp });
                 }

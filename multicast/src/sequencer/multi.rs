@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::conflicts::Conflicts;
+use super::spread::Withheld;
 use super::{CallContext, Sequencer, len_bytes};
 use crate::by_group::ByGroup;
 use crate::command::Command;
 use crate::core::{Unfinished, Wait};
-use crate::ids::{CommandId, GroupId, Timestamp};
+use crate::ids::{CommandId, GroupId, LogIndex, Timestamp};
+use crate::levels::YIELD_LEVEL;
 use crate::message::Message;
 use crate::order::{CommandStatus, OrderState, PreparedCommand, SettledCommand, Verdict};
 use crate::output::{Applied, Decline, Output};
@@ -34,7 +36,11 @@ pub(super) struct MultiCommand {
     pub(super) others: ByGroup<RemoteFacts>,
     /// A destination whose timestamp exceeds the final one that this group has committed.
     pub(super) restamped_by: Option<GroupId>,
+    /// An index at or after the entry that has executed the command; zero if none has.
+    pub(super) executed_by: LogIndex,
     since: Time,
+    /// When it entered its stage.
+    pub(super) stage_since: Time,
     pub(super) resend_due: Time,
     /// The time of its entry in [`Sequencer::timers`]; never after `resend_due`.
     timer_at: Option<Time>,
@@ -82,7 +88,9 @@ impl MultiCommand {
             bound: Timestamp::default(),
             others: others.map(|group| (group, RemoteFacts::default())).collect(),
             restamped_by: None,
+            executed_by: LogIndex::ZERO,
             since: now,
+            stage_since: now,
             resend_due: now,
             timer_at: None,
             resend_after_ms: 0,
@@ -137,8 +145,9 @@ impl Sequencer {
             self.rebuild_prepared(cx.now, id, prepared);
         }
         for (id, settled) in cx.order.settled().sorted() {
-            self.rebuild_settled(cx.now, id, settled);
+            self.rebuild_settled(cx, id, settled);
         }
+        self.withhold_inherited(cx);
         for id in self.multis.ids() {
             self.awake.push_back(id);
             self.rearm(id, cx.now, 0);
@@ -156,8 +165,15 @@ impl Sequencer {
         self.attach_command(command, bound);
     }
 
-    fn rebuild_settled(&mut self, now: Time, id: CommandId, settled: &SettledCommand) {
-        self.insert_multi(now, id, settled.binding, Stage::Settled, settled.groups.iter().copied());
+    fn rebuild_settled(&mut self, cx: &CallContext<'_>, id: CommandId, settled: &SettledCommand) {
+        self.insert_multi(cx.now, id, settled.binding, Stage::Settled, settled.groups.iter().copied());
+        self.note_executed(cx, id);
+    }
+
+    fn note_executed(&mut self, cx: &CallContext<'_>, id: CommandId) {
+        if let Some(multi) = self.multis.get_mut(id) {
+            multi.executed_by = cx.order.applied();
+        }
     }
 
     /// Starts a client's multi-group command.
@@ -203,10 +219,19 @@ impl Sequencer {
 
     /// Logs that this group will never prepare the command.
     pub(super) fn refuse(&mut self, cx: &mut CallContext<'_>, command: &Command, reason: Refusal) {
-        let (id, binding) = (command.id, command.binding());
+        self.log_refusal(cx, (command.id, command.binding()), command.groups().collect(), reason);
+    }
+
+    pub(super) fn log_refusal(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        (id, binding): (CommandId, u64),
+        groups: Vec<GroupId>,
+        reason: Refusal,
+    ) {
         self.early.remove(&id);
-        cx.append(Record::Refuse { id, binding, groups: command.groups().collect(), reason });
-        self.insert_multi(cx.now, id, binding, Stage::Refusing, command.groups());
+        self.insert_multi(cx.now, id, binding, Stage::Refusing, groups.iter().copied());
+        cx.append(Record::Refuse { id, binding, groups, reason });
     }
 
     fn insert_multi(
@@ -276,6 +301,17 @@ impl Sequencer {
                 self.conflicts.remove(id, &mut self.awake);
             }
         }
+        let may_yield = is_blocked && self.conflicts.allows_overtaking && cx.order.level() >= YIELD_LEVEL;
+        if may_yield
+            && multi
+                .command
+                .as_ref()
+                .is_some_and(|command| self.stalled.blocker(command, multi.bound).is_some_and(|stalled| stalled != id))
+        {
+            multi.stage = Stage::Committing;
+            cx.append(Record::Yield { id, timestamp: multi.bound });
+            self.conflicts.remove(id, &mut self.awake);
+        }
         #[cfg(feature = "explore")]
         if multi.stage == Stage::Committing && self.mistake.planted == Some(Planted::FinishEarly) {
             multi.others.iter_mut().for_each(|(_, remote)| remote.assume_contribution());
@@ -289,6 +325,8 @@ impl Sequencer {
             self.conflicts.remove(id, &mut self.awake);
         }
         if multi.stage != before {
+            multi.stage_since = cx.now;
+            self.end_stall(id);
             self.rearm(id, cx.now, self.timing.resend_ms);
         }
     }
@@ -301,6 +339,7 @@ impl Sequencer {
             multi.stage = Stage::Aborting;
             cx.append(Record::Abort { id, rejection });
             self.conflicts.remove(id, &mut self.awake);
+            self.end_stall(id);
         }
     }
 
@@ -318,14 +357,14 @@ impl Sequencer {
     }
 
     pub(super) fn multi_committed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
-        self.broadcast_facts(cx, id);
+        self.send_when_spread(cx, id, Withheld::Contribution);
     }
 
     pub(super) fn multi_executed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.conflicts.remove(id, &mut self.awake);
         self.settle(cx, id);
-        self.queue_closed(cx, id);
-        self.forget_if_closed(cx, id);
+        self.note_executed(cx, id);
+        self.send_when_spread(cx, id, Withheld::Closed);
     }
 
     pub(super) fn multi_refused(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
@@ -336,6 +375,7 @@ impl Sequencer {
     }
 
     fn settle(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
+        self.end_stall(id);
         self.release_load(id);
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.stage = Stage::Settled;
@@ -379,7 +419,10 @@ impl Sequencer {
     }
 
     pub(super) fn forget_if_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
-        let closed = self.multis.get(id).is_some_and(|multi| multi.stage == Stage::Settled && multi.lacks_nothing());
+        // A group that has forgotten a command says that it is closed.
+        let closed = self.multis.get(id).is_some_and(|multi| {
+            multi.stage == Stage::Settled && multi.lacks_nothing() && self.spread.has_released(multi.executed_by)
+        });
         if !closed {
             return;
         }
@@ -409,6 +452,7 @@ impl Sequencer {
     }
 
     fn remove_multi(&mut self, id: CommandId) {
+        self.end_stall(id);
         self.release_load(id);
         let Some(multi) = self.multis.remove(id) else { return };
         if let Some(at) = multi.timer_at {

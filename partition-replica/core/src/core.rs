@@ -25,8 +25,9 @@ use crate::cacheable;
 use crate::client::{ClientMessage, Connection, Ticket};
 use crate::digests::Digests;
 use crate::leases::Leases;
+use crate::locks::{Locks, StallTimer};
 use crate::orphans::Undecided;
-use crate::reads::{PendingRead, StateHeader, locked_keys};
+use crate::reads::{PendingRead, StateHeader};
 use crate::replies::{BatchEnd, PendingRequests};
 use crate::subscriptions::{PROGRESS_PAUSE_MS, Subscriptions};
 
@@ -150,12 +151,15 @@ pub struct ReplicaCore<T: Ticket> {
     progress_next: Time,
     /// Loaded when the replica has become primary.
     undecided: Option<Undecided>,
+    stalls: StallTimer,
 }
 
 impl<T: Ticket> ReplicaCore<T> {
     /// Wraps a recovered ordering core.
     #[must_use]
-    pub fn new(config: ReplicaConfig, ordering: Core) -> ReplicaCore<T> {
+    pub fn new(config: ReplicaConfig, mut ordering: Core) -> ReplicaCore<T> {
+        // The namespace adds only to directories, and a lock or a nameless file does not depend on their entries.
+        ordering.allow_overtaking();
         ReplicaCore {
             config,
             ordering,
@@ -178,6 +182,7 @@ impl<T: Ticket> ReplicaCore<T> {
             progress_at: None,
             progress_next: Time::default(),
             undecided: None,
+            stalls: StallTimer::default(),
         }
     }
 
@@ -257,8 +262,8 @@ impl<T: Ticket> ReplicaCore<T> {
         header.dependencies.clone_from(order.depends_on());
         header.settled = order.executed_through();
         header.level = order.level();
-        header.locked = Arc::new(locked_keys(order));
-        header.contributed = order.contributed().collect();
+        header.locks = Locks::of(order);
+        self.stalls = StallTimer::default();
         self.tick_soon(now);
         Ok(())
     }
@@ -300,6 +305,11 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Corrects the time of new records: see [`Core::correct_clock`].
     pub fn correct_clock(&mut self, now: Time, correction_ns: Option<i64>) {
         self.ordering.correct_clock(now, correction_ns);
+    }
+
+    /// Says where the nodes are: see [`Core::set_regions`].
+    pub fn set_regions(&mut self, regions: multicast::Regions) {
+        self.ordering.set_regions(regions);
     }
 
     /// Records another group's membership: see [`Core::learn_members`].
@@ -380,7 +390,15 @@ impl<T: Ticket> ReplicaCore<T> {
             (self.progress_at, self.progress_next) = (None, now.after_ms(PROGRESS_PAUSE_MS));
             self.outputs.push_back(Output::Progress);
         }
+        self.watch_stalls(now);
+        if self.stalls.expire(self.ordering.order(), now) {
+            self.outputs.push_back(Output::Progress);
+        }
         Ok(())
+    }
+
+    fn watch_stalls(&mut self, now: Time) {
+        self.stalls.watch(self.ordering.order(), now.after_ms(self.ordering.config().timing.stall_ms()));
     }
 
     /// Appends the entries that deferred deletes and undecided orphans need, also in an idle group.
@@ -457,10 +475,17 @@ impl<T: Ticket> ReplicaCore<T> {
             return Some(self.ask_copy_at);
         }
         let ask_copy_at = self.halted().map(|_| self.ask_copy_at);
-        [self.ordering.poll_timeout(), self.tick_at, self.beat_at(), self.progress_at, ask_copy_at]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.ordering.poll_timeout(),
+            self.tick_at,
+            self.beat_at(),
+            self.progress_at,
+            ask_copy_at,
+            self.stalls.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The driver's next action.
@@ -547,6 +572,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (overlay.into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
+        self.watch_stalls(now);
         Ok(Some(AppliedBatch { writes, order_rows, applied, batch }))
     }
 
@@ -570,10 +596,10 @@ impl<T: Ticket> ReplicaCore<T> {
         header.primary = self.ordering.primary();
         self.published_primary = header.primary;
         if changes_locks(&entries) {
-            header.locked = Arc::new(locked_keys(order));
+            header.locks.keys = order.lock_modes().collect();
         }
         if changes_locks(&entries) || contributes(&entries) {
-            header.contributed = order.contributed().collect();
+            header.locks.contributed = Arc::new(order.contributed().collect());
         }
         let waiting = &mut self.waiting;
         for session in revoked {
@@ -620,8 +646,10 @@ impl<T: Ticket> ReplicaCore<T> {
         changed.into_all()
     }
 
-    /// Sends idle subscribers the applied index. Readers must be locked out, as for [`ReplicaCore::publish`].
-    pub fn tell_progress(&mut self, header: &StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
+    /// Sends idle subscribers the applied index, and tells readers which commands have stalled. Readers must be locked
+    /// out, as for [`ReplicaCore::publish`], and parked reads must be tried afterwards.
+    pub fn tell_progress(&mut self, header: &mut StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
+        header.locks.stalled_through = self.stalls.stalled_through;
         let waiting = &mut self.waiting;
         if subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event)) {
             self.progress_at.get_or_insert(self.progress_next);
@@ -676,6 +704,7 @@ impl<T: Ticket> ReplicaCore<T> {
             | Event::PeerMembers { .. }
             | Event::UnknownGroup { .. }
             | Event::DiskReplaced { .. }
+            | Event::FarMembersSilent
             | Event::Expelled { .. } => {}
             Event::Contradicted { index } => {
                 let why = format!("the group was forced to continue without this replica's entry at index {}", index.0);

@@ -18,6 +18,7 @@ mod digests;
 pub mod garbage;
 pub mod identity;
 mod leases;
+mod locks;
 mod orphans;
 mod parked;
 mod reads;
@@ -28,7 +29,8 @@ pub use crate::core::{DIGEST_INTERVAL, LogEvent, Output, ReplicaConfig, ReplicaC
 pub use apply::{AppliedBatch, Apply, Plain};
 pub use client::{ClientMessage, Connection, Ticket};
 pub use leases::Leases;
+pub use locks::Locks;
 pub use orphans::HOLDING_PATIENCE_MS;
 pub use parked::{ParkedReads, Watch};
-pub use reads::{LockedKeys, PendingRead, StateHeader, Verdict};
+pub use reads::{PendingRead, StateHeader, Verdict};
 pub use subscriptions::Subscriptions;

@@ -1,18 +1,15 @@
 //! The consistency rules for reads. The namespace computes an answer; this module decides whether it may be sent and
 //! cached.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::protocol::{Position, Reply};
-use metadata::wire::read::{ReadOp, ReadResult};
-use multicast::command::Key;
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use multicast::command::{Key, Mode};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
-use multicast::{Level, Moment, OrderState, Time};
+use multicast::order::Contributed;
+use multicast::{Level, OrderState, Time};
 
-/// Keys that unfinished commands will change: key → the first log index at which one was prepared.
-pub type LockedKeys = BTreeMap<Key, LogIndex>;
+use crate::locks::Locks;
 
 /// Describes the state that readers currently see.
 #[derive(Clone, Debug, Default)]
@@ -24,9 +21,7 @@ pub struct StateHeader {
     /// Every command prepared up to this index has executed.
     pub settled: LogIndex,
     /// Keys that block readers who may have seen the locking command's effects in another group.
-    pub locked: Arc<LockedKeys>,
-    /// See [`OrderState::contributed`].
-    pub contributed: Arc<[(Moment, LogIndex)]>,
+    pub locks: Locks,
     /// The group's level.
     pub level: Level,
     /// The last known primary.
@@ -44,7 +39,7 @@ pub struct PendingRead<T> {
     pub session: SessionId,
     /// The reader has seen the group's log up to here.
     pub index: LogIndex,
-    /// The reader may have seen effects, elsewhere, of what this group prepared up to here.
+    /// The reader may have seen effects, elsewhere, of what this group committed up to here.
     pub effects: LogIndex,
     /// The read operation.
     pub op: ReadOp,
@@ -63,7 +58,7 @@ pub enum Verdict {
 }
 
 impl<T> PendingRead<T> {
-    /// Requires the read to reflect the log up to `index`, including all commands prepared up to there: they may
+    /// Requires the read to reflect the log up to `index`, including all commands committed up to there: they may
     /// already have executed in another group.
     #[must_use]
     pub fn not_before(mut self, index: LogIndex) -> PendingRead<T> {
@@ -87,13 +82,13 @@ impl<T> PendingRead<T> {
         mut keys: Vec<Key>,
         mut result: ReadResult,
     ) -> Verdict {
-        let (missing, effects) = (matches!(result, Err(OpError::Errno(Errno::StaleHandle))), before.effects_for(self));
-        if missing && before.blocks(&self.op.keys_if_missing(group), effects) {
+        let is_awaited = |key, effects| before.awaited(&self.op, key, effects).next().is_some();
+        let missing = matches!(result, Err(OpError::Errno(Errno::StaleHandle)));
+        if missing && self.op.keys_if_missing(group).into_iter().any(|key| is_awaited(key, self.effects)) {
             return Verdict::Wait;
         }
         if let Some(moment) = self.op.closed_moment() {
-            let is_open = moment >= before.dependencies.moment()
-                || before.contributed.iter().any(|(earliest, _)| *earliest <= moment);
+            let is_open = moment >= before.dependencies.moment() || before.locks.keeps_open(moment);
             return match is_open && result.is_ok() {
                 true => Verdict::Wait,
                 false => Verdict::Answer(Reply::Read { result, position: before.position() }, None),
@@ -105,14 +100,19 @@ impl<T> PendingRead<T> {
                 return Verdict::Wait;
             }
             // The answer never changes, so nothing is subscribed.
-            result.iter_mut().for_each(|answer| answer.detach(|key| before.blocks(&[key], effects)));
+            result.iter_mut().for_each(|answer| answer.detach(|key| is_awaited(key, self.effects)));
             return Verdict::Answer(Reply::Read { result, position: before.position() }, None);
+        }
+        if let Ok(ReadAnswer::Attr(attr)) = &mut result
+            && keys.iter().any(|&key| is_awaited(key, self.effects))
+        {
+            attr.make_provisional(before.applied);
         }
         let is_current = !keys.iter().any(|&key| is_changed(key));
         if let Ok(answer) = &mut result {
             // Attached attributes must not be older than effects that the rest of the answer may show.
-            let effects = effects.max(before.dependencies.effects(group));
-            answer.detach(|key| before.blocks(&[key], effects) || (is_current && is_changed(key)));
+            let effects = self.effects.max(before.dependencies.effects(group));
+            answer.detach(|key| is_awaited(key, effects) || (is_current && is_changed(key)));
             keys.extend(answer.attached());
         }
         // An error may depend on more than the operation's keys.
@@ -127,10 +127,9 @@ impl StateHeader {
     #[must_use]
     pub fn of(order: &OrderState) -> StateHeader {
         let (dependencies, settled) = (order.depends_on().clone(), order.executed_through());
-        let locked = Arc::new(locked_keys(order));
         let (applied, level) = (order.applied(), order.level());
-        let contributed = order.contributed().collect();
-        StateHeader { applied, dependencies, settled, locked, contributed, level, primary: None, is_quarantined: false }
+        let locks = Locks::of(order);
+        StateHeader { applied, dependencies, settled, locks, level, primary: None, is_quarantined: false }
     }
 
     /// The reply to every read while the state is closed to readers.
@@ -153,41 +152,101 @@ impl StateHeader {
     }
 
     /// True if a read of `keys` must wait for the state to advance.
+    ///
+    /// Every path through a directory needs its permissions, which no change of its entries affects. So those reads do
+    /// not wait for such a change once it has stalled.
     #[must_use]
     pub fn holds_back<T>(&self, read: &PendingRead<T>, keys: &[Key]) -> bool {
-        self.applied < read.index || self.blocks(keys, self.effects_for(read))
+        let is_for_walk =
+            matches!(read.op, ReadOp::GetAttr { .. } | ReadOp::GetXattr { .. } | ReadOp::ListXattr { .. });
+        let may_pass = |(command, mode): (Contributed, Mode)| {
+            is_for_walk && mode == Mode::Add && command.index <= self.locks.stalled_through
+        };
+        self.applied < read.index || !keys.iter().all(|&key| self.awaited(&read.op, key, read.effects).all(may_pass))
     }
 
-    /// The index up to which prepared commands block a read. A past state must never change, so its reader waits for all
-    /// commands that may execute at that moment, even those of which it has seen nothing.
-    fn effects_for<T>(&self, read: &PendingRead<T>) -> LogIndex {
-        let ReadOp::At { moment, .. } = read.op else { return read.effects };
-        let late = self.contributed.iter().filter(|(earliest, _)| *earliest <= moment);
-        late.map(|(_, index)| *index).max().unwrap_or_default()
+    /// The unfinished changes of `key` that a reader with these effects may have seen in another group. A past state
+    /// must never change, so its reader awaits all that may execute at that moment instead.
+    fn awaited(&self, op: &ReadOp, key: Key, effects: LogIndex) -> impl Iterator<Item = (Contributed, Mode)> {
+        self.locks.contributed_on(key).filter(move |(command, _)| match op {
+            ReadOp::At { moment, .. } => command.earliest <= *moment,
+            _ => command.index <= effects,
+        })
     }
-
-    /// True if one of `keys` is locked by a command prepared at or before `effects`.
-    #[must_use]
-    pub fn blocks(&self, keys: &[Key], effects: LogIndex) -> bool {
-        !self.locked.is_empty() && keys.iter().any(|key| self.locked.get(key).is_some_and(|&at| at <= effects))
-    }
-}
-
-/// The earliest lock on each key that an unfinished command will change.
-pub(crate) fn locked_keys(order: &OrderState) -> LockedKeys {
-    let mut locked = LockedKeys::new();
-    for (key, index, _) in order.changing_locks() {
-        let first = locked.entry(key).or_insert(index);
-        *first = index.min(*first);
-    }
-    locked
 }
 
 #[cfg(test)]
 mod tests {
-    use metadata::wire::types::InodeId;
+    use std::sync::Arc;
+
+    use metadata::wire::footprint::key_inode;
+    use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
+    use multicast::Moment;
 
     use super::*;
+
+    /// A command that changes the root was prepared at index 3, and committed at index 6 and moment 5.
+    fn locks(mode: Mode) -> Locks {
+        Locks {
+            keys: [(key_inode(InodeId::ROOT), LogIndex(3), mode)].into(),
+            contributed: Arc::new([(LogIndex(3), Contributed { index: LogIndex(6), earliest: Moment(5) })].into()),
+            stalled_through: LogIndex::ZERO,
+        }
+    }
+
+    fn read(op: ReadOp, effects: u64) -> PendingRead<()> {
+        let effects = LogIndex(effects);
+        PendingRead { ticket: (), session: SessionId(1), index: LogIndex::ZERO, effects, op, deadline: Time(0) }
+    }
+
+    fn holds_back(locks: &Locks, op: &ReadOp, effects: u64) -> bool {
+        let header = StateHeader { locks: locks.clone(), ..StateHeader::default() };
+        header.holds_back(&read(op.clone(), effects), &op.keys())
+    }
+
+    const STAT: ReadOp = ReadOp::GetAttr { ino: InodeId::ROOT };
+
+    #[test]
+    fn command_blocks_only_readers_whose_effects_reach_its_commit() {
+        let committed = locks(Mode::Write);
+        assert_eq!([5, 6].map(|effects| holds_back(&committed, &STAT, effects)), [false, true]);
+
+        let prepared = Locks { contributed: Arc::default(), ..committed };
+        assert!(!holds_back(&prepared, &STAT, 99));
+    }
+
+    #[test]
+    fn stalled_change_of_entries_blocks_the_listing_but_not_the_way_through() {
+        let stalled = |mode| Locks { stalled_through: LogIndex(6), ..locks(mode) };
+        let acl = ReadOp::GetXattr { ino: InodeId::ROOT, name: "system.posix_acl_access".into() };
+        for op in [STAT, acl] {
+            assert!(holds_back(&locks(Mode::Add), &op, 9));
+            assert!(!holds_back(&stalled(Mode::Add), &op, 9));
+            assert!(holds_back(&stalled(Mode::Write), &op, 9));
+        }
+
+        let listing = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 9, plus: false };
+        assert!(holds_back(&stalled(Mode::Add), &listing, 9));
+        assert!(holds_back(&stalled(Mode::Add), &STAT.at(Moment(5)), 0));
+    }
+
+    /// Otherwise a mount would take the stalled command's name for absent.
+    #[test]
+    fn attributes_that_pass_a_stalled_command_confirm_no_cached_listing() {
+        let root = Attr::blank(NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL });
+        let version = |applied, effects| {
+            let header = StateHeader { applied: LogIndex(applied), locks: locks(Mode::Add), ..StateHeader::default() };
+            let result = Ok(ReadAnswer::Attr(Box::new(root.clone())));
+            match read(STAT, effects).conclude(GroupId::GLOBAL, &header, &header, |_| false, STAT.keys(), result) {
+                Verdict::Answer(Reply::Read { result: Ok(ReadAnswer::Attr(attr)), .. }, _) => attr.data_version,
+                other => panic!("{other:?}"),
+            }
+        };
+
+        assert_eq!(version(9, 5), root.data_version);
+        assert_ne!(version(9, 6), root.data_version);
+        assert_ne!(version(9, 6), version(10, 6));
+    }
 
     /// Whether a reader that has seen nothing must wait for the root's attributes at a moment.
     fn waits(header: &StateHeader, moment: u64, errno: Errno) -> bool {
@@ -201,7 +260,7 @@ mod tests {
 
     #[test]
     fn names_of_a_moment_wait_for_every_command_that_may_execute_at_it() {
-        let mut header = StateHeader { contributed: [(Moment(5), LogIndex(3))].into(), ..StateHeader::default() };
+        let mut header = StateHeader { locks: locks(Mode::Add), ..StateHeader::default() };
         header.dependencies.advance_moment(Moment(9));
         let waits = |header: &StateHeader, moment| {
             let (op, zero) = (ReadOp::Names { ino: InodeId::ROOT, moment: Moment(moment) }, LogIndex::ZERO);
@@ -211,7 +270,7 @@ mod tests {
             matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, Vec::new(), result), Verdict::Wait)
         };
         assert_eq!([4, 5].map(|moment| waits(&header, moment)), [false, true]);
-        header.contributed = [].into();
+        header.locks = Locks::default();
         assert_eq!([8, 9].map(|moment| waits(&header, moment)), [false, true]);
     }
 
@@ -221,9 +280,9 @@ mod tests {
         header.dependencies.advance_moment(Moment(9));
         assert_eq!([8, 9].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true]);
         assert!(!waits(&header, 9, Errno::OutOfRange), "without history the moment may never end");
-        header.locked = Arc::new([(metadata::wire::footprint::key_inode(InodeId::ROOT), LogIndex(3))].into());
+        header.locks.keys = locks(Mode::Add).keys;
         assert!(!waits(&header, 8, Errno::StaleHandle), "the command will contribute at a later moment");
-        header.contributed = [(Moment(5), LogIndex(3))].into();
+        header.locks = locks(Mode::Add);
         assert_eq!([4, 5, 8].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true, true]);
     }
 }

@@ -191,7 +191,7 @@ fn still_cacheable(
     is_changed: &dyn Fn(Key) -> bool,
 ) -> Option<Vec<Key>> {
     let op = codec::decode_op(&command.payload).ok()?;
-    let is_settled = |&key: &Key| !is_changed(key) && !header.locked.contains_key(&key);
+    let is_settled = |&key: &Key| !is_changed(key) && !header.locks.contains(key);
     let directories = |done: &Done| -> Vec<Key> {
         done.directories().iter().filter(|attr| attr.home == group).map(|attr| key_inode(attr.ino)).collect()
     };
@@ -287,9 +287,9 @@ mod tests {
         };
         let mut waiting = PendingRequests::new(GROUP);
         waiting.add_update(Time(1), id, TestTicket(client, 2));
-        let locked = locked.iter().map(|&key| (key, LogIndex(3))).collect();
-        let header =
-            StateHeader { applied: LogIndex(9), locked: std::sync::Arc::new(locked), ..StateHeader::default() };
+        let keys = locked.iter().map(|&key| (key, LogIndex(3), multicast::command::Mode::Write)).collect();
+        let locks = crate::Locks { keys, ..crate::Locks::default() };
+        let header = StateHeader { applied: LogIndex(9), locks, ..StateHeader::default() };
         let result = Ok(codec::encode_outcome(outcome));
         let reply = multicast::Reply { id, index: LogIndex(5), result, elsewhere: Vec::new() };
         let is_changed = |key| changed.contains(&key);

@@ -540,6 +540,13 @@ impl Driver {
                     "peers report that this replica was removed; it no longer serves clients"
                 );
             }
+            LogEvent::Ordering(Event::FarMembersSilent) => {
+                tracing::warn!(
+                    %group,
+                    "no replica of this group answers in another region; until one does, files that move into the \
+                     group are only in this region: see `globalfs status`"
+                );
+            }
             LogEvent::SessionExpired(session) => tracing::info!(%group, %session, "session expired"),
         }
     }
@@ -547,6 +554,7 @@ impl Driver {
     fn housekeep(&mut self, now: Time, is_log_scarce: bool, backup_entries: u64) {
         // The wait for other nodes' clocks may have ended.
         self.parts.core.correct_clock(now, self.parts.router.clock_correction_ns());
+        self.parts.core.set_regions(self.parts.copies.nodes.regions());
         self.parts.core.handle_housekeeping(now, &self.parts.leases.lock());
         let keep = self.parts.core.log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
         // Any replica may be the next primary, which continues the backup from its own log.

@@ -388,7 +388,10 @@ pub(super) mod tests {
         view.advance(|header, subscriptions| {
             view.state.write(WriteSet::new(), &[], LogIndex(index)).unwrap();
             header.applied = LogIndex(index);
-            header.locked = Arc::new(locked.iter().map(|&(key, at)| (key, LogIndex(at))).collect());
+            let committed = |index| (index, multicast::order::Contributed { index, earliest: Moment::ZERO });
+            let mode = multicast::command::Mode::Write;
+            header.locks.keys = locked.iter().map(|&(key, at)| (key, LogIndex(at), mode)).collect();
+            header.locks.contributed = Arc::new(locked.iter().map(|&(_, at)| committed(LogIndex(at))).collect());
             view.note_changed(changed);
             let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
             subscriptions.publish(header, changed, &[], Vec::new(), tell);

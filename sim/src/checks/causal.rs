@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use metadata::wire::footprint::key_inode;
 use metadata::wire::op::{FsOp, RenameMode};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
@@ -124,7 +125,8 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 // Assume the earliest state that the client's past allows; it need not know later ones.
                 let files = contributed.get(client).map_or(&[][..], Vec::as_slice);
                 let spans = ledger.when_true(*group, op, &causes.without_blocks(result, files, told.0), index.0);
-                let misses = |span: &Span| causes.misses(*group, op, span.until, |number| past.has(number));
+                let is_owed = |number| past.has(number) && !causes.may_lack(result, number);
+                let misses = |span: &Span| causes.misses(*group, op, span.until, is_owed);
                 let shown = spans.iter().find(|span| misses(span).is_none()).map(|span| span.from);
                 let own = announced.get(client).map_or(&[][..], Vec::as_slice);
                 let position = told_most.entry((*client, *group)).or_default();
@@ -165,7 +167,8 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 }
                 // Use the past at the time of the request: later events are concurrent with the read.
                 let mut past = asked.remove(&(*client, *ask)).unwrap_or_default();
-                if let Some((key, missed)) = causes.misses(*group, op, index.0, |number| past.has(number)) {
+                let is_owed = |number| past.has(number) && !causes.may_lack(result, number);
+                if let Some((key, missed)) = causes.misses(*group, op, index.0, is_owed) {
                     return Err(format!(
                         "client {client} read {op:?} of {group} at {index} and missed its cause {} at {:?} ({key:?})",
                         history.ids[missed],
@@ -245,6 +248,14 @@ impl<'a> Causes<'a> {
             open.pop();
         }
         self.closed.get(&number).cloned().unwrap_or_default()
+    }
+
+    /// True for a directory's provisional attributes, and a command of several groups that only adds to them.
+    fn may_lack(&self, result: &ReadResult, number: usize) -> bool {
+        let Ok(ReadAnswer::Attr(attr)) = result else { return false };
+        let executions = &self.history.executions[number];
+        let adds = |execution: &&Execution| footprint(execution).contains(&(key_inode(attr.ino), Mode::Add));
+        attr.is_provisional() && executions.len() > 1 && executions.get(&attr.home).is_some_and(adds)
     }
 
     /// A change in the reader's past that is later than the state it read.

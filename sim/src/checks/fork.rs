@@ -1,6 +1,6 @@
 //! Forced memberships. A group's history forks at the end of its survivor's log, and the checkers follow the survivor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::check::{ScanFact, check_group};
 use metadata::rows::store::stored_digest;
@@ -8,6 +8,8 @@ use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::record::Position;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ledger::Execution;
+use super::tree;
 use crate::disk::{Disk, LogImage};
 use crate::world::World;
 
@@ -51,7 +53,7 @@ impl Fork {
 }
 
 /// Checks what must hold even after applied entries were lost: every replica that answers has the survivor's state,
-/// whose rows agree with each other and include no orphan. Names may dangle between groups.
+/// whose rows agree with each other and include no orphan.
 ///
 /// # Errors
 /// The first thing that is wrong.
@@ -78,4 +80,26 @@ pub fn check(world: &World) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Checks that the failover of a followed region has lost only whole commands: then no inode went with a move, and the
+/// groups form one tree.
+///
+/// # Errors
+/// The first command that is half done, or else the first inconsistency.
+pub fn check_tree(world: &World) -> Result<(), String> {
+    if world.options.faults.outage.is_none() {
+        return Ok(());
+    }
+
+    let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
+    let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));
+    for Execution { command, op, group, .. } in succeeded() {
+        if let Some(other) = command.groups().find(|&other| !done.contains(&(command.id, other))) {
+            return Err(format!("after the failover {} is done in {group}, but not in {other}: {op:?}", command.id));
+        }
+    }
+
+    let found = metadata::check::check(&tree::stores(world)).map_err(|error| error.to_string())?;
+    found.first().map_or(Ok(()), |violation| Err(format!("after the failover: {violation}")))
 }

@@ -136,6 +136,14 @@ impl<'a> History<'a> {
                 for &other in before.written.iter().chain(&before.born) {
                     graph.add(other, number);
                 }
+                // A lock on a directory, and a nameless file in it, commute with changes of its entries.
+                if mode == Mode::Read && matches!(*execution.op, FsOp::Lock { .. } | FsOp::CreateNameless { .. }) {
+                    before.relied_on.push(number);
+                    continue;
+                }
+                if mode == Mode::Write {
+                    before.relied_on.iter().for_each(|&other| graph.add(other, number));
+                }
                 if mode != Mode::Read {
                     for &other in &before.read {
                         graph.add(other, number);
@@ -192,6 +200,8 @@ struct KeyAccesses {
     born: Option<usize>,
     written: Option<usize>,
     read: Vec<usize>,
+    /// Readers that conflict only with writes.
+    relied_on: Vec<usize>,
     added: Vec<usize>,
 }
 

@@ -149,6 +149,8 @@ pub struct Ledger {
     last: BTreeMap<GroupId, LogIndex>,
     /// The index at which a group contributed to a multi-group command: the state that the other groups know.
     pub contributed: HashMap<(GroupId, CommandId), LogIndex>,
+    /// The commands that have yielded in some group. They have no place in the order.
+    pub vetoed: std::collections::BTreeSet<CommandId>,
     /// Each group's executions, in log order.
     pub executed: BTreeMap<GroupId, Vec<Execution>>,
     /// The successive answers to each read, with the index from which each holds.
@@ -237,7 +239,7 @@ impl Ledger {
         }
         let (group, index) = (order.group(), order.applied());
         let execution = self.executed.get(&group).and_then(|all| all.last()).filter(|last| last.index == index);
-        let has_contributed = |id| self.contributed.contains_key(&(group, id));
+        let has_contributed = |id| self.contributed.contains_key(&(group, id)) && !self.vetoed.contains(&id);
         if let Err(what) =
             self.held.entry(group).or_default().follow(execution, order, state, &self.handles, has_contributed)
         {
@@ -250,6 +252,7 @@ impl Ledger {
     #[must_use]
     pub fn decided(&self, group: GroupId) -> Vec<&Execution> {
         let mut executed: Vec<&Execution> = self.executed.get(&group).into_iter().flatten().collect();
+        executed.retain(|execution| execution.outcome.is_ok() || !self.vetoed.contains(&execution.command.id));
         executed.sort_by_key(|execution| {
             let contributed = self.contributed.get(&(group, execution.command.id));
             contributed.filter(|_| execution.outcome.is_err()).copied().unwrap_or(execution.index)
@@ -265,6 +268,7 @@ impl Ledger {
             self.records.retain(|at, _| is_kept(at));
             self.digests.retain(|at, _| is_kept(at));
             self.order_digests.retain(|at, _| is_kept(at));
+            self.executed.entry(group).or_default().retain(|execution| execution.index < lost);
             self.last.insert(group, LogIndex(lost.0 - 1));
             self.has_lost_entries = true;
         }

@@ -1,5 +1,6 @@
 //! Checkers that watch from outside.
 
+pub mod availability;
 mod causal;
 mod feed;
 mod footprint;
@@ -37,7 +38,8 @@ fn check_all(world: &World) -> Result<SearchStats, String> {
     let ledger = &world.ledger;
     quorum::check(world)?;
     if ledger.has_lost_entries {
-        return fork::check(world).map(|()| SearchStats::default());
+        fork::check(world)?;
+        return fork::check_tree(world).map(|()| SearchStats::default());
     }
     let history = History::new(ledger)?;
     history.check_once(ledger)?;

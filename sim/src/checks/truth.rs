@@ -156,7 +156,8 @@ fn shows(told: &ReadResult, was: &ReadResult) -> bool {
         // The blocks of a file that was cut go in steps, after the command.
         (Ok(ReadAnswer::Attr(told)), Ok(ReadAnswer::Attr(was))) => {
             let Attr { allocated, .. } = **was;
-            told.allocated <= allocated && Attr { allocated, ..Attr::clone(told) } == **was
+            let data_version = if told.is_provisional() { was.data_version } else { told.data_version };
+            told.allocated <= allocated && Attr { allocated, data_version, ..Attr::clone(told) } == **was
         }
         _ => told == was,
     }

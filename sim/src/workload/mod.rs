@@ -5,6 +5,7 @@ mod combined;
 mod history;
 mod kinds;
 mod open_files;
+mod paths;
 mod services;
 mod subvolumes;
 
@@ -95,6 +96,8 @@ pub struct Application {
     /// The id of the latest journal.
     journals: Rc<Cell<u64>>,
     labels: UsedLabels,
+    /// The directories to which this operation has walked.
+    walked: Vec<NodeRef>,
     mix: Mix,
     groups: u16,
     /// The groups' founding level; these clients never learn of a raise.
@@ -111,6 +114,7 @@ impl Application {
             files: Rc::default(),
             journals: Rc::default(),
             labels,
+            walked: Vec::new(),
             mix,
             groups,
             level,
@@ -118,7 +122,10 @@ impl Application {
     }
 
     /// Runs one random operation and ignores its outcome.
-    pub async fn operate(self) {
+    pub async fn operate(mut self) {
+        if self.mix.walks_paths {
+            self.walked = vec![self.walk().await, self.walk().await];
+        }
         if self.mix.history > 0 && self.chance(self.mix.history) {
             return self.use_history().await;
         }
@@ -175,6 +182,9 @@ impl Application {
     }
 
     fn some_dir(&self) -> NodeRef {
+        if !self.walked.is_empty() {
+            return self.context.draw(|rnd| *rnd.pick(&self.walked));
+        }
         let memory = self.memory.borrow();
         self.context.draw(|rnd| if rnd.chance(250) { ROOT } else { *rnd.pick(&memory.dirs) })
     }

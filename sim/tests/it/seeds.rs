@@ -44,7 +44,7 @@ fn label_that_a_failover_has_lost_gets_no_second_subvolume() {
 #[test]
 fn levels_are_raised_while_the_cluster_works() {
     for seed in 1..=scaled(100) {
-        let options = Options { founding_level: Level::FIRST, ..Options::draw(seed) };
+        let options = Options { founding_level: Level::FIRST, ..Options::any_cluster(seed) };
         let outcome = run_with(seed, options, None, false);
         assert_eq!(outcome.verdict, Verdict::Clean, "seed {seed}");
     }

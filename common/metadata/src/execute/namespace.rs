@@ -577,6 +577,15 @@ impl Machine for Namespace<'_> {
         self.contribute_beside(context.is_contended, command)
     }
 
+    fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
+        self.enter(context);
+        self.changes.refuses_tenant |= codec::is_tenants(&command.payload);
+
+        // The first rank: no group's reasons count for a command that has left its place in the order.
+        let refusals = vec![Refusal { rank: Rank::Malformed, error: OpError::Stale(Vec::new()) }];
+        codec::encode_contribution(&Contribution { level: self.level, refusals, ..Contribution::default() })
+    }
+
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         self.enter(context);
         if command.is_multi_group() {

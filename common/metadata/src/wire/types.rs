@@ -142,6 +142,8 @@ const WAITS_FOR_COPIES: u32 = 4;
 /// Likewise: the directory is a subvolume's root; it cannot be removed.
 const SUBVOLUME_ROOT: u32 = 8;
 const PROTECTED: u32 = 16;
+/// A bit of a directory's [`Attr::data_version`] that no count reaches.
+const PROVISIONAL: u64 = 1 << 62;
 /// The label lies above the flags. Devices have it in [`Attr::data_version`], which they do not use otherwise.
 const LABEL_SHIFT: u32 = 8;
 
@@ -204,6 +206,20 @@ impl Attr {
     #[must_use]
     pub fn last_cookie(&self) -> u64 {
         self.data_version.midpoint(self.size).saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)
+    }
+
+    /// Marks a directory's attributes, read at `index`, as lacking a stalled change of its entries that the reader may
+    /// have seen. They get a version of their own, so that no client takes a cached listing for current.
+    pub fn make_provisional(&mut self, index: multicast::ids::LogIndex) {
+        if self.kind == FileKind::Directory {
+            self.data_version = PROVISIONAL | index.0;
+        }
+    }
+
+    /// See [`Attr::make_provisional`].
+    #[must_use]
+    pub fn is_provisional(&self) -> bool {
+        self.kind == FileKind::Directory && self.data_version & PROVISIONAL != 0
     }
 
     /// Only for files and directories.

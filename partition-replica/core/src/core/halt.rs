@@ -32,6 +32,7 @@ impl<T: Ticket> ReplicaCore<T> {
     pub fn halt(&mut self, now: Time, mut recovered: Core, index: LogIndex) {
         self.dismiss_clients();
         recovered.halt_before(index);
+        recovered.set_regions(self.ordering.config().regions.clone());
         for (&group, members) in self.ordering.directory() {
             recovered.learn_members(now, group, members.clone());
         }

@@ -1,0 +1,23 @@
+//! Path walks as the kernel does them: it checks each directory's permissions before it looks a name up there.
+
+use metadata::wire::read::ReadOp;
+use metadata::wire::types::{FileKind, NodeRef};
+
+use super::{Application, ROOT};
+
+const DEPTH_MAX: u64 = 3;
+
+impl Application {
+    /// Follows a random path from the root for as long as it exists, and returns its last directory.
+    pub(super) async fn walk(&self) -> NodeRef {
+        let mut dir = ROOT;
+        let mut depth = self.below(DEPTH_MAX + 1);
+
+        while self.read(dir, ReadOp::GetAttr { ino: dir.ino }).await.is_ok() && depth > 0 {
+            let found = self.lookup(dir, &self.name()).await.flatten();
+            dir = found.filter(|node| node.kind == FileKind::Directory).unwrap_or(dir);
+            depth -= 1;
+        }
+        dir
+    }
+}
