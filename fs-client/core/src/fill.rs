@@ -174,7 +174,9 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             fill.replace(attr);
             match node {
                 NewNode::Symlink { target } => fill.target(attr.ino, target),
-                NewNode::Directory { .. } | NewNode::Subvolume { .. } => fill.empty_directory(attr),
+                NewNode::Directory { .. } | NewNode::Subvolume { .. } | NewNode::Resharded { .. } => {
+                    fill.empty_directory(attr)
+                }
                 _ => {}
             }
         }

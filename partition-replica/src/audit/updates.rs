@@ -116,7 +116,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
     };
     let plain = |name| (name, Value::Null);
     Some(match op {
-        FsOp::Create { node: NewNode::Directory { .. }, .. } => plain("mkdir"),
+        FsOp::Create { node: NewNode::Directory { .. } | NewNode::Resharded { .. }, .. } => plain("mkdir"),
         FsOp::Create { node: NewNode::Subvolume { label, .. }, .. } => ("mkdir", json!({ "subvolume": label })),
         FsOp::Create { .. } | FsOp::CreateWritten { .. } | FsOp::CreateNameless { .. } => plain("create"),
         FsOp::Link { .. } => plain("link"),

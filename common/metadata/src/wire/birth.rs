@@ -25,6 +25,11 @@ impl BirthShard {
         let hash = xxh3_64_with_seed(name, SEED ^ parent.0);
         BirthShard((hash >> (64 - SHARD_BITS)) as u8)
     }
+
+    /// The shard that comes so many after this one.
+    pub(crate) fn after(self, offset: u8) -> Self {
+        BirthShard(self.0.wrapping_add(offset) % (1 << SHARD_BITS))
+    }
 }
 
 /// The parts of an inode number from a cross-group create.

@@ -157,10 +157,10 @@ impl FsOp {
     pub fn destinations(&self) -> Vec<Destination> {
         let mut footprint = Footprint::default();
         match self {
-            FsOp::Create { parent, name, home, .. } => {
+            FsOp::Create { parent, name, node, home, .. } => {
                 footprint.entry(*parent, name);
                 if *home != parent.home {
-                    let shard = BirthShard::of_name(parent.ino, name);
+                    let shard = node.shard(parent.ino, name);
                     footprint.touch(*home, key_births(*home, shard), Mode::Write);
                 }
             }

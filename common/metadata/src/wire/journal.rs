@@ -198,7 +198,7 @@ impl FsOp {
         let home = match self {
             // Whether it fits depends on the other files of the group.
             _ if self.has_tail() => return None,
-            FsOp::Create { node: NewNode::Subvolume { .. }, .. } => return None,
+            FsOp::Create { node: NewNode::Subvolume { .. } | NewNode::Resharded { .. }, .. } => return None,
             FsOp::Create { home, .. } => *home,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => return None,
             FsOp::Rename { from_parent, to_parent, .. } => {

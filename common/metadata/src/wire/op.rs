@@ -5,11 +5,12 @@ use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, MOVES_LEVEL,
     NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL,
-    WRITE_AND_SET_LEVEL,
+    WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::wire::access::AccessChange;
+use crate::wire::birth::BirthShard;
 use crate::wire::compaction::{Rewrite, Wear};
 use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::wire::history::{CatalogChange, Retention};
@@ -55,14 +56,35 @@ pub enum NewNode {
         /// A label that [`LedgerChange::Open`] has just taken.
         label: Label,
     },
+    /// A placed directory whose number comes from another [counter](crate::wire::birth) than that of its name, which a
+    /// stalled command may hold.
+    Resharded {
+        /// As for a directory.
+        placement: GroupId,
+        /// By how many counters to go on.
+        offset: u8,
+    },
 }
 
 impl NewNode {
+    /// True for all kinds of directories.
+    #[must_use]
+    pub fn is_directory(&self) -> bool {
+        matches!(self, NewNode::Directory { .. } | NewNode::Subvolume { .. } | NewNode::Resharded { .. })
+    }
+
+    /// The counter that numbers this node if it gets a name in another group.
+    pub(crate) fn shard(&self, parent: InodeId, name: &[u8]) -> BirthShard {
+        let offset = if let NewNode::Resharded { offset, .. } = self { *offset } else { 0 };
+        BirthShard::of_name(parent, name).after(offset)
+    }
+
     /// The group that overrides the parent's placement.
     #[must_use]
     pub fn placement(&self) -> Option<GroupId> {
         match self {
             NewNode::Directory { placement } | NewNode::Subvolume { placement, .. } => *placement,
+            NewNode::Resharded { placement, .. } => Some(*placement),
             _ => None,
         }
     }
@@ -588,6 +610,7 @@ impl FsOp {
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
+            FsOp::Create { node: NewNode::Resharded { .. }, .. } => YIELD_LEVEL,
             FsOp::Access(_) => ACCESS_LEVEL,
             FsOp::MoveInodes { .. } => MOVES_LEVEL,
             FsOp::Publish(_) => PUBLISH_LEVEL,

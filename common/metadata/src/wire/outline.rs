@@ -5,7 +5,7 @@ use multicast::ids::GroupId;
 use smallvec::{SmallVec, smallvec};
 
 use crate::wire::compaction::Rewrite;
-use crate::wire::op::{EntryChange, FsOp, NewNode, RenameMode};
+use crate::wire::op::{EntryChange, FsOp, RenameMode};
 use crate::wire::types::{FileKind, NodeRef};
 
 /// The names and inodes that an update refers to. For the keys that order it, see [`FsOp::destinations`].
@@ -48,7 +48,7 @@ impl FsOp {
         let joint = || Outline { is_joint: true, ..Outline::default() };
         match self {
             FsOp::Create { parent, name, node, .. } => {
-                let links = i32::from(matches!(node, NewNode::Directory { .. } | NewNode::Subvolume { .. }));
+                let links = i32::from(node.is_directory());
                 Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)], ..joint() }
             }
             FsOp::CreateWritten { parent, name, .. } => {

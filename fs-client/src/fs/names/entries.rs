@@ -184,7 +184,7 @@ impl<'a> Names<'a> {
             let op = FsOp::Create {
                 parent,
                 name: name.clone(),
-                node: node.clone(),
+                node: self.for_attempt(&node, parent, facts.tries()),
                 mode: self.fs.attrs().mode_in(parent, entry).await.map_err(gone)?,
                 uid: entry.uid,
                 gid: entry.gid,

@@ -50,6 +50,11 @@ impl Facts {
         self.tries == 0
     }
 
+    /// The number of refusals so far.
+    pub fn tries(&self) -> u32 {
+        self.tries
+    }
+
     /// True when there is no more time.
     pub fn is_late(&self) -> bool {
         Instant::now() >= self.deadline

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use metadata::wire::op::NewNode;
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::ids::GroupId;
+use multicast::levels::YIELD_LEVEL;
 
 use super::Names;
 
@@ -20,6 +22,17 @@ impl Names<'_> {
     /// Replaces the rules, which are given by their directories.
     pub(crate) fn set_unit_rules(self, rules: BTreeMap<InodeId, UnitRule>) {
         *self.state.unit_rules.lock() = rules;
+    }
+
+    /// The node to create after so many refusals. A directory of another group tries another counter of inode numbers
+    /// each time, because a stalled creation of any other name may hold one.
+    pub(super) fn for_attempt(self, node: &NewNode, parent: NodeRef, refusals: u32) -> NewNode {
+        let NewNode::Directory { placement: Some(placement) } = *node else { return node.clone() };
+        let is_known = |group| self.fs.volume.level(group) >= YIELD_LEVEL;
+        match refusals > 0 && placement != parent.home && is_known(placement) && is_known(parent.home) {
+            true => NewNode::Resharded { placement, offset: refusals as u8 },
+            false => node.clone(),
+        }
     }
 
     /// The group of a new directory in `parent`, if the nearest rule above it gives one. A group that is down gives way
@@ -49,11 +62,35 @@ impl Names<'_> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use metadata::wire::op::NewNode;
-
     use super::*;
     use crate::fs::{CreateOutcome, Fs, NewEntry};
     use crate::testing::MemCluster;
+
+    #[tokio::test]
+    async fn refused_unit_is_tried_with_another_counter_of_inode_numbers() {
+        let cluster = MemCluster::new(2);
+        let fs = Fs::start(cluster.client(), &cluster.config(), None);
+        let root = fs.table.directory(InodeId::ROOT);
+
+        let mut shards = std::collections::BTreeSet::new();
+        for refusals in 0..3 {
+            let node = fs.names().for_attempt(&NewNode::Directory { placement: Some(GroupId(1)) }, root, refusals);
+            let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+            let made = fs.names().create(root, &"unit".into(), &entry).await.unwrap();
+            let CreateOutcome::New(attr) = made else { panic!("the name is taken") };
+            assert_eq!((attr.home, fs.attrs().attr(root).await.unwrap().nlink), (GroupId(1), 3));
+            shards.insert(metadata::wire::birth::Birth::of_inode(attr.ino).unwrap().shard);
+
+            let op = metadata::wire::op::FsOp::Rmdir {
+                parent: root,
+                name: "unit".into(),
+                target: attr.node(),
+                keep_open: false,
+            };
+            fs.volume.update(op).await.unwrap().unwrap();
+        }
+        assert_eq!(shards.len(), 3);
+    }
 
     #[tokio::test]
     async fn only_directories_at_the_nearest_rules_depth_get_its_group() {

@@ -10,7 +10,7 @@ use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{Agreement, EarlyExit, OpResult, note};
 use crate::rows::{self, keys};
 use crate::wire::acl::{self, Acl, InheritedAcls};
-use crate::wire::birth::{Birth, BirthShard};
+use crate::wire::birth::Birth;
 use crate::wire::contribution::{Contribution, Inherited, ParentFacts, Rank};
 use crate::wire::copies::{InodePolicy, POLICY_XATTR};
 use crate::wire::op::{FsOp, NewNode, UNMASKED};
@@ -36,7 +36,7 @@ impl Namespace<'_> {
             let ino = if parent.home == self.group {
                 InodeId::new(self.group, self.counters()?.inode_last + 1)
             } else {
-                self.next_birth(BirthShard::of_name(parent.ino, name))?.inode(self.group)
+                self.next_birth(node.shard(parent.ino, name))?.inode(self.group)
             };
             part.facts.fresh = Some(ino);
         }
@@ -258,7 +258,9 @@ fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Optio
     };
     let (kind, rdev, size) = match node {
         NewNode::File => (FileKind::File, 0, 0),
-        NewNode::Directory { .. } | NewNode::Subvolume { .. } => (FileKind::Directory, 0, 0),
+        NewNode::Directory { .. } | NewNode::Subvolume { .. } | NewNode::Resharded { .. } => {
+            (FileKind::Directory, 0, 0)
+        }
         NewNode::Symlink { target } => (FileKind::Symlink, 0, target.len() as u64),
         NewNode::Fifo => (FileKind::Fifo, 0, 0),
         NewNode::Socket => (FileKind::Socket, 0, 0),

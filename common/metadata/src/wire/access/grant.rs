@@ -123,7 +123,9 @@ impl Owners {
             NewNode::File | NewNode::Symlink { .. } | NewNode::Fifo | NewNode::Socket => false,
             NewNode::Directory { placement: None } => true,
             NewNode::CharDevice { .. } | NewNode::BlockDevice { .. } => return self.permit(false),
-            NewNode::Directory { placement: Some(_) } | NewNode::Subvolume { .. } => return Err(Errno::NotPermitted),
+            NewNode::Directory { placement: Some(_) } | NewNode::Subvolume { .. } | NewNode::Resharded { .. } => {
+                return Err(Errno::NotPermitted);
+            }
         };
         self.permit((is_directory || mode & SET_ID_BITS == 0) && self.of_creator(uid, gid) == (uid, gid))
     }
