@@ -95,3 +95,5 @@ pub const YIELD_LEVEL: Level = Level(7);
 /// Contributions wait until their entries are in a second region, and all nodes know
 /// [`Message::Relayed`](crate::Message::Relayed).
 pub const SPREAD_LEVEL: Level = Level(7);
+/// Files of any size move between groups.
+pub const FILE_TRANSFER_LEVEL: Level = Level(7);

@@ -7,6 +7,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use metadata::wire::moves::{MOVED_INODES_MAX, MOVED_NAMES_MAX, NamedInode};
@@ -16,7 +17,7 @@ use metadata::wire::read::ListEntry;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::DESTINATIONS_MAX;
 use multicast::ids::GroupId;
-use multicast::levels::MOVES_LEVEL;
+use multicast::levels::{FILE_TRANSFER_LEVEL, MOVES_LEVEL};
 use tokio::task::JoinSet;
 
 use super::policies::unless_gone;
@@ -36,6 +37,11 @@ const LARGE_LISTING: usize = 8;
 const WAITING_MAX: usize = 100_000;
 /// The inodes of a batch that was refused so often move singly.
 const REFUSALS_MAX: u32 = 3;
+/// Large files in flight. A step of one is as much work as several batches.
+const LARGE_FILES_MAX: usize = 8;
+/// A large file stays if its steps are refused for so long.
+const STEP_PATIENCE: Duration = Duration::from_secs(60);
+const STEP_PAUSE: Duration = Duration::from_millis(50);
 
 /// How far the move of a tree has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +52,7 @@ pub struct MoveProgress {
     pub done: u64,
     /// Inodes moved to the group.
     pub moved: u64,
-    /// Inodes left in another group, because they have names outside the tree or locks, or are too large for one step.
+    /// Inodes left in another group, because they have names outside the tree or locks, or are overwritten faster than they move.
     pub kept: u64,
 }
 
@@ -110,14 +116,16 @@ pub(crate) async fn move_below(
         (mover.progress.kept, mover.progress.done) = (mover.progress.kept - 1, mover.progress.done - 1);
         mover.add(file);
     }
-    mover.run(&mut report).await
+    mover.run(&mut report).await?;
+    mover.move_large_files(&mut report).await
 }
 
 /// Moves files, each with all its names.
 pub(crate) async fn move_files(fs: &Arc<Fs>, files: Vec<NamedInode>, to: GroupId) -> FsResult<MoveProgress> {
     let mut mover = Mover::new(fs, to, MoveProgress { found: files.len() as u64, ..MoveProgress::default() });
     files.into_iter().for_each(|file| mover.add(file));
-    mover.run(&mut drop).await
+    mover.run(&mut drop).await?;
+    mover.move_large_files(&mut drop).await
 }
 
 impl<'a> Mover<'a> {
@@ -148,6 +156,24 @@ impl<'a> Mover<'a> {
             // Listings that have arrived together share a batch.
             while let Some(finished) = self.steps.try_join_next() {
                 self.finish(finished.unwrap_or(Err(Errno::EIO))?);
+            }
+        }
+    }
+
+    /// Tries the files that batches have left out, one step of their extents at a time.
+    async fn move_large_files(mut self, report: &mut impl FnMut(MoveProgress)) -> FsResult<MoveProgress> {
+        let mut files = self.kept.into_iter().filter(|file| file.node.kind == FileKind::File);
+        let mut moves = JoinSet::new();
+        loop {
+            for file in files.by_ref().take(LARGE_FILES_MAX - moves.len()) {
+                moves.spawn(move_in_steps(self.fs.clone(), file, self.to));
+            }
+
+            let Some(finished) = moves.join_next().await else { return Ok(self.progress) };
+            if unless_gone(finished.unwrap_or(Err(Errno::EIO)))? {
+                self.progress.kept -= 1;
+                self.progress.moved += 1;
+                report(self.progress);
             }
         }
     }
@@ -292,6 +318,8 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
                 }
                 moved.into_iter().for_each(|ino| fs.table.moved(ino, to));
             }
+            // The first step of a large file. The others follow when all batches are done.
+            Ok(Done::Staged { .. }) => fates.extend(inodes.drain(..).map(|inode| (inode, Fate::Kept))),
             // Without facts, a journal has had to give up its leases.
             Err(OpError::Stale(facts)) => {
                 let name_of =
@@ -307,6 +335,38 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
     }
     fates.extend(inodes.into_iter().map(|inode| (inode, Fate::Apart)));
     Ok(Step::Batch(fates))
+}
+
+/// Moves a file with any number of extents. False if it stays.
+async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<bool> {
+    let ino = file.node.ino;
+    let has_all_names = fs.attrs().attr(file.node).await?.nlink as usize == file.names.len();
+    let fits = has_all_names && file.names.len() <= MOVED_NAMES_MAX;
+    let op = FsOp::MoveInodes { inodes: vec![file], to };
+    let groups = op.destinations();
+    if !fits
+        || groups.len() > DESTINATIONS_MAX
+        || groups.iter().any(|one| fs.volume.level(one.group) < FILE_TRANSFER_LEVEL)
+    {
+        return Ok(false);
+    }
+
+    let mut restarts = 0;
+    let mut progressed_at = Instant::now();
+    while restarts <= REFUSALS_MAX && progressed_at.elapsed() < STEP_PATIENCE {
+        match fs.volume.update(op.clone()).await.map_err(|error| log_errno(&error))? {
+            Ok(Done::Staged { upto: 0, .. }) => restarts += 1,
+            Ok(Done::Staged { .. }) => progressed_at = Instant::now(),
+            Ok(Done::Moved(moved)) if moved == [ino] => {
+                fs.table.moved(ino, to);
+                return Ok(true);
+            }
+            // A journal gives up its leases, or the extents of an earlier attempt are being deleted.
+            Err(OpError::Stale(facts)) if facts.is_empty() => tokio::time::sleep(STEP_PAUSE).await,
+            _ => break,
+        }
+    }
+    Ok(false)
 }
 
 /// Moves whatever the inode's first name stands for by now.

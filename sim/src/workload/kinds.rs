@@ -136,6 +136,7 @@ impl Application {
             OpKind::Unprotect => self.unprotect().await,
             OpKind::Publish => self.publish(None).await,
             OpKind::Access => self.change_access().await,
+            OpKind::MoveInodes if self.chance(500) => self.move_large_file().await,
             OpKind::MoveInodes => self.move_inodes().await,
         }
     }

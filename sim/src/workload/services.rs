@@ -13,7 +13,7 @@ use metadata::wire::types::{BlobId, Content, FileKind, NodeRef};
 use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
-use super::{Application, BLOB_BYTES, RetryHints, TRIES_MAX};
+use super::{Application, Attempt, BLOB_BYTES, RetryHints, TRIES_MAX};
 
 /// The regions that policies name. All blobs are uploaded to the first.
 const REGIONS: [u16; 3] = [0, 1, 2];
@@ -73,7 +73,39 @@ impl Application {
         let parents = Vec::from_iter(names_of(&inodes).map(|(dir, _)| dir.ino));
         inodes.retain(|inode| !parents.contains(&inode.node.ino));
         if !inodes.is_empty() {
-            self.update(&mut RetryHints::default(), FsOp::MoveInodes { inodes, to }).await;
+            self.move_in_steps(inodes, to).await;
+        }
+    }
+
+    /// Fragments a file so that it moves in several steps, and moves it.
+    pub(super) async fn move_large_file(&self) {
+        let dir = self.some_dir();
+        let name = self.name();
+        let Some(node) = self.lookup(dir, &name).await.flatten().filter(|node| node.kind == FileKind::File) else {
+            return;
+        };
+        for _ in 0..4 {
+            self.write_to(node).await;
+        }
+
+        let to = self.some_group();
+        if to != node.home {
+            self.move_in_steps(vec![NamedInode { node, names: vec![(self.at_home(dir), name)] }], to).await;
+        }
+    }
+
+    /// Repeats a move for as long as it copies extents ahead, with writes in between, and sometimes abandons it.
+    async fn move_in_steps(&self, inodes: Vec<NamedInode>, to: GroupId) {
+        for _ in 0..TRIES_MAX {
+            let op = FsOp::MoveInodes { inodes: inodes.clone(), to };
+            let Attempt::Over(Some(Done::Staged { .. })) = self.update(&mut RetryHints::default(), op).await else {
+                return;
+            };
+            match self.below(8) {
+                0 => return,
+                1..4 => self.write_to(inodes[0].node).await,
+                _ => {}
+            }
         }
     }
 

@@ -29,6 +29,7 @@ use crate::wire::{copies, validate};
 struct GroupRows {
     sessions: BTreeSet<SessionId>,
     closing: BTreeSet<SessionId>,
+    file_transfers: BTreeMap<InodeId, rows::FileTransfer>,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
     reserved: Vec<(SessionId, Reserved)>,
     journals: Vec<(SessionId, JournalRow)>,
@@ -110,6 +111,9 @@ pub(super) fn check(
         if reserved.blocks.iter().any(|block| block.first > last) {
             see(wrong(format!("session {session} has inode numbers that were never allocated")))?;
         }
+    }
+    for (ino, _) in common.file_transfers.iter().filter(|(_, transfer)| !common.sessions.contains(&transfer.session)) {
+        see(wrong(format!("inode {ino} is being moved by a session that is not open")))?;
     }
     let mut leases = BTreeSet::new();
     for (session, journal) in &common.journals {
@@ -236,6 +240,7 @@ impl GroupRows {
                 return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
             }
             keys::BIRTHS => {}
+            keys::FILE_TRANSFER => _ = self.file_transfers.insert(InodeId(number(1)?), rows::decode(key, value)?),
             keys::ACCOUNT => _ = self.accounts.insert(keys::label_of(key)?, rows::decode(key, value)?),
             keys::LEDGER => drop(rows::decode::<Ledger>(key, value)?),
             keys::COPIES => drop(rows::decode::<BlobCopies>(key, value)?),
@@ -558,8 +563,10 @@ impl<'c> Window<'c> {
 
     /// Reports rows whose inode is not in this group.
     fn check_strays(&self, note: &mut impl FnMut(Subject, String)) {
-        let is_deleted = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
-        let of_files = self.extents.keys().filter(|ino| !is_deleted(ino));
+        let is_deleted =
+            |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_) | DeferredDelete::Extents));
+        let of_files =
+            self.extents.keys().filter(|ino| !is_deleted(ino) && !self.common.file_transfers.contains_key(ino));
         let of_any =
             self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys()).chain(self.undecided.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
@@ -604,7 +611,10 @@ impl<'c> Window<'c> {
     fn add_to(&self, sums: &mut Sums) {
         let deleted = self.deferred.values().filter_map(|deferred| match deferred {
             DeferredDelete::Inode(row) => Some(&**row),
-            DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => None,
+            DeferredDelete::Content { .. }
+            | DeferredDelete::Entries
+            | DeferredDelete::StaleCopies
+            | DeferredDelete::Extents => None,
         });
         for row in self.inodes.values().chain(deleted) {
             if row.attr.label().is_subvolume() {

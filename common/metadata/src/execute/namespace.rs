@@ -435,7 +435,7 @@ impl<'s> Namespace<'s> {
             FsOp::MoveInode { parent, name, node, to } => {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
-            FsOp::MoveInodes { inodes, to } => Some(self.apply_moves(inodes, *to, &agreement)?),
+            FsOp::MoveInodes { inodes, to } => Some(self.apply_moves(inodes, *to, session, &agreement)?),
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // `run_alone` executes all other operations.
             _ => None,

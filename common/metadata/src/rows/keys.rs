@@ -58,6 +58,7 @@
 //! | 34 | access | | [`Access`](crate::wire::access::Access); in the global group only |
 //! | 35 | census | | how far past references are counted |
 //! | 36 | past references | origin, writer, sequence | the number of the blob's references that are past rows; absent if zero |
+//! | 37 | file transfer | ino | [`FileTransfer`](crate::rows::FileTransfer) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -117,6 +118,7 @@ pub(crate) const LEDGER: u8 = 0x2e;
 pub(crate) const NAME: u8 = 0x32;
 pub(crate) const TOUCHES: u8 = 0x33;
 pub(crate) const PAST_REFERENCES: u8 = 0x36;
+pub(crate) const FILE_TRANSFER: u8 = 0x37;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]

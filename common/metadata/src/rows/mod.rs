@@ -108,6 +108,8 @@ pub enum DeferredDelete {
     Entries,
     /// The stale-copy rows of a directory transfer that has ended.
     StaleCopies,
+    /// The extents of a file that is not here: it has left, or its transfer to this group has ended.
+    Extents,
 }
 
 /// An inode without a name that awaits a [`Decision`](crate::wire::holders::Decision).
@@ -143,6 +145,21 @@ pub struct Departing {
 pub struct Arriving {
     /// The transfer's progress.
     pub copied: Copied,
+}
+
+/// A large file whose extents are copied ahead to another group. Both groups have this row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileTransfer {
+    /// The session of the last step, with which the transfer ends.
+    pub session: SessionId,
+    /// The destination group.
+    pub to: GroupId,
+    /// The last step, and the end of the last extent that it has copied.
+    pub copied: Copied,
+    /// The file's own data policy at that step.
+    pub policy: Option<Bytes>,
+    /// The ends of the extents up to there that have changed since.
+    pub stale: BTreeSet<u64>,
 }
 
 /// Inode numbers that a session may still assign, the newest last.

@@ -82,9 +82,9 @@ pub(crate) struct Facts {
     pub(crate) nodes: Vec<Attr>,
     /// All rows of the inodes that may move.
     pub(crate) bundle: Vec<InodeBundle>,
-    /// Entries of a directory that are copied ahead of it.
+    /// Entries of a directory that are copied ahead of it; for a large file, only how far its bundle reaches.
     pub(crate) chunk: Option<Chunk>,
-    /// How far a directory's entries have arrived ahead of it.
+    /// How far a directory's entries, or a large file's extents, have arrived ahead of it.
     pub(crate) ahead: Option<Copied>,
 }
 
@@ -128,7 +128,8 @@ pub(crate) struct InodeBundle {
     pub(crate) entries: Vec<(Bytes, DirentRow)>,
     /// The progress of copying entries ahead.
     pub(crate) copied: Option<Copied>,
-    /// The current values of copied entries that have changed, by cookie; `None` if removed.
+    /// The current values of copied entries that have changed, by cookie; `None` if removed. For a large file, the
+    /// ends of the copied extents that are to be removed first.
     pub(crate) corrected: Vec<(u64, Option<(Bytes, Dirent)>)>,
 }
 

@@ -585,6 +585,9 @@ pub enum FsOp {
     /// A name that has changed refuses the whole batch, and is in the refusal. An inode that cannot move is left out,
     /// and so are all from the first that exceeds the batch's size; [`Done::Moved`](crate::wire::outcome::Done::Moved)
     /// lists the others.
+    ///
+    /// A file with many extents moves only in a batch of its own, which is repeated for as long as its outcome is
+    /// [`Done::Staged`](crate::wire::outcome::Done::Staged).
     MoveInodes {
         /// They all have one home.
         inodes: Vec<NamedInode>,

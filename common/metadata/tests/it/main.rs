@@ -8,6 +8,7 @@ mod families;
 mod history;
 mod holders;
 mod journal;
+mod large_files;
 mod model;
 mod publish;
 mod room;

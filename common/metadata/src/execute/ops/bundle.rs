@@ -38,13 +38,26 @@ impl Namespace<'_> {
         to: GroupId,
     ) -> Result<Option<InodeBundle>, Error> {
         let ino = row.attr.ino;
-        if !self.is_movable(&row, names)? {
+        // A tail may also have cut a piece in two.
+        let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(ino)?.min(TAIL_ROWS_MAX));
+        if row.extents > extents_max || !self.is_movable(&row, names)? {
             return Ok(None);
         }
+
         let extents = self.all_extents(ino, row.extents)?;
+        let mut bundle = InodeBundle { extents, ..self.bundle_without_contents(row)? };
+        if bundle.row.attr.kind == FileKind::Directory && self.load_entries(&mut bundle, to)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(bundle))
+    }
+
+    /// All rows of an inode but its extents and entries.
+    pub(super) fn bundle_without_contents(&self, row: InodeRow) -> Result<InodeBundle, Error> {
+        let ino = row.attr.ino;
         let mut bundle = InodeBundle {
             row,
-            extents,
+            extents: Vec::new(),
             target: None,
             xattrs: Vec::new(),
             entries: Vec::new(),
@@ -59,20 +72,15 @@ impl Namespace<'_> {
                 bundle.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
             }
         }
-        if bundle.row.attr.kind == FileKind::Directory && self.load_entries(&mut bundle, to)?.is_none() {
-            return Ok(None);
-        }
-        Ok(Some(bundle))
+        Ok(bundle)
     }
 
-    fn is_movable(&self, row: &InodeRow, names: usize) -> Result<bool, Error> {
+    pub(super) fn is_movable(&self, row: &InodeRow, names: usize) -> Result<bool, Error> {
         let attr = &row.attr;
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0
         } else {
-            // A tail may also have cut a piece in two.
-            let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(attr.ino)?.min(TAIL_ROWS_MAX));
-            row.extents <= extents_max && attr.nlink as usize == names && self.deferred(attr.ino)?.is_none()
+            attr.nlink as usize == names && self.deferred(attr.ino)?.is_none()
         };
         // Sessions that hold locks need not be known where the inode would go.
         let mut locked = false;
@@ -97,6 +105,9 @@ impl Namespace<'_> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let ino = row.attr.ino;
+        if self.is_large(row) {
+            self.end_transfer(ino)?;
+        }
         for (end, _) in extents {
             self.remove(&keys::extent(ino, *end))?;
         }
@@ -147,6 +158,7 @@ impl Namespace<'_> {
     /// Takes in an inode that lives here from now on.
     pub(super) fn arrive(&mut self, bundle: &InodeBundle, attr: Attr, now: TimeNs) -> Result<(), Error> {
         let ino = attr.ino;
+        self.clear_transfer(ino)?;
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
@@ -157,6 +169,12 @@ impl Namespace<'_> {
         if !blobs.is_empty() {
             self.note_arrival(ino, now)?;
         }
+        self.take_in(bundle, attr)
+    }
+
+    /// The same for an inode whose extents are here already.
+    pub(super) fn take_in(&mut self, bundle: &InodeBundle, attr: Attr) -> Result<(), Error> {
+        let ino = attr.ino;
         if let Some(target) = &bundle.target {
             self.put(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
         }
@@ -180,15 +198,23 @@ impl Namespace<'_> {
         self.account(&row.attr, Amount::of(&row.attr))
     }
 
-    fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {
-        if count == 0 {
-            return Ok(Vec::new());
-        }
+    pub(super) fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {
+        if count == 0 { Ok(Vec::new()) } else { self.extents_after(ino, 0, usize::MAX) }
+    }
+
+    /// Up to `limit` extents that end after an offset, with their ends.
+    pub(super) fn extents_after(
+        &self,
+        ino: InodeId,
+        offset: u64,
+        limit: usize,
+    ) -> Result<Vec<(u64, ExtentRow)>, Error> {
         let decode = |(key, value): Row| {
             let end = keys::number_at(&key, 9).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             Ok((end, rows::decode(&key, &value)?))
         };
-        self.rows_of(keys::EXTENT, ino)?.into_iter().map(decode).collect()
+        let from = keys::extent(ino, offset.saturating_add(1));
+        self.store.scan(&keys::of_inode(keys::EXTENT, ino), &from, limit)?.into_iter().map(decode).collect()
     }
 
     pub(super) fn rows_of(&self, kind: u8, ino: InodeId) -> Result<Vec<Row>, Error> {
@@ -197,7 +223,7 @@ impl Namespace<'_> {
     }
 }
 
-fn blob_counts(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, u64> {
+pub(super) fn blob_counts(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, u64> {
     let mut counts = BTreeMap::new();
     for (_, extent) in extents {
         match &extent.source {

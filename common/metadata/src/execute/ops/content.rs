@@ -32,6 +32,8 @@ pub(crate) struct FileEdit<'n, 's> {
     /// The bytes of each blob that the file has lost, less those that it has gained.
     lost_bytes: BTreeMap<BlobId, i64>,
     changes: PieceChanges,
+    /// The ends of the pieces that were added or removed, if the file may be in a transfer.
+    changed_ends: Option<Vec<u64>>,
 }
 
 impl<'n, 's> FileEdit<'n, 's> {
@@ -41,6 +43,7 @@ impl<'n, 's> FileEdit<'n, 's> {
         let inline_bytes_before = row.inline_bytes;
         let (references, added, lost_bytes, changes) = Default::default();
         FileEdit {
+            changed_ends: namespace.is_large(&row).then(Vec::new),
             namespace,
             row,
             allocated_before,
@@ -203,6 +206,9 @@ impl<'n, 's> FileEdit<'n, 's> {
                 self.changes.wear.wasted_bytes += u64::try_from(*lost).unwrap_or(0);
             }
         }
+        if let Some(ends) = &self.changed_ends {
+            self.namespace.note_stale_extents(&self.row, ends)?;
+        }
         self.namespace.count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
         self.namespace.note_pieces(&self.row, self.changes)?;
         let growth = i128::from(self.row.attr.allocated) - i128::from(self.allocated_before);
@@ -212,6 +218,7 @@ impl<'n, 's> FileEdit<'n, 's> {
 
     fn add(&mut self, piece: Piece) -> Result<(), Error> {
         let len = piece.end - piece.start;
+        self.changed_ends.iter_mut().for_each(|ends| ends.push(piece.end));
         self.row.extents += 1;
         self.row.attr.allocated = self.row.attr.allocated.saturating_add(len);
         match &piece.source {
@@ -247,6 +254,7 @@ impl<'n, 's> FileEdit<'n, 's> {
             }
         }
         self.changes.removes_any = true;
+        self.changed_ends.iter_mut().for_each(|ends| ends.push(piece.end));
         self.namespace.remove(&keys::extent(self.row.attr.ino, piece.end))
     }
 }

@@ -119,6 +119,7 @@ impl Namespace<'_> {
                 }
                 Ok(removed)
             }
+            DeferredDelete::Extents => self.drain_extents(ino, limit),
             DeferredDelete::Entries => self.drain_kinds(ino, &[keys::DIRENT, keys::LISTING, keys::STALE_COPY], limit),
             DeferredDelete::StaleCopies => self.drain_kinds(ino, &[keys::STALE_COPY], limit),
         }

@@ -14,6 +14,7 @@ mod copies;
 mod create;
 mod deferred;
 mod entry;
+mod file_transfer;
 mod grant;
 mod indexing;
 mod lease;

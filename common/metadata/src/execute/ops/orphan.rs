@@ -204,6 +204,7 @@ impl Namespace<'_> {
         self.remove(&key)?;
         self.remove(&keys::reserved(session))?;
         self.forget_journal(session)?;
+        self.end_transfers_of(session)?;
         self.begin_closing(session)
     }
 }

@@ -1,6 +1,6 @@
 //! Directory placement, and moves of inodes between groups.
 
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, SessionId};
 
 use super::entry::stale_name;
 use super::transfer::is_copied_alike;
@@ -108,12 +108,18 @@ impl Namespace<'_> {
                 note(&mut part.refusals, self.arrived_ahead(node.ino).and_then(is_staged))?;
             }
         }
+        if let ([only], true) = (inodes, to == self.group) {
+            part.facts.ahead = self.file_transfer(only.node.ino)?.map(|transfer| transfer.copied);
+        }
         if inodes[0].node.home != self.group || !part.refusals.is_empty() {
             return Ok(());
         }
         let mut bytes = 0;
         for NamedInode { node, names } in inodes {
             let Some(row) = self.inode(node.ino)?.filter(|row| row.attr.kind == node.kind) else { continue };
+            if inodes.len() == 1 && self.is_large(&row) {
+                return self.offer_step(row, names.len(), to, part);
+            }
             let bundle = self.bundle_with_names(row, names.len(), to)?;
             let Some(bundle) = bundle.filter(|bundle| is_copied_alike(bundle, None)) else { continue };
             bytes += rows::encode(&bundle).len();
@@ -129,16 +135,16 @@ impl Namespace<'_> {
         &mut self,
         inodes: &[NamedInode],
         to: GroupId,
+        session: SessionId,
         agreement: &Agreement,
     ) -> Result<Done, Error> {
+        if let ([file], Some(_)) = (inodes, &agreement.facts.chunk) {
+            return self.apply_step(file, to, session, agreement);
+        }
         let (mut bundles, mut moved) = (agreement.facts.bundle.iter().peekable(), Vec::new());
-        for NamedInode { node, names } in inodes {
+        for inode @ NamedInode { node, .. } in inodes {
             let Some(bundle) = bundles.next_if(|bundle| bundle.row.attr.ino == node.ino) else { continue };
-            for (parent, name) in names {
-                if parent.home == self.group {
-                    self.repoint_entry(parent.ino, name, NodeRef { home: to, ..*node })?;
-                }
-            }
+            self.repoint_names(inode, to)?;
             if node.home == self.group {
                 // The inode has been locked since its bundle was made.
                 self.depart_with(&bundle.row, &bundle.extents, to, agreement.time)?;
@@ -149,5 +155,15 @@ impl Namespace<'_> {
             moved.push(node.ino);
         }
         Ok(Done::Moved(moved))
+    }
+
+    /// Gives an inode's names in this group its new home.
+    pub(super) fn repoint_names(&mut self, inode: &NamedInode, to: GroupId) -> Result<(), Error> {
+        for (parent, name) in &inode.names {
+            if parent.home == self.group {
+                self.repoint_entry(parent.ino, name, NodeRef { home: to, ..inode.node })?;
+            }
+        }
+        Ok(())
     }
 }

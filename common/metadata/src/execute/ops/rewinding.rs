@@ -27,7 +27,7 @@ const PAGE: usize = 2048;
 /// The kinds that make up what programs see of an inode, apart from its own row.
 const CONTENTS: [u8; 5] = [keys::DIRENT, keys::LISTING, keys::EXTENT, keys::SYMLINK, keys::XATTR];
 /// The kinds that describe sessions and work in progress.
-const TRANSIENT: [u8; 14] = [
+const TRANSIENT: [u8; 15] = [
     keys::ORPHAN,
     keys::SESSION,
     keys::LOCKS,
@@ -37,6 +37,7 @@ const TRANSIENT: [u8; 14] = [
     keys::DEPARTING,
     keys::STALE_COPY,
     keys::ARRIVING,
+    keys::FILE_TRANSFER,
     keys::RESERVED,
     keys::JOURNAL,
     keys::LEASES,

@@ -115,8 +115,8 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     strays.iter().for_each(|path| progress.output(path));
     let problem = format!(
         "{} does not outlive every region yet, because entries such as {} could not move: they have names outside it or \
-         locks, or are too fragmented; remove the other names, end the locks or run `globalfs compact`, and repeat the \
-         command",
+         locks, or are large and keep being overwritten; remove the other names, end the locks or pause the writers, \
+         and repeat the command. Files over 4 GiB also need `globalfs upgrade finish`",
         plain(plan.path),
         strays[0]
     );
