@@ -97,3 +97,5 @@ pub const YIELD_LEVEL: Level = Level(7);
 pub const SPREAD_LEVEL: Level = Level(7);
 /// Files of any size move between groups.
 pub const FILE_TRANSFER_LEVEL: Level = Level(7);
+/// A running cluster can repair the commands that a forced membership has left half done.
+pub const REPAIR_LEVEL: Level = Level(7);

@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Lets a client's tasks go on, and begins what they ask for.
-    fn pump(&mut self, number: usize) {
+    pub(crate) fn pump(&mut self, number: usize) {
         loop {
             self.clients[number].poll();
             let mut any = false;

@@ -3,11 +3,14 @@
 
 use std::cmp::Reverse;
 
+use metadata::check::MemHeap;
+use metadata::check::reconcile::repairs_of;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
+use multicast::levels::REPAIR_LEVEL;
 use multicast::{Core, Position};
 
-use crate::checks::availability;
 use crate::checks::fork::Fork;
+use crate::checks::{availability, tree};
 use crate::network::End;
 use crate::options::MS;
 use crate::planted::Bug;
@@ -124,6 +127,23 @@ impl World {
     pub(crate) fn hides_force(&self, from: Address, to: Address) -> bool {
         let went_on = |id| self.ledger.forks.get(&to.0).map(|fork| fork.survivors.contains(&id));
         self.bug == Some(Bug::HideForce) && went_on(from.1) == Some(true) && went_on(to.1) == Some(false)
+    }
+
+    /// Lets a new client submit the next repairs, as `fsck --repair` does. False if there are none.
+    pub(crate) fn begin_repairs(&mut self) -> Result<bool, metadata::Error> {
+        let repairs = repairs_of::<_, MemHeap>(&tree::stores(self))?;
+        // An outage must leave nothing to repair.
+        if repairs.is_empty() || self.options.faults.outage.is_some() || self.options.founding_level < REPAIR_LEVEL {
+            return Ok(false);
+        }
+
+        self.remount(false);
+        for (repair, _) in repairs {
+            let application = self.clients[0].application.clone();
+            self.clients[0].begin(application.repair(repair));
+        }
+        self.pump(0);
+        Ok(true)
     }
 
     /// Replaces all clients by new ones, which have seen nothing, and do so many operations.

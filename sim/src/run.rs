@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use metadata::check::damage::ROUNDS_MAX;
 use metadata::wire::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::{MemberRole, Moment, Time};
@@ -148,6 +149,13 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
         for is_working in [false, true] {
             world.remount(is_working);
             world.set_next_beats(Time::default());
+            settle(world, |_| false)?;
+        }
+        // Work on a damaged tree comes first, as after the failovers of earlier releases.
+        for _ in 0..ROUNDS_MAX {
+            if !world.begin_repairs().map_err(|error| Failure::Safety(error.to_string()))? {
+                break;
+            }
             settle(world, |_| false)?;
         }
     }

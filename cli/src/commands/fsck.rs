@@ -38,7 +38,7 @@ The rest spills to temporary files: about 50 bytes per name, inode and extent.
 
 Exit code 0 if all is well, 5 if problems were found, 6 if none were found but the check is incomplete.")]
 pub struct FsckArgs {
-    /// Check a running cluster instead of the data directorys of stopped nodes
+    /// Check a running cluster instead of the data directories of stopped nodes
     #[arg(long)]
     online: bool,
     /// Print one JSON object
@@ -47,7 +47,7 @@ pub struct FsckArgs {
     /// Only this node's data directory; may be repeated [default: all that are on this machine]
     #[arg(long, value_name = "NAME", conflicts_with = "online")]
     node: Vec<String>,
-    /// Plan repairs: delete unreferenced blobs and rebuild inconsistent replicas from their groups
+    /// Plan repairs: delete unreferenced blobs, rebuild inconsistent replicas, and mend what a failover left half done
     #[arg(long, requires = "online")]
     repair: bool,
     /// Carry out the repairs instead of only listing them

@@ -87,6 +87,7 @@ fn directory_of(fs: &Fs, op: &FsOp) -> Option<(InodeId, GroupId)> {
         FsOp::SetPlacement { .. }
         | FsOp::MoveInode { .. }
         | FsOp::MoveInodes { .. }
+        | FsOp::Repair(_)
         | FsOp::StageMove { .. }
         | FsOp::SetInodeData { .. }
         | FsOp::Rewrite(_) => None,

@@ -140,6 +140,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             ("quota", json!({ "subvolume": label, "quota": quota }))
         }
         FsOp::Catalog(CatalogChange::BackedUp { .. } | CatalogChange::Quiet { .. }) => return None,
+        FsOp::Repair(repair) => ("repair", json!({ "repaired": repair.ino.0 })),
         FsOp::Catalog(change) => ("history", json!(change)),
         FsOp::Access(change) => match &**change {
             AccessChange::Join { tenant, name, .. } => ("join", json!({ "tenant": tenant, "machine": name })),

@@ -2,9 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::check::{ScanFact, check_group};
+use metadata::check::damage::refuge_of;
+use metadata::check::{ScanFact, Subject, Violation, check_group};
+use metadata::read::answer::read;
 use metadata::rows::store::stored_digest;
+use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
+use multicast::levels::REPAIR_LEVEL;
 use multicast::record::Position;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -89,7 +93,7 @@ pub fn check(world: &World) -> Result<(), String> {
 /// The first command that is half done, or else the first inconsistency.
 pub fn check_tree(world: &World) -> Result<(), String> {
     if world.options.faults.outage.is_none() {
-        return Ok(());
+        return check_repaired(world);
     }
 
     let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
@@ -102,4 +106,28 @@ pub fn check_tree(world: &World) -> Result<(), String> {
 
     let found = metadata::check::check(&tree::stores(world)).map_err(|error| error.to_string())?;
     found.first().map_or(Ok(()), |violation| Err(format!("after the failover: {violation}")))
+}
+
+/// After any other loss, the repairs have made one tree. Inodes of a subvolume whose root is lost stay without names.
+fn check_repaired(world: &World) -> Result<(), String> {
+    let stores = tree::stores(world);
+    let has_root = |label| {
+        stores.iter().any(|(group, store)| {
+            let answer = read(store, *group, &ReadOp::Subvolume(label));
+            matches!(answer, Ok(Ok(ReadAnswer::Subvolume(status))) if status.account.is_some_and(|one| one.root.is_some()))
+        })
+    };
+    let is_repairable = |violation: &&Violation| match violation.about {
+        Subject::Inode(ino) => match read(&stores[&violation.group], violation.group, &ReadOp::GetAttr { ino }) {
+            Ok(Ok(ReadAnswer::Attr(attr))) => refuge_of(&attr).is_none_or(has_root),
+            _ => true,
+        },
+        Subject::Group => true,
+        // A stale copy of a file makes garbage of blobs that the other has. Collectors ask all groups.
+        Subject::Blob(_) => !violation.what.ends_with("but is still referenced"),
+    };
+
+    let found = metadata::check::check(&stores).map_err(|error| error.to_string())?;
+    let left = found.iter().find(is_repairable).filter(|_| world.options.founding_level >= REPAIR_LEVEL);
+    left.map_or(Ok(()), |violation| Err(format!("after the repairs: {violation}")))
 }

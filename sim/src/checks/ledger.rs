@@ -434,6 +434,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Collected { .. }
         | FsOp::StageMove { .. }
         | FsOp::CancelMove { .. }
+        | FsOp::Repair(_)
         | FsOp::ReserveNumbers { .. }
         | FsOp::SetTopology { .. }
         | FsOp::Batch(_)

@@ -16,7 +16,7 @@ mod quotas;
 mod restores;
 #[cfg(test)]
 mod tests;
-mod tree;
+pub mod tree;
 mod truth;
 
 use history::History;

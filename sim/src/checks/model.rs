@@ -458,6 +458,10 @@ impl Operands {
                     RenameMode::Replace | RenameMode::Whiteout { .. } => {}
                 }
             }
+            FsOp::Repair(repair) => {
+                named.dirs.extend(repair.names.iter().map(|entry| entry.dir));
+                named.present.extend(repair.names.iter().map(|entry| (entry.dir.ino, entry.name.clone())));
+            }
             FsOp::MoveInodes { inodes, .. } => {
                 named.dirs.extend(names_of(inodes).map(|(dir, _)| *dir));
                 named.nodes.extend(inodes.iter().map(|inode| inode.node));

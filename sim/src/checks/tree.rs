@@ -26,7 +26,7 @@ pub fn check(world: &World, model: &Model) -> Result<(), String> {
 }
 
 /// The state of each group.
-pub(super) fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
+pub(crate) fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
     let mut stores = BTreeMap::new();
     for replica in world.nodes.values().flat_map(|node| node.replicas.values()) {
         // All replicas have the same state, except those that have diverged or are quarantined.

@@ -48,6 +48,7 @@ pub enum OpKind {
     Publish,
     Access,
     MoveInodes,
+    Repair,
 }
 
 impl OpKind {
@@ -98,6 +99,7 @@ impl OpKind {
             FsOp::Publish(_) => OpKind::Publish,
             FsOp::Access(_) => OpKind::Access,
             FsOp::MoveInodes { .. } => OpKind::MoveInodes,
+            FsOp::Repair(_) => OpKind::Repair,
         }
     }
 }
@@ -138,6 +140,7 @@ impl Application {
             OpKind::Access => self.change_access().await,
             OpKind::MoveInodes if self.chance(500) => self.move_large_file().await,
             OpKind::MoveInodes => self.move_inodes().await,
+            OpKind::Repair => self.repair_sound_inode().await,
         }
     }
 }

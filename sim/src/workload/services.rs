@@ -9,7 +9,8 @@ use metadata::wire::moves::{NamedInode, names_of};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, Content, FileKind, NodeRef};
+use metadata::wire::repair::{Entry, Repair};
+use metadata::wire::types::{Attr, BlobId, Content, FileKind, NodeRef};
 use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
@@ -75,6 +76,29 @@ impl Application {
         if !inodes.is_empty() {
             self.move_in_steps(inodes, to).await;
         }
+    }
+
+    /// Repairs an inode that needs nothing, or one that a scan amid moves has seen in no group or in two. Neither may
+    /// change anything.
+    pub(super) async fn repair_sound_inode(&self) {
+        let dir = self.some_dir();
+        let name = self.name();
+        let Some(node) = self.lookup(dir, &name).await.flatten() else { return };
+        let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await else { return };
+
+        let other = Attr { home: self.some_group(), ..Attr::clone(&attr) };
+        let entry = Entry { dir: self.at_home(dir), name, node };
+        let (copies, names) = match self.below(3) {
+            0 if other.home != attr.home => (vec![*attr, other], Vec::new()),
+            0 | 1 if attr.nlink == 1 || attr.kind == FileKind::Directory => (vec![*attr], vec![entry]),
+            _ => (Vec::new(), vec![entry]),
+        };
+        self.clone().repair(Repair { ino: node.ino, copies, names, refuge: None }).await;
+    }
+
+    /// Submits an operator's repair.
+    pub async fn repair(self, repair: Repair) {
+        self.submit(FsOp::Repair(Box::new(repair))).await;
     }
 
     /// Fragments a file so that it moves in several steps, and moves it.

@@ -183,7 +183,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
                 replace(&operator(Some(options)), group, old, new, options).await
             }
             Action::Move(args) => relocate::run(&operator(None), &file, args).await,
-            Action::Recover(args) => recover::run(&operator(None), args).await,
+            Action::Recover(args) => recover::run(&operator(None), &client_options, args).await,
             Action::Skip(args) => skip::run(&operator(None), args).await,
         }
     };

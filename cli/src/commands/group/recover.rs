@@ -2,11 +2,13 @@
 
 use std::io::{IsTerminal, Write};
 
+use admin::fsck::tree;
 use admin::group::recover::{self, Recovery};
 use admin::operator::Operator;
 use clap::Args;
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::ClientOptions;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -41,22 +43,24 @@ pub struct RecoverArgs {
 }
 
 /// Warns of possible losses, asks for confirmation, and forces the new membership.
-pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
+pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
     let Recovery { survivor, keep, warning } = recover::plan(operator, group, from, &args.keep).await?;
     tell!("{warning}");
     confirm(group, args.yes)?;
     recover::force(operator, group, from, &survivor, &keep).await?;
+    let tree = tree::reconcile(operator, client_options).await;
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
     match args.json {
         true => say!(
             "{}",
             json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
-            "lost_behind": survivor.last_index })
+            "lost_behind": survivor.last_index, "tree": tree })
         ),
         false => say!("group {} continues with {} as its only voter", group.name, from.name),
     }
-    Ok(Exit::Done)
+    tree.lines().for_each(|line| tell!("{line}"));
+    Ok(if tree.needs_attention() { Exit::Partly } else { Exit::Done })
 }
 
 /// Has the operator type the group's name, unless `yes` was given.

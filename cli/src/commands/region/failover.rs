@@ -56,13 +56,14 @@ pub async fn run(
         return Ok(Exit::Done);
     }
     let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
-    let Outcome { region, risk: after, rescued, unfenced, document } =
+    let Outcome { region, risk: after, rescued, unfenced, tree, document } =
         failover::run(operator, file, client_options, &plan, &list).await?;
     let names = plan.forced_names();
     if args.json {
         say!("{document}");
     } else {
         risk::show(&after, &region);
+        tree.lines().for_each(|line| say!("{line}"));
         tell!(
             "the cluster continues without {}; {rescued} blobs were rescued, and the list is in {}",
             region.name,
@@ -88,5 +89,5 @@ pub async fn run(
             );
         }
     }
-    Ok(if after.is_any() { Exit::Partly } else { Exit::Done })
+    Ok(if after.is_any() || tree.needs_attention() { Exit::Partly } else { Exit::Done })
 }

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
+use super::damage::Suspects;
 use super::partitions::{Keyed, Partitions, SpillStore};
 use super::{ScanFact, Subject, Violation};
 use crate::error::Error;
+use crate::wire::repair::Entry;
 use crate::wire::subvolume::Label;
-use crate::wire::types::{BlobId, Dirent, FileKind, InodeId};
+use crate::wire::types::{BlobId, Dirent, FileKind, InodeId, NodeRef};
 
 /// Most directory levels that are followed to build a path.
 const DEPTH_MAX: usize = 128;
@@ -149,11 +151,7 @@ impl<H: SpillStore> CrossCheck<H> {
     /// If the spilled facts cannot be read.
     pub fn finish(&mut self, found: &mut dyn FnMut(Violation)) -> Result<(), Error> {
         if self.complete.is_none() {
-            self.inodes.join(&Vec::push, &mut |ino, facts| {
-                check_names(ino, &facts, found);
-                Ok(())
-            })?;
-            self.check_parents(found);
+            self.check_tree(found)?;
         }
         // An incomplete scan may have delivered reference counts without the references.
         let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
@@ -164,6 +162,44 @@ impl<H: SpillStore> CrossCheck<H> {
             }
             Ok(())
         })
+    }
+
+    /// Runs the checks of names and inodes alone, and returns all that is known of the inodes that they object to.
+    ///
+    /// # Errors
+    /// If the spilled facts cannot be read.
+    pub fn suspects(&mut self) -> Result<Suspects, Error> {
+        let mut inodes = BTreeSet::new();
+        self.check_tree(&mut |violation| match violation.about {
+            Subject::Inode(ino) if ino != InodeId::ROOT => _ = inodes.insert(ino),
+            _ => {}
+        })?;
+
+        let mut suspects = Suspects::new();
+        self.inodes.scan(inodes.iter(), |fact| match fact {
+            _ if !inodes.contains(&fact.key()) => {}
+            InodeRecord::At { group, ino, kind, nlink: nlink @ 1.., parent } => {
+                suspects.entry(ino).or_default().homes.insert(group, (kind, nlink, parent));
+            }
+            InodeRecord::Name { group, dir, name, node } => {
+                let dir = NodeRef { ino: dir, kind: FileKind::Directory, home: group };
+                suspects.entry(node.ino).or_default().names.push(Entry { dir, name, node });
+            }
+            _ => {}
+        })?;
+        for suspect in suspects.values_mut() {
+            suspect.names.sort_by_key(|entry| (entry.dir.ino, entry.dir.home, entry.name.clone()));
+        }
+        Ok(suspects)
+    }
+
+    fn check_tree(&mut self, found: &mut dyn FnMut(Violation)) -> Result<(), Error> {
+        self.inodes.join(&Vec::push, &mut |ino, facts| {
+            check_names(ino, &facts, found);
+            Ok(())
+        })?;
+        self.check_parents(found);
+        Ok(())
     }
 
     /// Blobs that no group knows of; empty unless all groups were scanned.

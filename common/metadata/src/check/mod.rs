@@ -7,6 +7,7 @@
 
 mod copies;
 mod cross;
+pub mod damage;
 mod group;
 mod partitions;
 pub mod reconcile;

@@ -436,6 +436,7 @@ impl<'s> Namespace<'s> {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
             FsOp::MoveInodes { inodes, to } => Some(self.apply_moves(inodes, *to, session, &agreement)?),
+            FsOp::Repair(repair) => self.apply_repair(repair, agreement.time).map(|()| Some(Done::Nothing))?,
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // `run_alone` executes all other operations.
             _ => None,
@@ -470,6 +471,7 @@ impl<'s> Namespace<'s> {
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
             FsOp::MoveInodes { inodes, to } => self.check_moves(inodes, *to, &mut part)?,
+            FsOp::Repair(repair) => _ = verdict::note(&mut part.refusals, self.check_repair(repair))?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
             // `run_alone` executes all other operations.
             _ => {}
@@ -521,6 +523,7 @@ impl<'s> Namespace<'s> {
             | FsOp::StageMove { .. }
             | FsOp::Batch(_)
             | FsOp::MoveInodes { .. }
+            | FsOp::Repair(_)
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
         let before = self.command.undo.take().unwrap_or_default();

@@ -4,7 +4,6 @@ use multicast::ids::GroupId;
 use multicast::{OrderState, Record};
 
 pub use super::ops::rewind;
-pub(crate) use super::ops::{Entry, Repair};
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::store::{BatchStore, Overlay};

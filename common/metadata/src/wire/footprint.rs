@@ -23,6 +23,7 @@ use crate::wire::journal::Batch;
 use crate::wire::moves::names_of;
 use crate::wire::op::{FsOp, RenameMode};
 use crate::wire::read::ReadOp;
+use crate::wire::repair::found_name;
 use crate::wire::types::{FileKind, InodeId, NodeRef};
 
 const SEED: u64 = 0x476c_6f62_616c_4653;
@@ -214,6 +215,18 @@ impl FsOp {
             FsOp::MoveInodes { inodes, to } => {
                 names_of(inodes).for_each(|(parent, name)| footprint.entry(*parent, name));
                 inodes.iter().for_each(|inode| footprint.moved(inode.node, *to));
+            }
+            FsOp::Repair(repair) => {
+                repair.names.iter().for_each(|entry| footprint.entry(entry.dir, &entry.name));
+                repair.refuge.iter().for_each(|dir| footprint.entry(*dir, found_name(repair.ino).as_bytes()));
+                for home in repair.homes() {
+                    // A directory's keys include those of any other inode.
+                    footprint.moved(NodeRef { ino: repair.ino, kind: FileKind::Directory, home }, home);
+                    // An inode that is missing may be about to be created.
+                    if let Some(birth) = Birth::of_inode(repair.ino) {
+                        footprint.touch(home, key_births(home, birth.shard), Mode::Read);
+                    }
+                }
             }
             FsOp::StageMove { dir, to, .. } => {
                 // While a step is on its way no entry may change; but readers need not wait.

@@ -161,6 +161,7 @@ impl FsOp {
             | FsOp::SetPlacement { .. }
             | FsOp::Unprotect { .. }
             | FsOp::SetInodeData { .. }
+            | FsOp::Repair(_)
             | FsOp::StageMove { .. } => {
                 let outline = self.outline();
                 outline.names.iter().map(|name| name.parent).chain(outline.nodes).collect()

@@ -86,6 +86,7 @@ impl FsOp {
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => {
                 Outline { nodes: smallvec![*node], ..joint() }
             }
+            FsOp::Repair(repair) => Outline { nodes: repair.nodes().collect(), ..joint() },
             FsOp::MoveInodes { inodes, .. } => {
                 Outline { nodes: inodes.iter().map(|inode| inode.node).collect(), ..joint() }
             }

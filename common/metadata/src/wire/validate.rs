@@ -140,6 +140,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             entry_name(name)?;
             if node.home == *to { Err(Errno::Invalid) } else { Ok(()) }
         }
+        FsOp::Repair(repair) if !repair.is_well_formed() => Err(Errno::Malformed),
+        FsOp::Repair(repair) => repair.names.iter().try_for_each(|entry| entry_name(&entry.name)),
         FsOp::MoveInodes { inodes, to } => {
             if !moves::is_well_formed(inodes) || inodes.iter().any(|inode| inode.node.home != inodes[0].node.home) {
                 return Err(Errno::Malformed);

@@ -7,6 +7,7 @@ mod rebuild;
 mod report;
 mod scan;
 mod states;
+pub mod tree;
 
 use cluster::error::{ErrorKind, Failure};
 

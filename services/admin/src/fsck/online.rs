@@ -24,9 +24,10 @@ use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::buckets;
 use super::report::{Problem, Report, ScanResult};
 use super::scan::Scan;
+use super::{buckets, tree};
+use crate::operator::Operator;
 
 const SCANS_MAX: u32 = 5;
 /// Pause between scans.
@@ -308,9 +309,15 @@ impl Check<'_> {
         let with_orphans = report.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()).count();
         let of_replicas = report.problems.iter().filter(|problem| !problem.on.is_empty()).count();
         if with_orphans + of_replicas < report.problems.len() {
-            let others = "only blobs that nothing refers to, and replicas that differ from their groups, can be \
-                          repaired by this command; see docs/operations.md for the other problems";
+            let others = "only blobs that nothing refers to, replicas that differ from their groups, and names that \
+                          disagree with their inodes can be repaired by this command; see docs/operations.md for any \
+                          other problems";
             report.repairs.push(others.to_owned());
+            if self.plan.repair == Repair::Yes && of_replicas == 0 {
+                let Check { cluster, client, progress, .. } = *self;
+                let operator = Operator { cluster, client, timeout: self.plan.timeout, progress };
+                report.repairs.extend(tree::reconcile(&operator, self.client_options).await.lines());
+            }
         }
         if of_replicas > 0 && !orphans.is_empty() {
             // A replica that has lost rows makes referenced blobs look unreferenced.

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::rescue::rescue;
 use super::risk::{self, Risk, Standing};
+use crate::fsck::tree::{self, Reconciled};
 use crate::group::recover;
 use crate::operator::Operator;
 
@@ -40,6 +41,8 @@ pub struct Outcome<'a> {
     pub rescued: usize,
     /// The error of each bucket that could not be fenced.
     pub unfenced: Vec<String>,
+    /// The repairs of commands that were left half done.
+    pub tree: Reconciled,
     /// The document that `region failover --yes --json` prints.
     pub document: Value,
 }
@@ -117,6 +120,7 @@ pub async fn run<'a>(
     for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
         force(operator, one).await?;
     }
+    let tree = tree::reconcile(operator, client_options).await;
     // A forced replica has applied the rest of its log.
     let mut after = risk::assess(operator, client_options, region).await?;
     let rescued = rescue(&store, &after.blobs, plan.refuge, operator.progress).await.0.len();
@@ -125,10 +129,10 @@ pub async fn run<'a>(
     }
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
-        "risk": after.as_json(region),
+        "risk": after.as_json(region), "tree": tree,
     });
     keep(&report)?;
-    Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, document: report })
+    Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
 }
 
 fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {

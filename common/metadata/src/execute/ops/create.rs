@@ -205,7 +205,7 @@ impl Namespace<'_> {
         Ok(Some(Done::node(attr)))
     }
 
-    fn note_number(&mut self, ino: InodeId) -> Result<(), Error> {
+    pub(super) fn note_number(&mut self, ino: InodeId) -> Result<(), Error> {
         if let Some(birth) = Birth::of_inode(ino) {
             return self.note_birth(birth);
         }

@@ -177,7 +177,7 @@ impl Namespace<'_> {
         transfer.stale.extend(ends.iter().filter(|end| **end <= transfer.copied.upto));
 
         let key = keys::of_inode(keys::FILE_TRANSFER, row.attr.ino);
-        match self.is_large(row) && transfer.stale.len() <= STALE_STEPS_MAX * self.extents_per_step() {
+        match self.is_large(row) && transfer.stale.len() <= self.extents_per_step().saturating_mul(STALE_STEPS_MAX) {
             true => self.put(key, rows::encode(&transfer)),
             false => self.remove(&key),
         }

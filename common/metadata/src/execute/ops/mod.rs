@@ -37,6 +37,5 @@ mod write;
 mod xattr;
 
 pub(crate) use deferred::can_drain;
-pub(crate) use reconciling::{Entry, Repair};
 pub use rewinding::rewind;
 pub(crate) use subvolume::crosses_border;

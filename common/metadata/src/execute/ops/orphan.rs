@@ -172,7 +172,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    fn drop_locks(&mut self, ino: InodeId, flock: bool) -> Result<(), Error> {
+    pub(super) fn drop_locks(&mut self, ino: InodeId, flock: bool) -> Result<(), Error> {
         let key = keys::locks(ino, flock);
         let Some(held) = self.read::<Vec<LockRow>>(&key)? else { return Ok(()) };
         for lock in held {

@@ -1,65 +1,98 @@
-//! The changes with which a [restore](crate::check::reconcile) finishes commands that only some of their groups have.
-
-use bytes::Bytes;
-use multicast::ids::GroupId;
+//! Carries out the [repairs](crate::wire::repair) of a running cluster, and those of a restore.
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::keys;
+use crate::wire::contribution::InodeBundle;
 use crate::wire::op::SetAttr;
-use crate::wire::types::{FileKind, InodeId, NodeRef};
-
-/// A directory entry.
-#[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub dir: InodeId,
-    pub name: Bytes,
-    pub node: NodeRef,
-}
-
-/// One change in one group.
-#[derive(Clone, Debug)]
-pub(crate) enum Repair {
-    /// The inode has moved to that group.
-    Depart(InodeId, GroupId),
-    Insert(Entry),
-    /// The entry's inode has another home.
-    Repoint(Entry),
-    Remove(Entry),
-    /// A file has so many names.
-    Links(InodeId, u32),
-    /// The directory is in that one.
-    Parent(InodeId, InodeId),
-    /// Only the inode's owner keeps any permission.
-    Close(NodeRef),
-}
+use crate::wire::repair::{Entry, Repair, found_name};
+use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 
 impl Namespace<'_> {
-    pub(crate) fn repair(&mut self, repair: &Repair) -> Result<(), Error> {
-        let (now, links) = (self.now, |entry: &Entry| i32::from(entry.node.kind == FileKind::Directory));
-        match repair {
-            Repair::Depart(ino, to) => {
-                // No tick follows that would finish a deferred delete.
-                self.step_rows = usize::MAX;
-                self.depart(*ino, *to, now)
-            }
-            Repair::Insert(entry) => self.insert_entry(entry.dir, &entry.name, entry.node, links(entry), now),
-            Repair::Repoint(entry) => self.repoint_entry(entry.dir, &entry.name, entry.node),
-            Repair::Remove(entry) => self.remove_entry(entry.dir, &entry.name, -links(entry), now),
-            Repair::Links(ino, count) => {
-                let mut row = self.owned_inode(*ino)?;
-                row.attr.nlink = *count;
-                self.put_inode(&row)
-            }
-            Repair::Parent(ino, parent) => {
-                let mut row = self.owned_inode(*ino)?;
-                row.attr.parent = Some(*parent);
-                self.put_inode(&row)
-            }
-            Repair::Close(node) => {
-                let mode = Some(self.owned_inode(node.ino)?.attr.mode & 0o700);
-                let closed = self.set_attr(now, *node, &SetAttr { mode, ..SetAttr::default() });
-                closed.map(drop).map_err(|_| Error::CorruptRow { key: crate::rows::keys::inode(node.ino) })
-            }
+    /// Confirms this group's part of the findings. Scans of groups are not of one moment, but the contributions are.
+    pub(crate) fn check_repair(&self, repair: &Repair) -> OpResult<()> {
+        for Entry { dir, name, node } in repair.names.iter().filter(|entry| entry.dir.home == self.group) {
+            self.directory(*dir)?;
+            self.check_name(dir.ino, name, *node)?;
         }
+        if let Some(dir) = repair.refuge.filter(|dir| dir.home == self.group) {
+            self.directory(dir)?;
+            self.check_free(dir.ino, found_name(repair.ino).as_bytes())?;
+        }
+        if !repair.homes().contains(&self.group) {
+            return Ok(());
+        }
+
+        // Each new name, and each write, changes the ctime.
+        let version = |attr: &Attr| (attr.kind, attr.nlink, attr.parent, attr.ctime, attr.data_version);
+        let scanned = repair.copies.iter().find(|copy| copy.home == self.group).map(version);
+        let present = self.inode(repair.ino)?.filter(|row| row.attr.nlink > 0).map(|row| version(&row.attr));
+        if scanned == present { Ok(()) } else { Err(EarlyExit::again()) }
     }
+
+    /// Does this group's part of a repair.
+    pub(crate) fn apply_repair(&mut self, repair: &Repair, now: TimeNs) -> Result<(), Error> {
+        let group = self.group;
+        let (removed, kept) = repair.split_names();
+        for entry in removed.iter().filter(|entry| entry.dir.home == group) {
+            self.remove_entry(entry.dir.ino, &entry.name, -links(entry.node), now)?;
+        }
+
+        let Some((last, others)) = repair.copies.split_last() else { return Ok(()) };
+        if !others.is_empty() {
+            return others.iter().find(|copy| copy.home == group).map_or(Ok(()), |copy| self.give_way(copy, last, now));
+        }
+
+        let node = last.node();
+        for entry in kept.iter().filter(|entry| entry.dir.home == group && entry.node != node) {
+            self.replace_entry(entry.dir.ino, &entry.name, node, links(node) - links(entry.node), now)?;
+        }
+        if let Some(dir) = repair.refuge.filter(|dir| dir.home == group) {
+            self.insert_entry(dir.ino, found_name(node.ino).as_bytes(), node, links(node), now)?;
+        }
+        if node.home != group {
+            return Ok(());
+        }
+
+        let mut row = self.owned_inode(node.ino)?;
+        let mut directories = kept.iter().map(|entry| entry.dir).chain(repair.refuge);
+        match node.kind {
+            FileKind::Directory => row.attr.parent = directories.next().map(|dir| dir.ino),
+            _ => row.attr.nlink = directories.count() as u32,
+        }
+        self.put_inode(&row)?;
+
+        // The directory that it has lost may have been private.
+        if repair.refuge.is_some() && node.kind != FileKind::Symlink {
+            let private = SetAttr { mode: Some(row.attr.mode & 0o700), ..SetAttr::default() };
+            self.set_attr(now, node, &private).map_err(|_| Error::CorruptRow { key: keys::inode(node.ino) })?;
+        }
+        Ok(())
+    }
+
+    /// Drops this group's `copy` of an inode. Both may have been written since they parted, so a file with other contents
+    /// stays as a new inode. The next repair gives that a name.
+    fn give_way(&mut self, copy: &Attr, kept: &Attr, now: TimeNs) -> Result<(), Error> {
+        self.finish_deferred(copy.ino)?;
+        for flock in [false, true] {
+            self.drop_locks(copy.ino, flock)?;
+        }
+
+        let content = |attr: &Attr| (attr.kind, attr.data_version, attr.size, attr.mtime);
+        if copy.kind == FileKind::File && content(copy) != content(kept) {
+            let row = self.owned_inode(copy.ino)?;
+            let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
+            let attr = Attr { ino, ..row.attr.clone() };
+            let extents = self.all_extents(copy.ino, row.extents)?;
+            self.note_number(ino)?;
+            self.arrive(&InodeBundle { extents, ..self.bundle_without_contents(row)? }, attr, now)?;
+        }
+        self.depart(copy.ino, kept.home, now)
+    }
+}
+
+/// The links that a name gives its directory.
+fn links(node: NodeRef) -> i32 {
+    i32::from(node.kind == FileKind::Directory)
 }

@@ -276,6 +276,7 @@ impl Welcome {
             FsOp::SetPlacement { .. }
             | FsOp::MoveInode { .. }
             | FsOp::MoveInodes { .. }
+            | FsOp::Repair(_)
             | FsOp::Collected { .. }
             | FsOp::StageMove { .. }
             | FsOp::CancelMove { .. }

@@ -1,0 +1,89 @@
+//! The repair of one inode that a half-done command of several groups has damaged.
+//!
+//! | found | becomes |
+//! | --- | --- |
+//! | an inode in several groups | it departs from all but the last; a file with other contents there gets a new number |
+//! | names without an inode | they are removed |
+//! | a file with more or fewer names than links | its link count follows the names |
+//! | a directory with several names | it keeps the last |
+//! | an inode without a name, or a cycle | `lost+found-NUMBER` in its subvolume's root, open only to its owner |
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use multicast::ids::GroupId;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
+
+/// A directory entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Its directory.
+    pub dir: NodeRef,
+    /// Its name.
+    pub name: Bytes,
+    /// What it refers to.
+    pub node: Dirent,
+}
+
+/// What a scan has found of an inode. Groups change nothing unless all of it still holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repair {
+    /// The inode.
+    pub ino: InodeId,
+    /// The inode in each group where it has links.
+    pub copies: Vec<Attr>,
+    /// All its names; left out while it has several copies.
+    pub names: Vec<Entry>,
+    /// The directory in which it gets its [`found_name`] in place of those.
+    pub refuge: Option<NodeRef>,
+}
+
+/// The name of an inode that had none.
+#[must_use]
+pub fn found_name(ino: InodeId) -> String {
+    format!("lost+found-{ino}")
+}
+
+impl Repair {
+    /// The groups that have the inode, or in which a name expects it.
+    pub(crate) fn homes(&self) -> BTreeSet<GroupId> {
+        let expected = self.names.iter().map(|entry| entry.node.home);
+        self.copies.iter().map(|copy| copy.home).chain(expected).collect()
+    }
+
+    /// The inodes that the repair may change.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeRef> {
+        let directories = self.names.iter().map(|entry| entry.dir).chain(self.refuge);
+        self.copies.iter().map(Attr::node).chain(directories)
+    }
+
+    /// The names that are removed, and those that stay.
+    #[must_use]
+    pub fn split_names(&self) -> (&[Entry], &[Entry]) {
+        let kept = match self.copies.last() {
+            Some(copy) if self.refuge.is_none() && copy.kind == FileKind::Directory => 1,
+            Some(_) if self.refuge.is_none() => self.names.len(),
+            _ => 0,
+        };
+        self.names.split_at(self.names.len().saturating_sub(kept))
+    }
+
+    /// True if it is one of the cases of the module's table, and names nothing twice.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        let homes = BTreeSet::from_iter(self.copies.iter().map(|copy| copy.home));
+        let names = BTreeSet::from_iter(self.names.iter().map(|entry| (entry.dir.ino, &entry.name)));
+        let mut nodes = self.copies.iter().map(Attr::node).chain(self.names.iter().map(|entry| entry.node));
+        let is_a_case = match self.copies.len() {
+            0 => !names.is_empty() && self.refuge.is_none(),
+            1 => !names.is_empty() || self.refuge.is_some(),
+            _ => names.is_empty() && self.refuge.is_none(),
+        };
+
+        is_a_case
+            && self.ino != InodeId::ROOT
+            && (homes.len(), names.len()) == (self.copies.len(), self.names.len())
+            && nodes.all(|node| node.ino == self.ino)
+    }
+}
