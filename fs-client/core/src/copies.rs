@@ -104,11 +104,10 @@ pub fn log_need<R: Ord + Clone>(writer: &Writer<'_, R>, voters: &[R]) -> Need<R>
 }
 
 /// True if the writer stops waiting for a group other than the file's once that has lost its quorum. Such a group has
-/// failed apart from writer and file, and its replicas may never get its last entries.
+/// failed apart from the file, and its replicas may never get its last entries.
 #[must_use]
 pub fn may_give_up<R: PartialEq>(writer: &Writer<'_, R>, voters: &[R]) -> bool {
-    let is_vital = |region: &R| region == writer.local || depends_on(writer.home, region);
-    !voters.iter().any(|region| is_vital(region) && depends_on(voters, region))
+    !voters.iter().any(|region| depends_on(writer.home, region) && depends_on(voters, region))
 }
 
 /// What has become of one region of a [`Need`].
@@ -198,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_group_of_a_third_region_is_given_up() {
+    fn only_a_group_that_the_files_group_outlives_is_given_up() {
         let writer = &Writer { local: &"eu", policy: &["eu", "ap"], losses: 1, home: &["ap"] };
-        assert_eq!(["eu", "ap", "us"].map(|region| may_give_up(writer, &[region])), [false, false, true]);
+        assert_eq!(["eu", "ap", "us"].map(|region| may_give_up(writer, &[region])), [true, false, true]);
     }
 
     #[test]
