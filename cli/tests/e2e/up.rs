@@ -227,7 +227,10 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     let before = logged();
     cluster.globalfs_ok(&["mount", "--region", "eu", shown]);
     assert!(point.join("eu").is_dir());
-    assert!(logged().strip_prefix(&before).unwrap().contains(shown));
+    // The mount opens its log after it has let the command return.
+    eventually(TEN_SECONDS, "the mount's first line in the log", || {
+        logged().strip_prefix(&before).unwrap().contains(shown).then_some(())
+    });
     assert_eq!(code(&["mount", "--region", "eu", shown]), Some(9));
 
     let busy = File::create(point.join("eu/open")).unwrap();
