@@ -62,7 +62,8 @@ pub(crate) struct CloudBucket {
 
 impl CloudBucket {
     pub(crate) fn traits(&self) -> ServerTraits {
-        let is_at = |domains: &[&str]| self.config.endpoint.as_deref().is_none_or(|url| is_of(url, domains));
+        let endpoint = self.config.endpoint_in_use();
+        let is_at = |domains: &[&str]| endpoint.as_deref().is_none_or(|url| is_of(url, domains));
         let is_s3 = self.shown.starts_with("s3:");
         let is_known = [&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS].into_iter().any(is_at);
         ServerTraits {
@@ -321,6 +322,16 @@ fn no_retries() -> RetryConfig {
 fn is_of(url: &str, domains: &[&str]) -> bool {
     let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_lowercase)) else { return false };
     domains.iter().any(|domain| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')))
+}
+
+/// One spelling for the server of an endpoint. `None` for Amazon's and Microsoft's, which have many for each bucket.
+pub(super) fn server_at(endpoint: &str) -> Option<String> {
+    if is_of(endpoint, &["amazonaws.com", "core.windows.net"]) {
+        return None;
+    }
+
+    let url = Url::parse(endpoint).ok()?;
+    Some(url.origin().ascii_serialization() + url.path().trim_end_matches('/'))
 }
 
 /// The endpoint for requests that do not name the bucket in their path.

@@ -2,8 +2,11 @@
 
 use std::path::PathBuf;
 
+use object_store::aws::AmazonS3ConfigKey;
+use object_store::azure::AzureConfigKey;
 use serde::{Deserialize, Serialize};
 
+use super::clouds;
 use super::credentials::Pairs;
 
 /// A region's bucket, as it stands in a configuration file. Secrets are never part of it: they come from the
@@ -62,16 +65,55 @@ impl BucketConfig {
         !self.url.contains("://") || self.url.starts_with("file:")
     }
 
-    /// What tells apart two buckets of the same URL: the endpoint, or else Azure's account, within which containers are
-    /// named. A credentials file that cannot be read here stands for its account.
+    /// What tells apart two buckets of the same URL: the endpoint, also from the credentials file, or else the account.
     #[must_use]
     pub fn server(&self) -> Option<String> {
-        let account = || {
-            let file = self.credentials_file.as_deref().filter(|_| self.url.starts_with("az://"))?;
-            let pairs = Pairs::read(&self.url, file, self).map(Pairs::into_pairs).unwrap_or_default();
-            let name = pairs.into_iter().find(|pair| pair.key == "azure_storage_account_name");
-            Some(name.map_or_else(|| file.display().to_string(), |pair| pair.value))
-        };
-        self.endpoint.clone().or_else(account)
+        let of_file = || clouds::server_at(&self.endpoint_in_use()?);
+        self.endpoint.clone().or_else(of_file).or_else(|| self.account())
+    }
+
+    /// Azure's account, within which containers are named. A credentials file that cannot be read here stands for it.
+    #[must_use]
+    pub fn account(&self) -> Option<String> {
+        let file = self.credentials_file.as_deref().filter(|_| self.url.starts_with("az://"))?;
+        let name = self.pairs().and_then(|pairs| pairs.ok()?.value(AzureConfigKey::AccountName));
+        name.or_else(|| Some(file.display().to_string()))
+    }
+
+    /// True if only a credentials file that cannot be read here would tell whether the two have one server.
+    #[must_use]
+    pub fn is_server_in_doubt(&self, other: &BucketConfig) -> bool {
+        let is_unknown = |config: &BucketConfig| config.endpoint.is_none() && matches!(config.pairs(), Some(Err(_)));
+        let is_alike = self.endpoint == other.endpoint
+            && self.credentials_file == other.credentials_file
+            && self.profile == other.profile;
+        !is_alike && (is_unknown(self) || is_unknown(other))
+    }
+
+    /// True unless the two are known to have different servers. Credentials files may spell one server in two ways.
+    #[must_use]
+    pub fn may_share_server(&self, other: &BucketConfig) -> bool {
+        let is_left_to_files = self.endpoint.is_none() && other.endpoint.is_none() && self.account() == other.account();
+        is_left_to_files || self.server() == other.server() || self.is_server_in_doubt(other)
+    }
+
+    /// `None` stands for the cloud's own.
+    pub(super) fn endpoint_in_use(&self) -> Option<String> {
+        self.endpoint.clone().or_else(|| {
+            let pairs = self.pairs()?.ok()?;
+            match self.url.starts_with("az://") {
+                true => pairs.value(AzureConfigKey::Endpoint),
+                false => {
+                    pairs.value(AmazonS3ConfigKey::S3Endpoint).or_else(|| pairs.value(AmazonS3ConfigKey::Endpoint))
+                }
+            }
+        })
+    }
+
+    /// `None` without a credentials file of `key = value` lines.
+    fn pairs(&self) -> Option<crate::Result<Pairs<'_>>> {
+        let has_pairs = self.url.starts_with("s3://") || self.url.starts_with("az://");
+        let file = self.credentials_file.as_deref().filter(|_| has_pairs)?;
+        Some(Pairs::read(&self.url, file, self))
     }
 }

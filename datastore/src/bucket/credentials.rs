@@ -138,6 +138,12 @@ impl<'a> Pairs<'a> {
         self.pairs.iter().any(|pair| pair.key == key && !pair.value.is_empty())
     }
 
+    /// A setting under any of its names. The last line counts, as it does for the client.
+    pub(crate) fn value<K: FromStr + PartialEq>(&self, wanted: K) -> Option<String> {
+        let found = self.pairs.iter().rfind(|pair| K::from_str(&pair.key).is_ok_and(|key| key == wanted));
+        found.map(|pair| pair.value.clone())
+    }
+
     /// Fails with the first of these keys that is missing.
     pub(crate) fn require(&self, keys: &[&str]) -> Result<()> {
         match keys.iter().find(|key| !self.has(key)) {

@@ -158,7 +158,10 @@ impl Failure {
             FailureKind::Missing | FailureKind::Misconfigured => {
                 "create the bucket, or correct its name, `endpoint` or `region`"
             }
-            FailureKind::Foreign => "correct the bucket's `url` in cluster.toml",
+            FailureKind::Foreign if folder => "correct the bucket's `url` in cluster.toml",
+            FailureKind::Foreign => {
+                "correct the bucket's `url` in cluster.toml; regions that share a bucket need the same endpoint"
+            }
             FailureKind::Full => "free some space",
             FailureKind::OverQuota => "free some space, or raise the quota",
             FailureKind::Corrupt | FailureKind::Exists => {

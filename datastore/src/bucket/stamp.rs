@@ -28,6 +28,8 @@ pub struct Owner {
     pub region_name: String,
     /// Regions that are configured with the same bucket.
     pub shared_with: Vec<Region>,
+    /// Regions for which this machine cannot tell that. Their stamp is accepted, but a copy for them is still owed.
+    pub perhaps_shared_with: Vec<Region>,
 }
 
 /// The content of the stamp object.
@@ -72,6 +74,15 @@ impl Owner {
     pub(crate) fn objection_to_region(&self, bytes: &[u8]) -> Option<String> {
         match Stamp::decode(bytes) {
             Ok(stamp) if self.is_home_of(stamp.region) => None,
+            Ok(stamp) if self.perhaps_shared_with.contains(&stamp.region) => {
+                tracing::warn!(
+                    "regions {:?} and {:?} share a bucket, which this machine counts as two: give it the credentials \
+                     files of both, with the same endpoint",
+                    stamp.region_name,
+                    self.region_name
+                );
+                None
+            }
             Ok(stamp) => Some(format!("{}, not to region {:?}", stamp.whose(), self.region_name)),
             Err(problem) => Some(problem),
         }

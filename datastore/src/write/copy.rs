@@ -102,6 +102,15 @@ impl BlobStore {
         self.shared.read_stored(backend, id, len_bytes).await
     }
 
+    /// True if the stamps of two regions' buckets prove that they are not one bucket under two spellings.
+    pub async fn are_separate(&self, one: Region, other: Region) -> bool {
+        let stamp = async |region| {
+            let backend = self.shared.backends.get(region)?;
+            self.shared.ask_once(&backend, "verify", 0, backend.bucket.read_stamp()).await.ok()?
+        };
+        stamp(one).await.zip(stamp(other).await).is_some_and(|(one, other)| one != other)
+    }
+
     /// Fails unless a region's bucket has that region's stamp.
     pub async fn confirm(&self, region: Region) -> Result<()> {
         self.shared.confirm(&*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?).await
@@ -341,7 +350,14 @@ mod tests {
     async fn a_bucket_without_the_regions_stamp_gets_no_copy() {
         let mut world = World::new().await;
         let (cluster, authority, region_name) = ("c".into(), "a".into(), "target".into());
-        let owner = Owner { cluster, authority, region: TARGET, region_name, shared_with: Vec::new() };
+        let owner = Owner {
+            cluster,
+            authority,
+            region: TARGET,
+            region_name,
+            shared_with: Vec::new(),
+            perhaps_shared_with: Vec::new(),
+        };
         world.buckets[1].0 = world.buckets[1].0.clone().owned_by(owner);
         let error = world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap_err();
         assert!(error.to_string().contains("no readable owner stamp") && !world.target_has_it().await, "{error}");

@@ -113,6 +113,9 @@ fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a B
     // A command that gives the region a new bucket passes one that is in neither.
     let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
     let recorded = cluster.recorded_buckets.get(&region.number);
+    let recorded = recorded.filter(|recorded| {
+        recorded.endpoint != region.bucket.endpoint || !config::is_sharing_in_doubt(recorded, &region.bucket)
+    });
     recorded.filter(|recorded| is_of_file && place_of(recorded) != place_of(&region.bucket))
 }
 

@@ -302,6 +302,7 @@ impl Scrub<'_> {
             // Without its own stamp it may be this very bucket under another spelling.
             is_elsewhere = is_elsewhere
                 || (self.store.confirm(region).await.is_ok()
+                    && self.store.are_separate(region, self.bucket()).await
                     && self.store.verify(&here, region).await.unwrap_or(false));
         }
         if !is_elsewhere {

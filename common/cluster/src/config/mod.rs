@@ -139,6 +139,11 @@ pub fn place_of(bucket: &BucketConfig) -> Place {
     (url.trim_end_matches('/').to_owned(), bucket.server())
 }
 
+/// True if this machine lacks the credentials file that would tell whether two buckets are one.
+pub fn is_sharing_in_doubt(one: &BucketConfig, other: &BucketConfig) -> bool {
+    one.url.trim_end_matches('/') == other.url.trim_end_matches('/') && one.is_server_in_doubt(other)
+}
+
 /// What a region's mounts may do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -376,13 +381,26 @@ impl Cluster {
     /// As [`Cluster::owner_of_bucket`], with the fingerprint of any authority.
     pub fn owner_under(&self, region: &Region, authority: String) -> Owner {
         // The stamp keeps the name of a region that has been removed.
-        let shared_with = self.ever_sharing(region).map(|other| other.number).filter(|other| *other != region.number);
+        let all = self.regions.iter().chain(&self.removed_regions);
+        let is_in_doubt = |other: &&Region| is_sharing_in_doubt(&region.bucket, &other.bucket);
+        let sharing = self.ever_sharing(region).filter(|other| other.number != region.number && !is_in_doubt(other));
+        let here = place_of(&region.bucket);
+        let may_be_respelled = |other: &Region| {
+            let there = place_of(&other.bucket);
+            there.0 == here.0 && there.1 != here.1 && region.bucket.may_share_server(&other.bucket)
+        };
+        let number_of = |other: &Region| datastore::Region(other.number);
+
         Owner {
             cluster: self.name.clone(),
             authority,
             region: datastore::Region(region.number),
             region_name: region.name.clone(),
-            shared_with: shared_with.map(datastore::Region).collect(),
+            shared_with: sharing.map(number_of).collect(),
+            perhaps_shared_with: all
+                .filter(|other| is_in_doubt(other) || may_be_respelled(other))
+                .map(number_of)
+                .collect(),
         }
     }
 

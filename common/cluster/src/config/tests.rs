@@ -258,3 +258,53 @@ fn containers_of_one_name_are_one_bucket_only_within_an_account() {
     assert_eq!(place("one.keys", "us"), place("other.keys", "us"));
     assert_ne!(place("us.keys", "us"), place("eu.keys", "eu"));
 }
+
+#[test]
+fn endpoints_in_credentials_files_tell_buckets_apart() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let place = |url: &str, text: &str| {
+        std::fs::write(&file, text).unwrap();
+        place_of(&BucketConfig { credentials_file: Some(file.path().into()), ..BucketConfig::new(url) })
+    };
+
+    for url in ["s3://globalfs", "az://globalfs"] {
+        assert_ne!(place(url, "endpoint = https://us.test"), place(url, "endpoint = https://eu.test"));
+        assert_eq!(place(url, "endpoint = https://us.test"), place(url, "endpoint = https://US.test:443/"));
+    }
+    assert_eq!(place("s3://globalfs", "endpoint_url = https://s3.eu-west-1.amazonaws.com"), place("s3://globalfs", ""));
+}
+
+#[test]
+fn missing_credentials_file_proves_neither_one_bucket_nor_two() {
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["us", "eu"] {
+        std::fs::write(folder.path().join(name), "azure_storage_account_name = one").unwrap();
+    }
+
+    for url in ["s3://globalfs", "az://globalfs"] {
+        let mut cluster = parse(&render(&plan(1))).unwrap();
+        for region in &mut cluster.regions {
+            let credentials_file = Some(folder.path().join(&region.name));
+            region.bucket = BucketConfig { credentials_file, ..BucketConfig::new(url) };
+        }
+
+        let owner = cluster.owner_under(&cluster.regions[0], String::new());
+        assert_eq!(owner.shared_with, [datastore::Region(1)], "{url}");
+        assert_eq!(owner.perhaps_shared_with, [datastore::Region(2)], "{url}");
+    }
+}
+
+#[test]
+fn bucket_that_two_credentials_files_spell_differently_stays_usable() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = parse(&render(&plan(1))).unwrap();
+    for (region, host) in cluster.regions.iter_mut().zip(["inner", "inner", "outer"]) {
+        let file = folder.path().join(&region.name);
+        std::fs::write(&file, format!("endpoint_url = https://{host}.test")).unwrap();
+        region.bucket = BucketConfig { credentials_file: Some(file), ..BucketConfig::new("s3://globalfs") };
+    }
+
+    let owner = cluster.owner_under(&cluster.regions[0], String::new());
+    assert_eq!(owner.shared_with, [datastore::Region(1)]);
+    assert_eq!(owner.perhaps_shared_with, [datastore::Region(2)]);
+}

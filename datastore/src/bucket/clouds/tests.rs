@@ -53,6 +53,14 @@ fn domain_does_not_match_a_mere_suffix() {
 }
 
 #[test]
+fn server_in_a_credentials_file_is_not_trusted_like_amazon() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "endpoint_url = http://127.0.0.1:1").unwrap();
+    let config = BucketConfig { credentials_file: Some(file.path().into()), ..BucketConfig::new("s3://data") };
+    assert_eq!(cloud_bucket(config).traits().checks_uploads, None);
+}
+
+#[test]
 fn crc_is_tried_only_with_tls() {
     let checks_crc = |config| cloud_bucket(config).traits().checks_crc;
     assert_eq!(checks_crc(BucketConfig::new("s3://data")), None);

@@ -19,6 +19,7 @@ fn owner(cluster: &str, region: u16) -> Owner {
         region: Region(region),
         region_name: ["us", "eu", "ap"][usize::from(region)].to_owned(),
         shared_with: Vec::new(),
+        perhaps_shared_with: Vec::new(),
     }
 }
 
@@ -93,6 +94,8 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
     }
     let both = Owner { shared_with: vec![Region(0)], ..owner("prod", 1) };
     folder(&path, false).owned_by(both).check().await.unwrap();
+    let in_doubt = Owner { perhaps_shared_with: vec![Region(0)], ..owner("prod", 1) };
+    folder(&path, false).owned_by(in_doubt).check().await.unwrap();
 }
 
 #[tokio::test]

@@ -61,7 +61,10 @@ impl Source {
         let recorded = recorded.unwrap_or(&self.config);
         match &self.record {
             Ok(Some(BucketRecord { place, .. })) => {
-                (*place != self.place).then(|| BucketConfig { url: place.0.clone(), ..recorded.clone() })
+                // Records of release 9d3daff1 know no endpoint from a credentials file.
+                let as_earlier = (self.place.0.clone(), self.config.endpoint.clone().or_else(|| self.config.account()));
+                (*place != self.place && *place != as_earlier)
+                    .then(|| BucketConfig { url: place.0.clone(), ..recorded.clone() })
             }
             _ => {
                 let is_in_use = cluster.regions.iter().any(|region| place_of(&region.bucket) == self.place);

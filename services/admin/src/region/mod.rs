@@ -46,10 +46,10 @@ pub fn shown(bucket: &BucketConfig) -> String {
 /// Describes whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need
 /// it.
 fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region]) -> (String, Vec<&'a str>) {
-    let (url, endpoint) = config::place_of(bucket);
+    let (url, _) = config::place_of(bucket);
     let is_inside = |other: &&Region| {
-        let (other_url, other_endpoint) = config::place_of(&other.bucket);
-        other_endpoint == endpoint && format!("{other_url}/").starts_with(&format!("{url}/"))
+        let (other_url, _) = config::place_of(&other.bucket);
+        bucket.may_share_server(&other.bucket) && format!("{other_url}/").starts_with(&format!("{url}/"))
     };
     let staying = cluster.regions.iter().filter(|other| leaving.iter().all(|region| region.number != other.number));
     let users: Vec<&str> = staying.filter(is_inside).map(|other| other.name.as_str()).collect();

@@ -34,8 +34,14 @@ impl Setup {
         let mut buckets = ["near", "far", "farther"].map(memory_bucket);
         for (region, (bucket, _)) in (0..).map(Region).zip(&mut buckets) {
             let (cluster, authority, region_name) = ("c".into(), "a".into(), region.to_string());
-            *bucket =
-                bucket.clone().owned_by(Owner { cluster, authority, region, region_name, shared_with: Vec::new() });
+            *bucket = bucket.clone().owned_by(Owner {
+                cluster,
+                authority,
+                region,
+                region_name,
+                shared_with: Vec::new(),
+                perhaps_shared_with: Vec::new(),
+            });
             bucket.check().await.unwrap();
         }
         let start = || {
