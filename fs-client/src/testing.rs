@@ -425,6 +425,10 @@ impl Volume for MemVolume {
         Box::pin(async { Ok(()) })
     }
 
+    fn lacks_replica(&self, _region: String, _group: GroupId) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async { Ok(false) })
+    }
+
     fn operate(&self, _node: ReplicaId, _operation: Operation) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async { Err(Error::Closing) })
     }

@@ -74,6 +74,12 @@ impl Route {
         self.lagging.iter().copied().collect()
     }
 
+    /// All voters and learners.
+    #[must_use]
+    pub fn members(&self) -> Vec<ReplicaId> {
+        self.voters.iter().chain(&self.learners).map(|member| member.id).collect()
+    }
+
     /// All voters.
     #[must_use]
     pub fn voters(&self) -> Vec<ReplicaId> {

@@ -99,6 +99,23 @@ impl Client {
         self.keep_policies(vec![self.own_directory(path).await?], group, moves).await
     }
 
+    /// The regions for which a directory waits under `sync`, and if `is_deep` anything below it.
+    #[doc(hidden)]
+    pub async fn awaited_regions(&self, top: NodeRef, is_deep: bool) -> Result<BTreeSet<u16>> {
+        let regions = &Mutex::new(BTreeSet::new());
+        let note = |node| async move {
+            let policy = self.fs.writes().sync_policy(node).await?;
+            regions.lock().extend(policy.unwrap_or_default().regions);
+            Ok(())
+        };
+
+        match is_deep {
+            true => _ = policies::set_trees(&self.fs, vec![top], &note, 0, &mut |_, _| {}).await?,
+            false => note(top).await?,
+        }
+        Ok(std::mem::take(&mut regions.lock()))
+    }
+
     /// Moves files, each with all its names, and keeps their groups' policies as [`Client::keep_group_policies`] does.
     #[doc(hidden)]
     pub async fn move_files(&self, files: Vec<NamedInode>, group: GroupId) -> Result<MoveProgress> {

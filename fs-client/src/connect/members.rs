@@ -63,6 +63,11 @@ impl<'a> Members<'a> {
         self.of(group, |_| true)
     }
 
+    /// True if a voter or a learner of the group is in the region.
+    pub fn has_replica_in(&self, group: GroupId, region: &str) -> bool {
+        self.readable(group).iter().any(|node| node.region == region)
+    }
+
     /// The regions of the voters, each once.
     pub fn regions(&self, group: GroupId) -> Vec<String> {
         let mut regions: Vec<String> = Vec::new();

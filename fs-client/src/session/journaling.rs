@@ -425,6 +425,10 @@ impl Volume for Journaling {
         self.inner.await_regions(policy, losses, home)
     }
 
+    fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>> {
+        self.inner.lacks_replica(region, group)
+    }
+
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {
         self.inner.operate(node, operation)
     }

@@ -420,6 +420,10 @@ impl Volume for Engine {
         Box::pin(async move { self.await_clock_in(&policy, losses, home).await })
     }
 
+    fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(!self.has_replica_in(&region, group).await?) })
+    }
+
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(self.ask_node(node, Request::Operate(operation)))
     }

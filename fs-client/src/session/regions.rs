@@ -63,6 +63,13 @@ impl Engine {
         Ok(self.voter_links(group)?.iter().map(|link| link.node.region.clone()).collect())
     }
 
+    /// The region's nodes are asked before it is denied, because a new learner may not be known yet.
+    pub(super) async fn has_replica_in(&self, region: &str, group: GroupId) -> Result<bool> {
+        let members = self.group(group)?.route().members();
+        let is_known = members.into_iter().filter_map(|id| self.links.get(id)).any(|link| link.node.region == region);
+        Ok(is_known || self.await_replica(region, group, &VectorClock::default()).await?)
+    }
+
     /// See [`Volume::await_regions`].
     pub(super) async fn await_clock_in(&self, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
         let (clock, present) = (self.clock(), self.groups());

@@ -133,6 +133,9 @@ pub trait Volume: Send + Sync + 'static {
     /// those of `policy` can ensure that. Each of these must have a replica of `home`.
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
+    /// True if a region has no replica of a group. Asks nobody if one is known there.
+    fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>>;
+
     /// Sends an operator's request to a node.
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>>;
 

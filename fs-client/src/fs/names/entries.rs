@@ -285,6 +285,10 @@ impl<'a> Names<'a> {
             if target.is_some() {
                 self.fs.losses().check_whole(source.ino)?;
             }
+            self.fs.writes().check_rename(source, to_parent).await?;
+            if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
+                self.fs.writes().check_rename(target, from_parent).await?;
+            }
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());
             let removal = replaced.map(|target| self.begin_removal(target.ino));

@@ -17,7 +17,7 @@ use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, P
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{Attr, BlobId, InodeId, NodeRef};
+use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 
@@ -190,6 +190,26 @@ impl Writes<'_> {
             }
         }
         Err(Errno::ESTALE)
+    }
+
+    /// Refuses a rename that would take a file to a group which a region of its `sync` policy does not follow.
+    pub async fn check_rename(self, node: NodeRef, to_parent: NodeRef) -> FsResult<()> {
+        let may_move = node.kind == FileKind::File && node.home != to_parent.home;
+        let Some(blobs) = self.fs.blobs.as_ref().filter(|_| may_move) else { return Ok(()) };
+        let Some(policy) = self.sync_policy(node).await? else { return Ok(()) };
+
+        let group = to_parent.home;
+        for region in policy.regions.into_iter().filter_map(|region| blobs.store.region_name(Region(region))) {
+            if self.fs.volume.lacks_replica(region.clone(), group).await.map_err(|error| log_errno(&error))? {
+                tracing::warn!(
+                    "inode {} waits for region {region}, so it cannot be renamed into group {group}, which has no \
+                     replica there: run `globalfs region follow {region}`",
+                    node.ino
+                );
+                return Err(Errno::EPERM);
+            }
+        }
+        Ok(())
     }
 
     /// Spares the replicators a look at the copies that this mount has made. Nobody waits for that.

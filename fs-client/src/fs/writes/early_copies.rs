@@ -86,7 +86,7 @@ impl<'a> Writes<'a> {
     }
 
     /// An inode's policy, if that has `sync`. Needs no request for an inode that is known to have none.
-    pub(super) async fn sync_policy(self, node: NodeRef) -> FsResult<Option<InodePolicy>> {
+    pub async fn sync_policy(self, node: NodeRef) -> FsResult<Option<InodePolicy>> {
         if self.may_wait_for_copies(node.ino) == Some(false) {
             return Ok(None);
         }

@@ -181,8 +181,11 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
-    let concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
+    let mut concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
     let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
+    if sync > 0 {
+        concerned.extend(groups_of_units(client, cluster, path).await);
+    }
     let waited: Vec<&Region> = own.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
     let buckets = check_sync(client, cluster, &waited, &concerned, sync).await?;
     for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
@@ -328,9 +331,18 @@ async fn check_sync(
     if sync == 0 {
         return Ok(buckets);
     }
-    let members = Members::ask(client, cluster).await;
+    require_replicas(cluster, &Members::ask(client, cluster).await, regions, groups).map(|()| buckets)
+}
+
+/// Fails unless each region of a policy with `sync` has a replica of each group.
+pub(crate) fn require_replicas(
+    cluster: &Cluster,
+    members: &Members<'_>,
+    regions: &[&Region],
+    groups: &[GroupId],
+) -> Result {
     for (region, &group) in regions.iter().flat_map(|region| groups.iter().map(move |group| (&region.name, group))) {
-        if members.readable(group).iter().all(|node| node.region != *region) {
+        if !members.has_replica_in(group, region) {
             let problem = format!(
                 "with --sync, names and small files must reach {region} too, and it has no replica of group {}: run \
                  `globalfs region follow {region}` first",
@@ -339,5 +351,18 @@ async fn check_sync(
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
-    Ok(buckets)
+    Ok(())
+}
+
+/// The groups on which rules at or below `path` place their units.
+async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<GroupId> {
+    let mut groups = Vec::new();
+    for rule in &cluster.rules {
+        // A rule elsewhere may be in a group that is down.
+        let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, cluster, rule)).await;
+        if matches!(found, Ok(Ok(Some(ruled))) if Path::new(&ruled).starts_with(path)) {
+            groups.extend(rule.groups.values());
+        }
+    }
+    groups
 }

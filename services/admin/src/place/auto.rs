@@ -13,7 +13,7 @@ use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use multicast::levels::RULES_LEVEL;
 
-use super::{DIRECTORY_MODE, give_share};
+use super::{DIRECTORY_MODE, check_replicas, give_share};
 use crate::names::region_names;
 use crate::{data, rules};
 
@@ -55,6 +55,9 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let Some(dir) = directory(client, plan).await? else { return Ok(Report { groups, kept_regions: Vec::new() }) };
     let copied = if chosen.is_empty() { Vec::new() } else { data::group_regions(client, dir.placement).await? };
     let report = Report { groups, kept_regions: region_names(cluster, &copied) };
+    for (_, group) in &chosen {
+        check_replicas(client, cluster, (plan.path, &dir), group, false, progress).await?;
+    }
     if plan.is_dry_run {
         return Ok(report);
     }

@@ -11,6 +11,7 @@ use cluster::config::{Cluster, Group, Placement, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
+use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
 use metadata::wire::types::Attr;
@@ -57,6 +58,7 @@ pub async fn set(
     if group.survives.is_empty() && surviving_group(cluster, &dir).is_some() {
         progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
     }
+    check_replicas(client, cluster, (path, &dir), group, moves, progress).await?;
     data::inherit(client, cluster, group).await?;
     let kept =
         client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
@@ -85,6 +87,42 @@ pub async fn set(
         progress.warn(problem);
     }
     Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
+}
+
+/// Refuses a group that a region of the tree's `sync` policies does not follow, and warns if a move there leaves the
+/// tree's names in fewer regions.
+async fn check_replicas(
+    client: &Client,
+    cluster: &Cluster,
+    (path, dir): (&str, &Attr),
+    group: &Group,
+    moves: bool,
+    progress: &Progress,
+) -> Result {
+    let members = Members::ask(client, cluster).await;
+    let without_replica = |group| {
+        let in_use = cluster.regions.iter().filter(|region| region.is_in_use());
+        Vec::from_iter(in_use.filter(|region| !members.has_replica_in(group, &region.name)))
+    };
+    let lacking = without_replica(group.id);
+    if lacking.is_empty() {
+        return Ok(());
+    }
+
+    let awaited =
+        client.awaited_regions(dir.node(), moves).await.map_err(|error| connect::path_failure(path, error))?;
+    let needed = Vec::from_iter(lacking.iter().copied().filter(|region| awaited.contains(&region.number)));
+    data::set::require_replicas(cluster, &members, &needed, &[group.id])?;
+
+    if moves && lacking.len() > without_replica(dir.home).len() {
+        progress.warn(format!(
+            "the names and small files of {} will be in fewer regions, because fewer have a replica of group {}: \
+             `globalfs region follow REGION` adds one",
+            plain(path),
+            group.name
+        ));
+    }
+    Ok(())
 }
 
 /// Without a share of a directory's quota, the group would need other regions for its first write.
