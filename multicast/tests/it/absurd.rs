@@ -129,6 +129,7 @@ impl Absurd {
             0 => Record::Noop,
             1 => Record::Single { command: self.command(), timestamp },
             2 | 3 => Record::Prepare { command: self.command(), timestamp },
+            4 if self.flag() => Record::Yield { id, timestamp },
             4 => Record::Commit { id, timestamp },
             5 => {
                 let contributions = (0..self.0.below(3)).map(|_| (self.group(), self.contribution())).collect();
@@ -229,6 +230,7 @@ impl Absurd {
             },
             11 => Message::TakeOver { ballot },
             12 => Message::Propose { command: self.command() },
+            13 if self.flag() => Message::Relayed(self.facts()),
             13 => Message::Facts(self.facts()),
             14 => Message::NotPrimary { hint: Some(self.replica()) },
             15 => Message::TooFarBehind { ballot, first: self.index() },

@@ -68,6 +68,7 @@ fn sample_records() -> Vec<Record> {
         Record::Instruction { instruction: Bytes::from_static(b"do") },
         Record::Beat { time_ns: 300 },
         Record::OwnedSessionOpen { session: SessionId(1), timestamp: Timestamp(2), owner: "owner".into() },
+        Record::Yield { id, timestamp },
     ]
 }
 
@@ -118,7 +119,7 @@ fn sample_messages() -> Vec<Message> {
         },
         Message::TakeOver { ballot },
         Message::Propose { command: sample_command() },
-        Message::Facts(facts),
+        Message::Facts(facts.clone()),
         Message::Closed { commands: vec![(sample_command().id, 99)] },
         Message::NotPrimary { hint: Some(ReplicaId(3)) },
         Message::TooFarBehind { ballot, first: LogIndex(130) },
@@ -137,6 +138,7 @@ fn sample_messages() -> Vec<Message> {
         Message::Digest { index: LogIndex(1000), digest: 77 },
         Message::AskCopy { incarnation: Incarnation(1), applied: LogIndex(1234) },
         Message::DependsOn { index: LogIndex(200) },
+        Message::Relayed(facts),
     ]
 }
 

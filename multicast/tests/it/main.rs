@@ -13,6 +13,7 @@ mod hardening;
 mod harness;
 mod levels;
 mod members;
+mod outages;
 mod pitfalls;
 mod progress;
 mod simulation;

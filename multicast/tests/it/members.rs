@@ -15,7 +15,7 @@ const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);
 const SESSION: SessionId = SessionId(7);
 
-fn write(sequence: u64, groups: &[GroupId]) -> Arc<Command> {
+pub fn write(sequence: u64, groups: &[GroupId]) -> Arc<Command> {
     let footprint = |&group: &GroupId| Destination { group, footprint: vec![(Key(1), Mode::Write)].into() };
     Arc::new(Command {
         id: CommandId { session: SESSION, sequence },
@@ -26,7 +26,7 @@ fn write(sequence: u64, groups: &[GroupId]) -> Arc<Command> {
     })
 }
 
-fn cluster(voters: &[usize], spares: usize, adjust: impl Fn(&mut Options)) -> Sim {
+pub fn cluster(voters: &[usize], spares: usize, adjust: impl Fn(&mut Options)) -> Sim {
     let mut options = Options { spares, ..Options::calm(voters) };
     adjust(&mut options);
     let mut sim = Sim::new(1, options);
@@ -36,14 +36,14 @@ fn cluster(voters: &[usize], spares: usize, adjust: impl Fn(&mut Options)) -> Si
 }
 
 /// Submits at the group's primary; true if it was executed within so long.
-fn executes(sim: &mut Sim, group: GroupId, command: &Arc<Command>, within_ms: u64) -> bool {
+pub fn executes(sim: &mut Sim, group: GroupId, command: &Arc<Command>, within_ms: u64) -> bool {
     let primary = sim.primary(group).unwrap();
     sim.submit(primary, command);
     sim.run_for_ms(within_ms);
     sim.replies.contains_key(&command.id)
 }
 
-fn replica(sim: &Sim, at: usize) -> Address {
+pub fn replica(sim: &Sim, at: usize) -> Address {
     (A, sim.replicas(A)[at])
 }
 
@@ -65,7 +65,7 @@ fn add_voter(sim: &mut Sim, address: Address) {
     assert!(sim.core(primary).membership().is_voter(address.1, incarnation), "the new member has caught up and votes");
 }
 
-fn add_learner(sim: &mut Sim, address: Address) {
+pub fn add_learner(sim: &mut Sim, address: Address) {
     let incarnation = incarnation(sim, address);
     change(sim, address.0, MemberChange::AddLearner { replica: address.1, incarnation });
 }
@@ -660,7 +660,7 @@ fn second_prepare_after_a_force_causes_no_deadlock() {
 }
 
 /// Crashes the voter, and forces the learner.
-fn force_learner(sim: &mut Sim, voter: Address, learner: Address) {
+pub fn force_learner(sim: &mut Sim, voter: Address, learner: Address) {
     sim.crash(voter);
     sim.run_for_ms(2_000);
     sim.is_forced = true;

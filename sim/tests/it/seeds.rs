@@ -51,6 +51,14 @@ fn levels_are_raised_while_the_cluster_works() {
 }
 
 #[test]
+fn dead_region_stops_only_its_own_names_and_its_failover_leaves_one_tree() {
+    for seed in 1..=scaled(60) {
+        let outcome = run_with(seed, Options::any_cluster(seed).with_outage(seed), None, false);
+        assert_eq!(outcome.verdict, Verdict::Clean, "seed {seed}");
+    }
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 1..=scaled(12) {
         let (first, again, readable) = (run(seed, None, false), run(seed, None, false), run(seed, None, true));

@@ -7,6 +7,8 @@ mod caches;
 mod clouds;
 mod loss;
 mod mirrors;
+mod moves;
+mod outage;
 mod policies;
 mod regions;
 mod scrub;

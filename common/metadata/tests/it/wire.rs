@@ -674,6 +674,19 @@ fn placement_formats() -> Vec<Bytes> {
     [&requests[..], &changes, &moved, &[reply]].concat()
 }
 
+fn outage_formats() -> Vec<Bytes> {
+    use metadata::rows::{DeferredDelete, FileTransfer};
+    use metadata::wire::repair::{Entry, Repair};
+
+    let node = NodeRef { ino: InodeId(300), kind: FileKind::File, home: GroupId(1) };
+    let names = vec![Entry { dir: ROOT, name: name("a"), node }];
+    let repair = Repair { ino: node.ino, copies: vec![Attr::blank(node)], names, refuge: Some(ROOT) };
+    let copied = metadata::wire::values::Copied { transfer: 7, upto: 300 };
+    let transfer = FileTransfer { session: S, to: GroupId(2), copied, policy: Some(name("p")), stale: [100].into() };
+    let values = (NewNode::Resharded { placement: GroupId(2), offset: 3 }, DeferredDelete::Extents, transfer);
+    vec![encode_op(&FsOp::Repair(Box::new(repair))), postcard::to_allocvec(&values).unwrap().into()]
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -786,6 +799,9 @@ fn golden() -> String {
     }
     for bytes in placement_formats() {
         writeln!(text, "placement {}", hex(&bytes)).unwrap();
+    }
+    for bytes in outage_formats() {
+        writeln!(text, "outage {}", hex(&bytes)).unwrap();
     }
     text
 }

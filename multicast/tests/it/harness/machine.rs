@@ -57,6 +57,8 @@ impl TestMachine {
     }
 }
 
+pub const VETO: &[u8] = b"veto";
+
 impl Machine for TestMachine {
     fn needs_contributions(&self, command: &Command) -> bool {
         !is_ordered_only(command)
@@ -66,7 +68,14 @@ impl Machine for TestMachine {
         Bytes::from(self.observed(context, command))
     }
 
+    fn veto(&mut self, _context: &Context, _command: &Command) -> Bytes {
+        VETO.into()
+    }
+
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
+        if command.groups().any(|group| contributions.get(group).is_some_and(|value| *value == VETO)) {
+            return VETO.into();
+        }
         let seen = self.observed(context, command);
         if let Some(own) = contributions.get(context.group) {
             // Its keys were locked since: nothing that it depends on may have changed.

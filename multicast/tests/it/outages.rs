@@ -1,0 +1,117 @@
+//! A region dies amid a command of several groups.
+
+use std::sync::Arc;
+
+use multicast::command::{Command, Key, Mode};
+use multicast::ids::GroupId;
+use multicast::{Event, Level, Message, Regions};
+
+use crate::harness::machine::VETO;
+use crate::harness::sim::{Address, Sim};
+use crate::members::{add_learner, cluster, executes, force_learner, replica, write};
+
+const A: GroupId = GroupId(0);
+const B: GroupId = GroupId(1);
+const C: GroupId = GroupId(2);
+
+/// Group A has its voter in one region, and its learner beside group B. Returns those two.
+fn followed(level: Level) -> (Sim, Address, Address) {
+    let mut sim = cluster(&[1, 1], 1, |options| options.founding_level = level);
+    let voter = replica(&sim, 0);
+    let learner = replica(&sim, 1);
+    add_learner(&mut sim, learner);
+
+    let all = Vec::from_iter(sim.nodes.keys().copied());
+    let regions: Regions = all.iter().map(|(_, id)| (*id, if *id == voter.1 { "ap" } else { "us" }.into())).collect();
+    for address in all {
+        sim.force(address, |core, _| core.set_regions(regions.clone()));
+    }
+    (sim, voter, learner)
+}
+
+fn has_executed(sim: &Sim, address: Address) -> bool {
+    !sim.nodes[&address].machine.history.is_empty()
+}
+
+/// Whether A and B have executed a command with the same verdict, after A has lost all but so many of its entries.
+fn is_whole_after_failover(level: Level, kept: u64) -> bool {
+    let (mut sim, voter, learner) = followed(level);
+    let last = sim.core(learner).status().last.0 + kept;
+    sim.filter = Some(Box::new(move |_, to, message| {
+        let Message::Append { previous, entries, .. } = message else { return false };
+        to == learner && !entries.is_empty() && previous.index.0 + entries.len() as u64 > last
+    }));
+    executes(&mut sim, B, &write(1, &[A, B]), 5_000);
+    let other = sim.primary(B).unwrap();
+    let was_executed = has_executed(&sim, other);
+
+    force_learner(&mut sim, voter, learner);
+    sim.run_for_ms(20_000);
+    let verdict = |address| sim.nodes[&address].machine.history.first().map(|executed| executed.verdict);
+    !was_executed || verdict(other) == verdict(learner)
+}
+
+#[test]
+fn failover_keeps_every_command_that_another_group_has_executed() {
+    for kept in 0..3 {
+        assert!(is_whole_after_failover(Level::NEWEST, kept), "with {kept} entries");
+        assert!(!is_whole_after_failover(Level(6), kept), "level 6 does not wait for the learner, with {kept} entries");
+    }
+}
+
+#[test]
+fn dead_learner_does_not_stop_commands_of_several_groups() {
+    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    sim.crash(learner);
+
+    assert!(executes(&mut sim, B, &write(1, &[A, B]), 5_000), "{}", sim.describe());
+    assert!(sim.events.contains(&(voter, Event::FarMembersSilent)));
+    assert!(executes(&mut sim, B, &write(2, &[A, B]), 300), "only the first waits");
+}
+
+fn touch(sequence: u64, groups: &[GroupId], keys: &[(u64, Mode)]) -> Arc<Command> {
+    let mut command = Command::clone(&write(sequence, groups));
+    for destination in &mut command.destinations {
+        destination.footprint = keys.iter().map(|&(key, mode)| (Key(key), mode)).collect();
+    }
+    Arc::new(command)
+}
+
+/// Group C has died under a command that writes key 1 and adds to key 9 in A.
+fn stalled() -> Sim {
+    let mut sim = cluster(&[1, 1, 1], 0, |options| options.founding_level = Level::NEWEST);
+    let primary = sim.primary(A).unwrap();
+    sim.nodes.get_mut(&primary).unwrap().config.allows_overtaking = true;
+    sim.crash(primary);
+    sim.restart(primary);
+    sim.settle();
+
+    sim.cut_groups(A, C);
+    assert!(!executes(&mut sim, A, &touch(1, &[A, C], &[(1, Mode::Write), (9, Mode::Add)]), 100));
+    sim
+}
+
+#[test]
+fn command_that_waits_for_a_stalled_one_holds_up_no_other() {
+    let mut sim = stalled();
+    let waiting = touch(2, &[A], &[(9, Mode::Write)]);
+    assert!(!executes(&mut sim, A, &waiting, 100));
+
+    assert!(executes(&mut sim, A, &touch(3, &[A], &[(9, Mode::Add)]), 2_000));
+    assert!(executes(&mut sim, A, &touch(4, &[A], &[(9, Mode::Read)]), 20));
+    assert!(!sim.replies.contains_key(&waiting.id));
+
+    sim.heal();
+    sim.run_for_ms(10_000);
+    assert!(sim.replies.contains_key(&waiting.id));
+}
+
+#[test]
+fn command_of_several_groups_yields_to_a_stalled_one_and_frees_its_keys() {
+    let mut sim = stalled();
+    let yielding = touch(2, &[A, B], &[(1, Mode::Write), (2, Mode::Write)]);
+    assert!(!executes(&mut sim, A, &yielding, 300));
+
+    assert!(executes(&mut sim, B, &touch(3, &[B], &[(2, Mode::Write)]), 2_000));
+    assert_eq!(sim.replies[&yielding.id].result, Ok(VETO.into()));
+}
