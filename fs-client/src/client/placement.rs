@@ -99,9 +99,9 @@ impl Client {
         self.keep_policies(vec![self.own_directory(path).await?], group, moves).await
     }
 
-    /// The regions for which a directory waits under `sync`, and if `is_deep` anything below it.
+    /// The regions for which anything in a tree waits under `sync`, or only its directories at one `level`.
     #[doc(hidden)]
-    pub async fn awaited_regions(&self, top: NodeRef, is_deep: bool) -> Result<BTreeSet<u16>> {
+    pub async fn awaited_regions(&self, top: NodeRef, level: Option<u8>) -> Result<BTreeSet<u16>> {
         let regions = &Mutex::new(BTreeSet::new());
         let note = |node| async move {
             let policy = self.fs.writes().sync_policy(node).await?;
@@ -109,9 +109,13 @@ impl Client {
             Ok(())
         };
 
-        match is_deep {
-            true => _ = policies::set_trees(&self.fs, vec![top], &note, 0, &mut |_, _| {}).await?,
-            false => note(top).await?,
+        match level {
+            None => _ = policies::set_trees(&self.fs, vec![top], &note, 0, &mut |_, _| {}).await?,
+            Some(level) => {
+                for dir in self.directories_at(top, level).await? {
+                    note(dir).await?;
+                }
+            }
         }
         Ok(std::mem::take(&mut regions.lock()))
     }
@@ -186,6 +190,19 @@ impl Client {
             false => _ = try_join_all(tops.into_iter().map(keep)).await?,
         }
         Ok(std::mem::take(&mut kept.lock()))
+    }
+
+    async fn directories_at(&self, top: NodeRef, level: u8) -> Result<Vec<NodeRef>> {
+        let mut found = vec![top];
+        for _ in 0..level {
+            for dir in std::mem::take(&mut found) {
+                let entries = policies::unless_gone(self.fs.names().list(dir).await)?;
+                found.extend(
+                    entries.into_iter().map(|entry| entry.dirent).filter(|node| node.kind == FileKind::Directory),
+                );
+            }
+        }
+        Ok(found)
     }
 
     async fn own_directory(&self, path: &str) -> Result<NodeRef> {

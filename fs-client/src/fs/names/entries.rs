@@ -285,9 +285,9 @@ impl<'a> Names<'a> {
             if target.is_some() {
                 self.fs.losses().check_whole(source.ino)?;
             }
-            self.fs.writes().check_rename(source, to_parent).await?;
+            self.fs.writes().check_rename(source, from_parent, to_parent).await?;
             if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
-                self.fs.writes().check_rename(target, from_parent).await?;
+                self.fs.writes().check_rename(target, to_parent, from_parent).await?;
             }
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());

@@ -192,11 +192,17 @@ impl Writes<'_> {
         Err(Errno::ESTALE)
     }
 
-    /// Refuses a rename that would take a file to a group which a region of its `sync` policy does not follow.
-    pub async fn check_rename(self, node: NodeRef, to_parent: NodeRef) -> FsResult<()> {
-        let may_move = node.kind == FileKind::File && node.home != to_parent.home;
+    /// Refuses a rename that would take a file or a name to a group which a region of its `sync` policy does not follow.
+    pub async fn check_rename(self, node: NodeRef, from_parent: NodeRef, to_parent: NodeRef) -> FsResult<()> {
+        let name_moves = from_parent.home != to_parent.home;
+        let may_move = (name_moves || node.kind == FileKind::File) && node.home != to_parent.home;
         let Some(blobs) = self.fs.blobs.as_ref().filter(|_| may_move) else { return Ok(()) };
         let Some(policy) = self.sync_policy(node).await? else { return Ok(()) };
+
+        // A file with several names keeps its home.
+        if !name_moves && self.fs.attrs().attr(node).await?.nlink > 1 {
+            return Ok(());
+        }
 
         let group = to_parent.home;
         for region in policy.regions.into_iter().filter_map(|region| blobs.store.region_name(Region(region))) {

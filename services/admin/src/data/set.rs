@@ -354,13 +354,15 @@ pub(crate) fn require_replicas(
     Ok(())
 }
 
-/// The groups on which rules at or below `path` place their units.
+/// The groups on which rules place new units below `path`.
 async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<GroupId> {
     let mut groups = Vec::new();
     for rule in &cluster.rules {
         // A rule elsewhere may be in a group that is down.
         let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, cluster, rule)).await;
-        if matches!(found, Ok(Ok(Some(ruled))) if Path::new(&ruled).starts_with(path)) {
+        let Ok(Ok(Some(ruled))) = found else { continue };
+        let below_rule = Path::new(path).strip_prefix(&ruled).map(|rest| rest.components().count());
+        if Path::new(&ruled).starts_with(path) || below_rule.is_ok_and(|levels| levels < usize::from(rule.depth)) {
             groups.extend(rule.groups.values());
         }
     }

@@ -56,7 +56,10 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let copied = if chosen.is_empty() { Vec::new() } else { data::group_regions(client, dir.placement).await? };
     let report = Report { groups, kept_regions: region_names(cluster, &copied) };
     for (_, group) in &chosen {
-        check_replicas(client, cluster, (plan.path, &dir), group, false, progress).await?;
+        // Directories that are yet to be made inherit from any level above the units.
+        for level in 0..plan.depth.unwrap_or_default() {
+            check_replicas(client, cluster, (plan.path, &dir), group, Some(level), progress).await?;
+        }
     }
     if plan.is_dry_run {
         return Ok(report);

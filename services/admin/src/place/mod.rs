@@ -58,7 +58,7 @@ pub async fn set(
     if group.survives.is_empty() && surviving_group(cluster, &dir).is_some() {
         progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
     }
-    check_replicas(client, cluster, (path, &dir), group, moves, progress).await?;
+    check_replicas(client, cluster, (path, &dir), group, (!moves).then_some(0), progress).await?;
     data::inherit(client, cluster, group).await?;
     let kept =
         client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
@@ -90,13 +90,13 @@ pub async fn set(
 }
 
 /// Refuses a group that a region of the tree's `sync` policies does not follow, and warns if a move there leaves the
-/// tree's names in fewer regions.
+/// tree's names in fewer regions. With a `level` nothing moves, and the group gets new entries of the directories there.
 async fn check_replicas(
     client: &Client,
     cluster: &Cluster,
     (path, dir): (&str, &Attr),
     group: &Group,
-    moves: bool,
+    level: Option<u8>,
     progress: &Progress,
 ) -> Result {
     let members = Members::ask(client, cluster).await;
@@ -110,11 +110,11 @@ async fn check_replicas(
     }
 
     let awaited =
-        client.awaited_regions(dir.node(), moves).await.map_err(|error| connect::path_failure(path, error))?;
+        client.awaited_regions(dir.node(), level).await.map_err(|error| connect::path_failure(path, error))?;
     let needed = Vec::from_iter(lacking.iter().copied().filter(|region| awaited.contains(&region.number)));
     data::set::require_replicas(cluster, &members, &needed, &[group.id])?;
 
-    if moves && lacking.len() > without_replica(dir.home).len() {
+    if level.is_none() && lacking.len() > without_replica(dir.home).len() {
         progress.warn(format!(
             "the names and small files of {} will be in fewer regions, because fewer have a replica of group {}: \
              `globalfs region follow REGION` adds one",
