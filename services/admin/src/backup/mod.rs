@@ -227,20 +227,18 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
         progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
     }
     let buckets = buckets(cluster).await?;
-    let mut has_deleted = false;
-    for (_, bucket) in &buckets {
+    let mut doomed = Vec::new();
+    for (region, bucket) in &buckets {
         let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
         let names: Vec<String> = names.filter(|name| names::is_of_backup(name)).collect();
-        bucket.delete_named(&names).await.map_err(bucket_failure)?;
-        has_deleted |= !names.is_empty();
+        if !names.is_empty() {
+            ownership::prove(client, cluster, region).await?;
+            doomed.push((bucket, names));
+        }
     }
 
-    if has_deleted && cluster.backup_key.is_none() {
-        for (region, _) in buckets {
-            if let Err(failure) = ownership::prove(client, cluster, region).await {
-                progress.warn(failure.message());
-            }
-        }
+    for (bucket, names) in doomed {
+        bucket.delete_named(&names).await.map_err(bucket_failure)?;
     }
     Ok(())
 }
