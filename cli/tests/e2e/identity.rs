@@ -122,6 +122,27 @@ fn old_blob(cluster: &Cluster) -> (PathBuf, PathBuf) {
 }
 
 #[test]
+fn clone_of_the_only_server_sweeps_nothing_that_its_original_has_written() {
+    let cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
+    let original = cluster.process(&node("us-1"));
+    eventually(PATIENCE, "the claim", || {
+        names(&cluster.bucket("us")).into_iter().find(|name| name.starts_with("globalfs-claim-"))
+    });
+    original.signal(Signal::STOP);
+    let machine = clone_of_first(&cluster);
+    original.signal(Signal::CONT);
+    let (blob, _) = old_blob(&cluster);
+
+    readdress(&machine);
+    let _clone = Service::of(&cluster, "clone", machine.command(&["node", "--name", "us-1"]));
+    await_log(&cluster.log("us-1"), "stop the clone");
+    await_log(&cluster.folder().join("clone.log"), "stop the clone");
+    cluster.terminate(&node("us-1"));
+    await_log(&cluster.folder().join("clone.log"), "the node and its clone at once");
+    assert!(blob.exists());
+}
+
+#[test]
 fn first_server_that_is_founded_again_deletes_nothing_of_the_live_cluster() {
     let cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
     let (blob, _) = old_blob(&cluster);

@@ -90,6 +90,37 @@ impl Founding {
     }
 }
 
+/// A running twin replaces a process's signature within two rounds.
+const QUIET_ROUNDS: u32 = 3;
+
+/// Tells a cluster's only node of a running clone, for which no other node can be a witness. In each round the node reads
+/// one object of its bucket, and signs that unless it has the signature of this process.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TwinWatch {
+    has_signed: bool,
+    /// The rounds in a row that have found this process's signature.
+    quiet_rounds: u32,
+}
+
+impl TwinWatch {
+    /// Notes whose signature a round has found, if any. True if another process has replaced this one's.
+    pub fn shows_twin(&mut self, is_own: Option<bool>) -> bool {
+        self.quiet_rounds = if is_own == Some(true) { self.quiet_rounds.saturating_add(1) } else { 0 };
+        self.has_signed && is_own == Some(false)
+    }
+
+    /// This process has written its signature.
+    pub fn note_signed(&mut self) {
+        self.has_signed = true;
+    }
+
+    /// True once a twin would have shown itself. Until then its new blobs look like strays.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.quiet_rounds >= QUIET_ROUNDS
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -97,6 +128,17 @@ mod tests {
 
     fn report(node: &str, ids: &[u64], formatted_at_ms: Option<u64>) -> Report {
         Report { node: node.into(), ids: Some(ids.iter().copied().collect()), is_primary: false, formatted_at_ms }
+    }
+
+    #[test]
+    fn node_is_alone_only_after_its_signature_has_lasted() {
+        let mut watch = TwinWatch::default();
+        assert!(!watch.shows_twin(Some(false)), "the first round finds the previous process");
+        watch.note_signed();
+        assert!(!watch.shows_twin(None), "the bucket was replaced");
+
+        let rounds = [true, true, true, false].map(|is_own| (watch.shows_twin(Some(is_own)), watch.is_alone()));
+        assert_eq!(rounds, [(false, false), (false, false), (false, true), (true, false)]);
     }
 
     #[test]

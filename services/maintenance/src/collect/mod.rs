@@ -6,6 +6,7 @@
 mod backup_guard;
 mod driver;
 mod sweep;
+mod twins;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, SessionResume, blob_ids};
 use futures::future::BoxFuture;
+use maintenance_core::ownership::TwinWatch;
 use maintenance_core::{Decision, Verdict};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
@@ -63,6 +65,7 @@ pub struct Deleter {
     store: Mutex<Option<BlobStore>>,
     guard: BackupGuard,
     claims: Claims,
+    twins: parking_lot::Mutex<TwinWatch>,
 }
 
 impl Deleter {
@@ -85,6 +88,7 @@ impl Deleter {
             store: Mutex::default(),
             guard: BackupGuard::default(),
             claims: Claims::default(),
+            twins: Default::default(),
         }
     }
 
@@ -155,7 +159,7 @@ impl Deleter {
             if let Ok(mut past) = self.past.lock() {
                 past.push(client.past());
             }
-            if let Some(problem) = objection? {
+            if let Some(problem) = objection?.or_else(|| self.doubt_of_strays(cluster).filter(|_| has_strays)) {
                 return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
             }
             match verdict? {

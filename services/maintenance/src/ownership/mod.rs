@@ -27,6 +27,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(15);
 /// The blobs by which an unclaimed bucket is judged. Their shards are hashes, so the first ones are a fair sample.
 const SAMPLE: usize = 256;
+/// The object by which a cluster's only node records that it has met its clone.
+pub(crate) const TWIN_MARK: &str = "globalfs-cloned";
 
 /// The statuses of the nodes that answer.
 pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStatus> {
@@ -92,6 +94,17 @@ impl Claim {
     /// Fails unless the founding may delete from the bucket: with [`ErrorKind::Conflict`] if that is another's.
     async fn prove(&self, founding: &Founding, client: &Client, cluster: &Cluster) -> Result {
         let objection = async {
+            if cluster.nodes.len() == 1
+                && self.bucket.get_named(TWIN_MARK).await.or_kind(ErrorKind::Unavailable)?.is_some()
+            {
+                let problem = format!(
+                    "bucket {} was used by the node and its clone at once, so nothing is deleted: remove the clone, \
+                     and then the bucket's object `{TWIN_MARK}`",
+                    self.bucket.url()
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+
             let claim = self.read().await?;
             let of_first_region = match cluster.regions.first().filter(|_| claim.is_none()) {
                 Some(first) => async { Claim::of(cluster, first)?.read().await }.await.unwrap_or_default(),

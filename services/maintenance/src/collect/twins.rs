@@ -1,0 +1,61 @@
+//! Makes the requests of a [`TwinWatch`], while the cluster has one node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::{Cluster, Node};
+use cluster::error::{ErrorKind, OrKind, Result};
+use datastore::Bucket;
+use maintenance_core::ownership::TwinWatch;
+
+use super::Deleter;
+use crate::ownership::TWIN_MARK;
+
+const OBJECT: &str = "globalfs-process";
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+const ROUNDS_PER_STRAY_AGE: u32 = 60;
+
+impl Deleter {
+    /// Runs until the runtime stops.
+    pub async fn watch_for_twin(self: Arc<Self>) {
+        let signature = format!("{:016x}\n", rand::random::<u64>());
+        loop {
+            let cluster = self.present();
+            if let [only] = &cluster.nodes[..]
+                && let Err(failure) = self.sign(&cluster, only, &signature).await
+            {
+                tracing::debug!(problem = failure.message(), "cannot sign the bucket");
+            }
+            tokio::time::sleep(INTERVAL_MAX.min(cluster.timeouts.stray / ROUNDS_PER_STRAY_AGE)).await;
+        }
+    }
+
+    async fn sign(&self, cluster: &Cluster, node: &Node, signature: &str) -> Result {
+        let region = cluster.region(&node.region)?;
+        let bucket =
+            Bucket::configure(&region.bucket).or_kind(ErrorKind::Config)?.owned_by(cluster.owner_of_bucket(region)?);
+        let put =
+            async |name| bucket.put_named(name, signature.to_owned().into()).await.or_kind(ErrorKind::Unavailable);
+
+        let found = bucket.get_named(OBJECT).await.or_kind(ErrorKind::Unavailable)?;
+        let is_own = found.map(|found| found == signature);
+        // The mark outlasts the original's next restart, during which the clone would feel alone.
+        if self.twins.lock().shows_twin(is_own) {
+            tracing::error!("a clone of this node uses the same bucket, so no blob is deleted: stop the clone");
+            put(TWIN_MARK).await?;
+        }
+        if is_own != Some(true) {
+            put(OBJECT).await?;
+            self.twins.lock().note_signed();
+        }
+        Ok(())
+    }
+
+    /// Why strays may be the new blobs of a twin, if so.
+    pub(super) fn doubt_of_strays(&self, cluster: &Cluster) -> Option<String> {
+        let watch: TwinWatch = *self.twins.lock();
+        let is_watching = self.data.is_some() && cluster.nodes.len() == 1;
+        (is_watching && !watch.is_alone())
+            .then(|| format!("the bucket's object `{OBJECT}` does not rule out a clone yet"))
+    }
+}
