@@ -277,6 +277,15 @@ impl Application {
                     }
                     after = entries.last().map_or(after, |entry| entry.cookie);
                     let is_end = end || entries.is_empty();
+                    // As `rm -r` does: the next page then follows an entry that is gone.
+                    if let Some(last) =
+                        entries.last().filter(|last| plus && !is_end && last.dirent.kind != FileKind::Directory)
+                    {
+                        let parent = NodeRef { home, ..dir };
+                        let keep_open = self.is_open(last.dirent.ino);
+                        let unlink = FsOp::Unlink { parent, name: last.name.clone(), target: last.dirent, keep_open };
+                        self.update(&mut RetryHints::default(), unlink).await;
+                    }
                     pieces.push((ask, entries));
                     if is_end {
                         return self.context.listed(Listing { group: home, dir: dir.ino, pieces }).await;
