@@ -22,6 +22,21 @@ pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The name of each node's region.
 pub type Regions = BTreeMap<ReplicaId, String>;
 
+/// What is lost if a group loses its part of a command that other groups have executed. It decides for how long the
+/// command waits for that part to reach a second region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stake {
+    /// Nothing that is older than the command, so it does not wait.
+    Nothing,
+    /// The groups' agreement, until a repair. It waits unless the far members are silent.
+    Agreement,
+    /// Something that the group takes over from another. It always waits.
+    Takeover,
+}
+
+/// See [`Config::stake`].
+pub type StakeOf = fn(GroupId, &crate::command::Command) -> Stake;
+
 /// A replica's identity, known groups, timeouts and limits.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -44,6 +59,8 @@ pub struct Config {
     /// depend on additions to it, and every command of several groups obeys a [veto](crate::Machine::veto). Default
     /// false.
     pub allows_overtaking: bool,
+    /// A group's stake in a command of several groups. Default: the highest.
+    pub stake: StakeOf,
     /// The region of each node, as far as known. Default: none, so nothing waits for a second region.
     pub regions: Regions,
     /// The level with which the log begins, if this replica begins it: all voters of the founding must know it. Later
@@ -186,6 +203,7 @@ impl Config {
             auto_replace: true,
             classic: false,
             allows_overtaking: false,
+            stake: |_, _| Stake::Takeover,
             regions: Regions::new(),
             founding_level: Level::FIRST,
             seed: (u64::from(group.0) << 32) | u64::from(replica.0),

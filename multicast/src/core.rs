@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::command::Command;
-use crate::config::{Config, Regions};
+use crate::config::{Config, Regions, StakeOf};
 use crate::error::Error;
 use crate::ids::{Ballot, CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId};
 use crate::log::Replicator;
@@ -389,6 +389,11 @@ impl Core {
         self.config.regions = regions;
     }
 
+    /// Sets [`Config::stake`]. Call it right after [`Core::new`].
+    pub fn set_stake(&mut self, stake: StakeOf) {
+        self.config.stake = stake;
+    }
+
     /// Sets [`Config::allows_overtaking`]. Call it right after [`Core::new`].
     pub fn allow_overtaking(&mut self) {
         self.config.allows_overtaking = true;
@@ -652,7 +657,8 @@ impl Core {
             now: self.now,
             log: &mut self.log,
             order: &self.order,
-            regions: &self.config.regions,
+            config: &self.config,
+            directory: &self.directory,
             outputs: &mut self.outputs,
         };
         act(sequencer, &mut cx);
@@ -669,7 +675,8 @@ impl Core {
                         now: self.now,
                         log: &mut self.log,
                         order: &self.order,
-                        regions: &self.config.regions,
+                        config: &self.config,
+                        directory: &self.directory,
                         outputs: &mut self.outputs,
                     };
                     let sequencer = Sequencer::new(&self.config, &self.directory, &mut cx);

@@ -34,7 +34,7 @@ pub mod transfer;
 
 pub use crate::core::Core;
 pub use by_group::ByGroup;
-pub use config::{Config, Founded, Limits, Regions, Timing};
+pub use config::{Config, Founded, Limits, Regions, Stake, Timing};
 pub use error::{Error, ErrorClass};
 pub use ids::Level;
 pub use machine::{Context, Contributions, Inert, LockedKeys, Machine};

@@ -69,6 +69,11 @@ pub trait Machine {
         Bytes::new()
     }
 
+    /// A contribution with which this group takes nothing over that a repair could not bring back. By default: a veto.
+    fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
+        self.veto(context, command)
+    }
+
     /// Whether a command of several groups must know what its destinations contribute. If not, each of them executes it
     /// as soon as its place in the order is certain, with no contributions: this saves a log record and an exchange.
     /// Conflicting commands still execute in the same order everywhere, but that is all, as with any atomic multicast:

@@ -201,8 +201,8 @@ pub enum Event {
         /// A membership version that excludes this replica.
         version: u64,
     },
-    /// No member in another region answers, so commands of several groups go on without them. The loss of this region
-    /// could now leave such a command half done.
+    /// No member in another region answers, so the group takes nothing over. Other commands of
+    /// several groups go on, and the loss of this region could leave them half done.
     FarMembersSilent,
 }
 

@@ -207,9 +207,17 @@ pub enum Record {
         /// For [`Machine::session_owned`](crate::Machine::session_owned).
         owner: Bytes,
     },
-    /// As [`Record::Commit`], but ahead of a stalled command that conflicts with it. The contribution is therefore
+    /// As [`Record::Commit`], for a command that would stall or wait for a stalled one. The contribution is
     /// [`Machine::veto`](crate::Machine::veto). From level 7.
     Yield {
+        /// The command.
+        id: CommandId,
+        /// The maximum of all proposals.
+        timestamp: Timestamp,
+    },
+    /// As [`Record::Commit`], while no member in another region answers. The contribution is
+    /// [`Machine::contribute_alone`](crate::Machine::contribute_alone). From level 7.
+    CommitAlone {
         /// The command.
         id: CommandId,
         /// The maximum of all proposals.

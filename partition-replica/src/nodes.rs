@@ -7,43 +7,57 @@ use crate::config::NodeInfo;
 
 /// The directory of known nodes.
 #[derive(Debug)]
-pub struct Nodes(RwLock<Vec<NodeInfo>>);
+pub struct Nodes {
+    known: RwLock<Vec<NodeInfo>>,
+    lost_regions: RwLock<Vec<String>>,
+}
 
 impl Nodes {
     /// Creates a directory of `nodes`.
     pub fn new(nodes: Vec<NodeInfo>) -> Nodes {
-        Nodes(RwLock::new(nodes))
+        Nodes { known: RwLock::new(nodes), lost_regions: RwLock::default() }
     }
 
     /// All known nodes.
     pub fn all(&self) -> Vec<NodeInfo> {
-        self.0.read().clone()
+        self.known.read().clone()
     }
 
-    /// The region of each known node.
+    /// Sets the regions that a failover has given up.
+    pub fn set_lost_regions(&self, regions: Vec<String>) {
+        *self.lost_regions.write() = regions;
+    }
+
+    /// The region of each known node, unless that is lost: no command is to wait for it.
     pub fn regions(&self) -> multicast::Regions {
-        self.0.read().iter().map(|node| (node.number, node.region.clone())).collect()
+        let lost = self.lost_regions.read();
+        self.known
+            .read()
+            .iter()
+            .filter(|node| !lost.contains(&node.region))
+            .map(|node| (node.number, node.region.clone()))
+            .collect()
     }
 
     /// Looks a node up by number.
     pub fn get(&self, number: ReplicaId) -> Option<NodeInfo> {
-        self.0.read().iter().find(|node| node.number == number).cloned()
+        self.known.read().iter().find(|node| node.number == number).cloned()
     }
 
     /// Looks a node up by name.
     pub fn named(&self, name: &str) -> Option<NodeInfo> {
-        self.0.read().iter().find(|node| node.name == name).cloned()
+        self.known.read().iter().find(|node| node.name == name).cloned()
     }
 
     /// Forgets a node.
     pub fn remove(&self, number: ReplicaId) {
-        self.0.write().retain(|node| node.number != number);
+        self.known.write().retain(|node| node.number != number);
     }
 
     /// Adds a node, and returns the removed node whose address it takes over, if any. Returns `None` and changes
     /// nothing if its number or name is taken, or if its address belongs to a node that is newer or still `listed`.
     pub fn add(&self, node: NodeInfo, listed: &[ReplicaId]) -> Option<Option<ReplicaId>> {
-        let mut nodes = self.0.write();
+        let mut nodes = self.known.write();
         if nodes.iter().any(|known| known.number == node.number || known.name == node.name) {
             return None;
         }

@@ -132,8 +132,7 @@ impl World {
     /// Lets a new client submit the next repairs, as `fsck --repair` does. False if there are none.
     pub(crate) fn begin_repairs(&mut self) -> Result<bool, metadata::Error> {
         let repairs = repairs_of::<_, MemHeap>(&tree::stores(self))?;
-        // An outage must leave nothing to repair.
-        if repairs.is_empty() || self.options.faults.outage.is_some() || self.options.founding_level < REPAIR_LEVEL {
+        if repairs.is_empty() || self.options.founding_level < REPAIR_LEVEL {
             return Ok(false);
         }
 

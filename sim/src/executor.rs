@@ -148,6 +148,12 @@ impl Machine for Executor<'_, '_> {
         Machine::contribute(self.namespace, context, &self.restored(command))
     }
 
+    fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
+        let is_rename = matches!(metadata::wire::codec::decode_op(&command.payload), Ok(FsOp::Rename { .. }));
+        self.vetoed = (!is_rename).then_some(command.id);
+        self.namespace.contribute_alone(context, &self.restored(command))
+    }
+
     fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
         self.vetoed = Some(command.id);
         self.namespace.veto(context, command)

@@ -337,7 +337,7 @@ impl World {
     pub(crate) fn send(&mut self, from: Address, to: Address, message: &Message) {
         let (a, b) = (End::Node(from.1), End::Node(to.1));
         let arrivals = self.network.datagram(&mut self.rnd, &self.options, self.now, self.faulty, a, b);
-        let queued = self.queueing_delay(from.1, to.1, message);
+        let queued = self.queueing_delay(from, to, message);
         if arrivals.is_empty() || queued.is_none() || self.hides_force(from, to) {
             self.trace
                 .line(self.now, || format!("{}/{} -> {}/{} lost: {}", from.0, from.1, to.0, to.1, brief(message)));

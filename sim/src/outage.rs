@@ -25,6 +25,8 @@ pub struct Outage {
     pub region: usize,
     /// By how much the log entries that leave it are late when it dies.
     pub lag_ms: u64,
+    /// The far learners of its first group hear nothing at all for the last seconds.
+    pub are_learners_cut: bool,
     /// When the operator begins the failover.
     pub failover_at_ms: u64,
 }
@@ -44,7 +46,9 @@ impl Options {
 
         let at_ms = rnd.range(8_000, 11_000);
         let region = rnd.index(REGIONS);
-        let outage = Outage { region, lag_ms: *rnd.pick(&[0, 500, 5_000]), failover_at_ms: at_ms + DEAD_MS };
+        let lag_ms = *rnd.pick(&[0, 500, 5_000]);
+        let are_learners_cut = rnd.chance(300);
+        let outage = Outage { region, lag_ms, are_learners_cut, failover_at_ms: at_ms + DEAD_MS };
         let disaster = Disaster { at_ms, nodes: nodes_in(region).collect(), is_power_lost: rnd.chance(700) };
         let faults = Faults {
             jitter_percent: 10,
@@ -101,10 +105,20 @@ impl World {
 
     /// How long a message queues for a thin line, or `None` if its region dies first. As on real links, only log
     /// entries queue, and all other messages overtake them.
-    pub(crate) fn queueing_delay(&self, from: ReplicaId, to: ReplicaId, message: &Message) -> Option<u64> {
+    pub(crate) fn queueing_delay(
+        &self,
+        from: (GroupId, ReplicaId),
+        to: (GroupId, ReplicaId),
+        message: &Message,
+    ) -> Option<u64> {
         let Some((outage, at)) = self.options.faults.outage.zip(self.disaster_at()) else { return Some(0) };
         let is_inside = |id| self.options.nodes.get(&id) == Some(&outage.region);
-        if self.now >= at || !message.is_bulk() || !is_inside(from) || is_inside(to) {
+        let is_leaving = self.now < at && is_inside(from.1) && !is_inside(to.1);
+        let is_to_learner = from.0 == to.0 && usize::from(from.0.0) == outage.region + 1;
+        if is_leaving && is_to_learner && outage.are_learners_cut && self.now + THIN_MS * MS > at {
+            return None;
+        }
+        if !is_leaving || !message.is_bulk() {
             return Some(0);
         }
 

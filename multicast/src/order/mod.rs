@@ -192,8 +192,9 @@ impl OrderState {
             Record::Noop | Record::Skip { .. } => (Change::Nothing, None),
             Record::Single { command, timestamp } => self.apply_single(command, *timestamp, machine),
             Record::Prepare { command, timestamp } => self.apply_prepare(command, *timestamp),
-            Record::Commit { id, timestamp } => self.apply_commit(*id, *timestamp, false, machine),
-            Record::Yield { id, timestamp } => self.apply_commit(*id, *timestamp, true, machine),
+            Record::Commit { id, timestamp }
+            | Record::Yield { id, timestamp }
+            | Record::CommitAlone { id, timestamp } => self.apply_commit(*id, *timestamp, record, machine),
             Record::Finish { id, contributions } => self.apply_finish(*id, contributions, machine),
             Record::Refuse { id, binding, groups, reason } => (self.apply_refuse(*id, *binding, groups, *reason), None),
             Record::Abort { id, rejection } => self.apply_abort(*id, *rejection),
@@ -297,7 +298,7 @@ impl OrderState {
         &mut self,
         id: CommandId,
         timestamp: Timestamp,
-        is_vetoed: bool,
+        record: &Record,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
         let fits = |prepared: &&PreparedCommand| prepared.committed.is_none() && timestamp >= prepared.timestamp;
@@ -305,7 +306,7 @@ impl OrderState {
         let needs_contributions = machine.needs_contributions(&prepared.command);
         self.raise_clock(timestamp);
         if needs_contributions {
-            return (self.contribute(id, timestamp, is_vetoed, machine), None);
+            return (self.contribute(id, timestamp, record, machine), None);
         }
         let Some(prepared) = self.remove_prepared(id) else { return (Change::Skipped(id), None) };
         self.merge_dependencies(&prepared.command.clock);
@@ -320,7 +321,7 @@ impl OrderState {
         &mut self,
         id: CommandId,
         timestamp: Timestamp,
-        is_vetoed: bool,
+        record: &Record,
         machine: &mut dyn Machine,
     ) -> Change {
         let depends_on = Arc::clone(&self.depends_on);
@@ -330,9 +331,10 @@ impl OrderState {
         });
         let context = Context { is_contended, ..self.context(timestamp) };
         let Some(prepared) = self.prepared.get(id) else { return Change::Skipped(id) };
-        let mut value = match is_vetoed {
-            true => machine.veto(&context, &prepared.command),
-            false => machine.contribute(&context, &prepared.command),
+        let mut value = match record {
+            Record::CommitAlone { .. } => machine.contribute_alone(&context, &prepared.command),
+            Record::Yield { .. } => machine.veto(&context, &prepared.command),
+            _ => machine.contribute(&context, &prepared.command),
         };
         if value.len() > CONTRIBUTION_BYTES_MAX {
             value = Bytes::new();

@@ -331,7 +331,7 @@ impl Sequencer {
 
     fn ask_about(&mut self, cx: &mut CallContext<'_>, id: CommandId, group: GroupId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let mut facts = self.released_facts(cx.order, id, multi.binding);
+        let mut facts = self.released_facts(cx, id, multi.binding);
         if facts.contribution.is_some() && multi.stage == Stage::Committing {
             facts.refused = multi.restamped_by.filter(|&group| self.may_have_lost(cx, group)).map(lost_by);
         }
@@ -361,7 +361,7 @@ impl Sequencer {
     /// Sends this group's facts about a command to the other destinations.
     pub(super) fn broadcast_facts(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let facts = self.released_facts(cx.order, id, multi.binding);
+        let facts = self.released_facts(cx, id, multi.binding);
         for group in multi.others.groups() {
             if let Some(peer) = self.peers.get(&group) {
                 cx.send((group, peer.target()), Message::Facts(facts.clone()));
@@ -406,7 +406,7 @@ impl Sequencer {
     }
 
     fn answer(&mut self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        cx.send(to, Message::Facts(self.released_facts(cx.order, id, binding)));
+        cx.send(to, Message::Facts(self.released_facts(cx, id, binding)));
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use crate::by_command::ByCommand;
 use crate::command::Command;
-use crate::config::{COMMAND_BYTES_MAX, Config, Limits, Regions, Timing};
+use crate::config::{COMMAND_BYTES_MAX, Config, Limits, Timing};
 use crate::core::{SessionChange, Unfinished, Wait};
 use crate::hash::BuildWordHasher;
 use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId, Timestamp};
@@ -50,7 +50,6 @@ const TIMESTAMP_MAX: Timestamp = Timestamp(u64::MAX / 2);
 #[derive(Clone, Debug)]
 pub(crate) struct Sequencer {
     group: GroupId,
-    replica: ReplicaId,
     limits: Limits,
     timing: Timing,
     /// At least the largest timestamp in the log. A hybrid clock: at least the time, too.
@@ -132,7 +131,8 @@ pub(crate) struct CallContext<'a> {
     pub(crate) now: Time,
     pub(crate) log: &'a mut Replicator,
     pub(crate) order: &'a OrderState,
-    pub(crate) regions: &'a Regions,
+    pub(crate) config: &'a Config,
+    pub(crate) directory: &'a BTreeMap<GroupId, Membership>,
     pub(crate) outputs: &'a mut VecDeque<Output>,
 }
 
@@ -156,7 +156,6 @@ impl Sequencer {
     pub(crate) fn new(config: &Config, directory: &BTreeMap<GroupId, Membership>, cx: &mut CallContext<'_>) -> Self {
         let mut sequencer = Sequencer {
             group: config.group,
-            replica: config.replica,
             limits: config.limits,
             timing: config.timing,
             clock: cx.order.clock(),

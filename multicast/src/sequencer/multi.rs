@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::conflicts::Conflicts;
-use super::spread::Withheld;
+use super::spread::{self, Withheld};
 use super::{CallContext, Sequencer, len_bytes};
 use crate::by_group::ByGroup;
 use crate::command::Command;
+use crate::config::Stake;
 use crate::core::{Unfinished, Wait};
 use crate::ids::{CommandId, GroupId, LogIndex, Timestamp};
 use crate::levels::YIELD_LEVEL;
@@ -38,6 +39,11 @@ pub(super) struct MultiCommand {
     pub(super) restamped_by: Option<GroupId>,
     /// An index at or after the entry that has executed the command; zero if none has.
     pub(super) executed_by: LogIndex,
+    /// This group's; the highest until it is known.
+    pub(super) stake: Stake,
+    /// A forced membership may have lost a contribution on which the others have acted. A new one might differ from it,
+    /// and give away what nobody has taken.
+    may_have_answered: bool,
     since: Time,
     /// When it entered its stage.
     pub(super) stage_since: Time,
@@ -89,6 +95,8 @@ impl MultiCommand {
             others: others.map(|group| (group, RemoteFacts::default())).collect(),
             restamped_by: None,
             executed_by: LogIndex::ZERO,
+            stake: Stake::Takeover,
+            may_have_answered: false,
             since: now,
             stage_since: now,
             resend_due: now,
@@ -143,6 +151,9 @@ impl Sequencer {
     pub(super) fn rebuild(&mut self, cx: &mut CallContext<'_>) {
         for (id, prepared) in cx.order.prepared().sorted() {
             self.rebuild_prepared(cx.now, id, prepared);
+            if let Some(multi) = self.multis.get_mut(id) {
+                multi.may_have_answered = cx.log.membership().follows_force();
+            }
         }
         for (id, settled) in cx.order.settled().sorted() {
             self.rebuild_settled(cx, id, settled);
@@ -284,6 +295,9 @@ impl Sequencer {
         let before = multi.stage;
         if multi.stage == Stage::Preparing && multi.lacks_nothing() {
             multi.stage = Stage::Ordered;
+            // A contribution that is here already may follow a `Prepare` that was lost too.
+            multi.may_have_answered |= cx.log.membership().follows_force()
+                && multi.others.iter().any(|(_, remote)| remote.closed || remote.contribution.is_some());
             // Commands that arrive from now on are ordered after this one.
             self.clock = self.clock.max(multi.bound);
         }
@@ -294,23 +308,27 @@ impl Sequencer {
         let is_blocked = multi.stage == Stage::Ordered && self.conflicts.blocker_of(id).is_some();
         #[cfg(feature = "explore")]
         let is_blocked = is_blocked && self.mistake.planted != Some(Planted::CommitOvertakes);
+        if multi.stage == Stage::Ordered && self.conflicts.allows_overtaking && cx.order.level() >= YIELD_LEVEL {
+            let stalled = multi.command.as_ref().and_then(|command| self.stalled.blocker(command, multi.bound));
+            let is_behind_stalled = is_blocked && stalled.is_some_and(|stalled| stalled != id);
+            let is_alone = spread::would_stall(cx, multi);
+            if is_behind_stalled || multi.may_have_answered || (is_alone && !spread::stays_in_region(cx, multi)) {
+                multi.stage = Stage::Committing;
+                multi.stake = Stake::Nothing;
+                cx.append(Record::Yield { id, timestamp: multi.bound });
+                self.conflicts.remove(id, &mut self.awake);
+            } else if is_alone && !is_blocked {
+                multi.stage = Stage::Committing;
+                multi.stake = Stake::Agreement;
+                cx.append(Record::CommitAlone { id, timestamp: multi.bound });
+            }
+        }
         if multi.stage == Stage::Ordered && !is_blocked {
             multi.stage = Stage::Committing;
             cx.append(Record::Commit { id, timestamp: multi.bound });
             if multi.needs_order_alone {
                 self.conflicts.remove(id, &mut self.awake);
             }
-        }
-        let may_yield = is_blocked && self.conflicts.allows_overtaking && cx.order.level() >= YIELD_LEVEL;
-        if may_yield
-            && multi
-                .command
-                .as_ref()
-                .is_some_and(|command| self.stalled.blocker(command, multi.bound).is_some_and(|stalled| stalled != id))
-        {
-            multi.stage = Stage::Committing;
-            cx.append(Record::Yield { id, timestamp: multi.bound });
-            self.conflicts.remove(id, &mut self.awake);
         }
         #[cfg(feature = "explore")]
         if multi.stage == Stage::Committing && self.mistake.planted == Some(Planted::FinishEarly) {
@@ -421,7 +439,7 @@ impl Sequencer {
     pub(super) fn forget_if_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         // A group that has forgotten a command says that it is closed.
         let closed = self.multis.get(id).is_some_and(|multi| {
-            multi.stage == Stage::Settled && multi.lacks_nothing() && self.spread.has_released(multi.executed_by)
+            multi.stage == Stage::Settled && multi.lacks_nothing() && self.spread.has_released(multi, multi.executed_by)
         });
         if !closed {
             return;

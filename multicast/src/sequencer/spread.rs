@@ -10,14 +10,15 @@
 //! the round trip of its acknowledgement.
 //!
 //! A group whose far members are all silent goes on without them: a dead region must not stop the groups of others.
+//! But it [takes nothing over](Stake::Takeover) meanwhile, as it would have the only copy.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::exchange::own_facts;
-use super::multi::Stage;
+use super::multi::{MultiCommand, Stage};
 use super::{CallContext, Sequencer};
-use crate::config::Config;
-use crate::ids::{CommandId, GroupId, LogIndex};
+use crate::config::{Config, Stake};
+use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId};
 use crate::levels::SPREAD_LEVEL;
 use crate::membership::Membership;
 use crate::message::{Facts, Message};
@@ -35,8 +36,10 @@ pub(super) enum Withheld {
 /// How far this primary's facts may be told.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Spread {
-    /// The facts of the entries up to here are free.
-    released: LogIndex,
+    /// The entries up to here have spread.
+    reached: LogIndex,
+    /// Those up to here were applied before or while all far members were silent.
+    waived: LogIndex,
     /// In the order of their entries.
     withheld: VecDeque<(LogIndex, CommandId, Withheld)>,
     /// Since when another group is heard although no far member is. Their silence alone may be a cut that is healing.
@@ -45,28 +48,54 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    pub(super) fn has_released(&self, index: LogIndex) -> bool {
-        index <= self.released
+    /// True if the fact of a command's entry at `index` may be told.
+    pub(super) fn has_released(&self, multi: &MultiCommand, index: LogIndex) -> bool {
+        match multi.stake {
+            _ if index <= self.reached => true,
+            Stake::Nothing => true,
+            Stake::Agreement => index <= self.waived,
+            Stake::Takeover => false,
+        }
     }
 }
 
 impl Sequencer {
     /// Sends a fact of the entry that was just applied, as soon as that has spread.
     pub(super) fn send_when_spread(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
-        self.spread.withheld.push_back((cx.order.applied(), id, fact));
+        self.withhold(cx, id, fact);
         self.release_facts(cx);
+    }
+
+    fn withhold(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
+        if let Some(multi) = self.multis.get_mut(id).filter(|_| far_progress(cx).is_some()) {
+            multi.stake = stake_in(cx, multi);
+            if multi.stake == Stake::Nothing {
+                return self.tell(cx, id, fact);
+            }
+        }
+        self.spread.withheld.push_back((cx.order.applied(), id, fact));
+    }
+
+    fn tell(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
+        match fact {
+            Withheld::Contribution => self.broadcast_facts(cx, id),
+            Withheld::Closed => {
+                self.queue_closed(cx, id);
+                self.forget_if_closed(cx, id);
+            }
+        }
     }
 
     /// A new primary does not know which facts its predecessor has sent.
     pub(super) fn withhold_inherited(&mut self, cx: &mut CallContext<'_>) {
-        self.advance_released(cx);
-        if self.spread.has_released(cx.order.applied()) {
+        self.advance_spread(cx);
+        if self.spread.reached >= cx.order.applied() {
             return;
         }
 
-        for (id, multi) in self.multis.sorted() {
-            let fact = if multi.stage == Stage::Settled { Withheld::Closed } else { Withheld::Contribution };
-            self.spread.withheld.push_back((cx.order.applied(), id, fact));
+        for id in self.multis.ids() {
+            let is_settled = self.multis.get(id).is_some_and(|multi| multi.stage == Stage::Settled);
+            self.withhold(cx, id, if is_settled { Withheld::Closed } else { Withheld::Contribution });
         }
     }
 
@@ -74,38 +103,40 @@ impl Sequencer {
         !self.spread.withheld.is_empty()
     }
 
-    /// Sends the facts whose entries have spread by now.
+    /// Sends the facts that may be told by now.
     pub(crate) fn release_facts(&mut self, cx: &mut CallContext<'_>) {
         if !self.withholds_facts() {
             return;
         }
 
-        self.advance_released(cx);
-        while let Some(&(index, id, fact)) = self.spread.withheld.front()
-            && self.spread.has_released(index)
+        self.advance_spread(cx);
+        let mut at = 0;
+        while let Some(&(index, id, fact)) = self.spread.withheld.get(at)
+            && index <= self.spread.reached.max(self.spread.waived)
         {
-            self.spread.withheld.pop_front();
-            match fact {
-                Withheld::Contribution => self.broadcast_facts(cx, id),
-                Withheld::Closed => {
-                    self.queue_closed(cx, id);
-                    self.forget_if_closed(cx, id);
-                }
+            if self.multis.get(id).is_some_and(|multi| !self.spread.has_released(multi, index)) {
+                at += 1;
+                continue;
             }
+
+            self.spread.withheld.remove(at);
+            self.tell(cx, id, fact);
         }
     }
 
     /// The facts about a command that may leave this group now.
-    pub(super) fn released_facts(&self, order: &OrderState, id: CommandId, binding: u64) -> Facts {
-        let mut facts = own_facts(order, id, binding);
-        facts.contribution.take_if(|contribution| !self.spread.has_released(contribution.index));
-        facts.closed &= self.multis.get(id).is_none_or(|multi| self.spread.has_released(multi.executed_by));
+    pub(super) fn released_facts(&self, cx: &CallContext<'_>, id: CommandId, binding: u64) -> Facts {
+        let mut facts = own_facts(cx.order, id, binding);
+        if let Some(multi) = self.multis.get(id) {
+            facts.contribution.take_if(|contribution| !self.spread.has_released(multi, contribution.index));
+            facts.closed &= self.spread.has_released(multi, multi.executed_by);
+        }
         facts
     }
 
     /// Another group's primary was heard.
     pub(super) fn note_contact(&mut self, cx: &CallContext<'_>) {
-        let Some((_, heard)) = self.far_progress(cx) else { return };
+        let Some((_, heard)) = far_progress(cx) else { return };
         let is_silent = cx.now.ms_since(heard) >= self.timing.election_timeout_ms / 2;
         if is_silent && self.spread.alone_since.is_none_or(|since| since <= heard) {
             self.spread.alone_since = Some(cx.now);
@@ -113,25 +144,47 @@ impl Sequencer {
         }
     }
 
-    fn advance_released(&mut self, cx: &mut CallContext<'_>) {
+    fn advance_spread(&mut self, cx: &mut CallContext<'_>) {
         let applied = cx.order.applied();
-        let (mut spread, heard) = self.far_progress(cx).unwrap_or((applied, cx.now));
+        let (reached, heard) = far_progress(cx).unwrap_or((applied, cx.now));
+        self.spread.reached = self.spread.reached.max(reached.min(applied));
 
         let is_long_ago = |since| since > heard && cx.now.ms_since(since) >= self.timing.election_timeout_ms;
         if self.spread.alone_since.is_some_and(is_long_ago) {
-            spread = applied;
+            self.spread.waived = applied;
             if !std::mem::replace(&mut self.spread.has_reported, true) {
                 cx.outputs.push_back(Output::Event(Event::FarMembersSilent));
             }
         }
-        self.spread.released = self.spread.released.max(spread.min(applied));
     }
+}
 
-    /// The longest log in another region, and the last answer from there. `None` if no fact has to wait.
-    fn far_progress(&self, cx: &CallContext<'_>) -> Option<(LogIndex, Time)> {
-        let own = cx.regions.get(&self.replica).filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
-        cx.log.best_of(|replica| cx.regions.get(&replica).is_some_and(|region| region != own))
-    }
+/// True if the command's `Commit` would hold its locks until a silent far member returns.
+pub(super) fn would_stall(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
+    let is_silent = |(_, heard)| cx.now.ms_since(heard) >= cx.config.timing.election_timeout_ms;
+    far_progress(cx).is_some_and(is_silent) && stake_in(cx, multi) == Stake::Takeover
+}
+
+fn stake_in(cx: &CallContext<'_>, multi: &MultiCommand) -> Stake {
+    multi.command.as_ref().map_or(multi.stake, |command| multi.stake.min((cx.config.stake)(cx.config.group, command)))
+}
+
+/// True if all other destinations have a quorum in this region, so that they work on when it is alone.
+pub(super) fn stays_in_region(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
+    let is_here = |members| has_quorum_beside(cx.config, members, cx.config.replica);
+    multi.others.groups().all(|group| cx.directory.get(&group).is_some_and(is_here))
+}
+
+fn has_quorum_beside(config: &Config, members: &Membership, node: ReplicaId) -> bool {
+    let Some(region) = config.regions.get(&node) else { return false };
+    members.voters().filter(|voter| config.regions.get(&voter.replica) == Some(region)).count() >= members.quorum_size()
+}
+
+/// The longest log in another region, and the last answer from there. `None` if no fact has to wait.
+fn far_progress(cx: &CallContext<'_>) -> Option<(LogIndex, Time)> {
+    let regions = &cx.config.regions;
+    let own = regions.get(&cx.config.replica).filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
+    cx.log.best_of(|replica| regions.get(&replica).is_some_and(|region| region != own))
 }
 
 /// The messages of a follower that has applied the `Commit` of `id`: none unless another region has a quorum by itself.
@@ -149,9 +202,10 @@ pub(crate) fn relay(
 
     let founders = Membership::genesis(config.voters());
     let members = order.membership().map_or(&founders, |members| members);
-    let regions = || members.voters().map(|voter| region_of(voter.replica));
-    let has_quorum = |region| regions().filter(|other| *other == region).count() >= members.quorum_size();
-    if !regions().any(|region| region.is_some() && region != own && has_quorum(region)) {
+    if !members
+        .voters()
+        .any(|voter| region_of(voter.replica) != own && has_quorum_beside(config, members, voter.replica))
+    {
         return Vec::new();
     }
 

@@ -130,6 +130,7 @@ impl Absurd {
             1 => Record::Single { command: self.command(), timestamp },
             2 | 3 => Record::Prepare { command: self.command(), timestamp },
             4 if self.flag() => Record::Yield { id, timestamp },
+            4 if self.flag() => Record::CommitAlone { id, timestamp },
             4 => Record::Commit { id, timestamp },
             5 => {
                 let contributions = (0..self.0.below(3)).map(|_| (self.group(), self.contribution())).collect();

@@ -69,6 +69,7 @@ fn sample_records() -> Vec<Record> {
         Record::Beat { time_ns: 300 },
         Record::OwnedSessionOpen { session: SessionId(1), timestamp: Timestamp(2), owner: "owner".into() },
         Record::Yield { id, timestamp },
+        Record::CommitAlone { id, timestamp },
     ]
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use multicast::command::{Command, Key, Mode};
 use multicast::ids::GroupId;
-use multicast::{Event, Level, Message, Regions};
+use multicast::{Event, Level, Message, Regions, Stake};
 
 use crate::harness::machine::VETO;
 use crate::harness::sim::{Address, Sim};
@@ -31,6 +31,12 @@ fn followed(level: Level) -> (Sim, Address, Address) {
 
 fn has_executed(sim: &Sim, address: Address) -> bool {
     !sim.nodes[&address].machine.history.is_empty()
+}
+
+/// A reply proves nothing here: A needs only B's contribution to give one.
+fn executes_in_b(sim: &mut Sim, sequence: u64, within_ms: u64) -> bool {
+    executes(sim, B, &write(sequence, &[A, B]), within_ms);
+    sim.nodes[&sim.primary(B).unwrap()].machine.history.iter().any(|executed| executed.id.sequence == sequence)
 }
 
 /// Whether A and B have executed a command with the same verdict, after A has lost all but so many of its entries.
@@ -60,13 +66,48 @@ fn failover_keeps_every_command_that_another_group_has_executed() {
 }
 
 #[test]
-fn dead_learner_does_not_stop_commands_of_several_groups() {
+fn group_takes_nothing_over_while_its_far_learner_is_dead() {
+    let (mut sim, _, learner) = followed(Level::NEWEST);
+    sim.crash(learner);
+    assert!(!executes_in_b(&mut sim, 1, 20_000));
+
+    sim.restart(learner);
+    sim.run_for_ms(5_000);
+    assert!(has_executed(&sim, sim.primary(B).unwrap()));
+}
+
+#[test]
+fn dead_learner_stops_no_other_command_of_several_groups() {
     let (mut sim, voter, learner) = followed(Level::NEWEST);
+    sim.force(voter, |core, _| core.set_stake(|_, _| Stake::Agreement));
     sim.crash(learner);
 
-    assert!(executes(&mut sim, B, &write(1, &[A, B]), 5_000), "{}", sim.describe());
+    assert!(executes_in_b(&mut sim, 1, 5_000), "{}", sim.describe());
     assert!(sim.events.contains(&(voter, Event::FarMembersSilent)));
-    assert!(executes(&mut sim, B, &write(2, &[A, B]), 300), "only the first waits");
+    assert!(executes_in_b(&mut sim, 2, 300), "only the first waits");
+}
+
+#[test]
+fn command_with_nothing_at_stake_waits_for_no_learner() {
+    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    sim.force(voter, |core, _| core.set_stake(|_, _| Stake::Nothing));
+    sim.cut(voter, learner);
+    assert!(executes_in_b(&mut sim, 1, 300));
+}
+
+#[test]
+fn forced_group_vetoes_a_command_whose_contribution_it_may_have_lost() {
+    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    sim.force(learner, |core, _| core.allow_overtaking());
+    let command = write(1, &[A, B]);
+    sim.cut_groups(A, B);
+    assert!(!executes(&mut sim, A, &command, 300));
+
+    force_learner(&mut sim, voter, learner);
+    sim.heal();
+    sim.run_for_ms(20_000);
+    assert!(executes(&mut sim, A, &command, 500));
+    assert_eq!(sim.replies[&command.id].result, Ok(VETO.into()));
 }
 
 fn touch(sequence: u64, groups: &[GroupId], keys: &[(u64, Mode)]) -> Arc<Command> {

@@ -160,6 +160,9 @@ impl<T: Ticket> ReplicaCore<T> {
     pub fn new(config: ReplicaConfig, mut ordering: Core) -> ReplicaCore<T> {
         // The namespace adds only to directories, and a lock or a nameless file does not depend on their entries.
         ordering.allow_overtaking();
+        ordering.set_stake(|group, command| {
+            metadata::wire::codec::decode_op(&command.payload).map_or(multicast::Stake::Nothing, |op| op.stake(group))
+        });
         ReplicaCore {
             config,
             ordering,

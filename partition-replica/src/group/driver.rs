@@ -543,8 +543,8 @@ impl Driver {
             LogEvent::Ordering(Event::FarMembersSilent) => {
                 tracing::warn!(
                     %group,
-                    "no replica of this group answers in another region; until one does, files that move into the \
-                     group are only in this region: see `globalfs status`"
+                    "no replica of this group answers in another region, so no inode moves into it: \
+                     start or remove the nodes that `globalfs status` shows as down"
                 );
             }
             LogEvent::SessionExpired(session) => tracing::info!(%group, %session, "session expired"),

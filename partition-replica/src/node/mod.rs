@@ -274,6 +274,11 @@ impl Node {
         *self.shared.scrubs.lock() = scrubs;
     }
 
+    /// Records the regions that a failover has given up.
+    pub fn note_lost_regions(&self, regions: Vec<String>) {
+        self.shared.nodes.set_lost_regions(regions);
+    }
+
     /// Records what this node's sweep has found, for its status.
     pub fn note_swept(&self, buckets: Vec<SweptBucket>) {
         *self.shared.swept.lock() = buckets;

@@ -6,7 +6,10 @@ use metadata::check::damage::refuge_of;
 use metadata::check::{ScanFact, Subject, Violation, check_group};
 use metadata::read::answer::read;
 use metadata::rows::store::stored_digest;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use multicast::Stake;
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::levels::REPAIR_LEVEL;
 use multicast::record::Position;
@@ -86,29 +89,39 @@ pub fn check(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the failover of a followed region has lost only whole commands: then no inode went with a move, and the
-/// groups form one tree.
+/// Checks that the failover of a followed region has left no command half done whose [`Stake`] forbids that, and that
+/// the groups form one tree.
 ///
 /// # Errors
 /// The first command that is half done, or else the first inconsistency.
 pub fn check_tree(world: &World) -> Result<(), String> {
-    if world.options.faults.outage.is_none() {
-        return check_repaired(world);
-    }
+    let Some(outage) = world.options.faults.outage else { return check_repaired(world) };
 
+    let kept = if outage.are_learners_cut { Stake::Takeover } else { Stake::Agreement };
     let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
     let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));
-    for Execution { command, op, group, .. } in succeeded() {
-        if let Some(other) = command.groups().find(|&other| !done.contains(&(command.id, other))) {
+    for Execution { command, op, group, outcome, .. } in succeeded() {
+        let has_moved_only_names = match (&**op, outcome) {
+            (FsOp::Rename { source, target: expected, .. }, Ok(Done::Renamed { attr, target, .. })) => {
+                attr.home == source.home
+                    && target.as_ref().zip(*expected).is_none_or(|(now, before)| now.home == before.home)
+            }
+            _ => false,
+        };
+        if outage.are_learners_cut && has_moved_only_names {
+            continue;
+        }
+
+        let is_owed = |other: &GroupId| op.stake(*other) >= kept;
+        if let Some(other) = command.groups().filter(is_owed).find(|&other| !done.contains(&(command.id, other))) {
             return Err(format!("after the failover {} is done in {group}, but not in {other}: {op:?}", command.id));
         }
     }
 
-    let found = metadata::check::check(&tree::stores(world)).map_err(|error| error.to_string())?;
-    found.first().map_or(Ok(()), |violation| Err(format!("after the failover: {violation}")))
+    check_repaired(world)
 }
 
-/// After any other loss, the repairs have made one tree. Inodes of a subvolume whose root is lost stay without names.
+/// The repairs have made one tree. Inodes of a subvolume whose root is lost stay without names.
 fn check_repaired(world: &World) -> Result<(), String> {
     let stores = tree::stores(world);
     let has_root = |label| {

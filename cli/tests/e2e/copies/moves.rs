@@ -14,11 +14,11 @@ use crate::common::files::{Random, create, exists, refused};
 fn synced_files_enter_no_group_that_their_regions_do_not_follow() {
     let cluster = Cluster::up(Options::default().no_follow());
     cluster.globalfs_ok(&["region", "follow", "eu", "us"]);
-    for directory in ["us/top/synced", "us/plain", "us/ruled"] {
+    for directory in ["us/top/synced", "us/plain", "us/ruled/team"] {
         fs::create_dir_all(cluster.path("us", directory)).unwrap();
     }
     cluster.globalfs_ok(&["data", "set", "/us/top/synced", "--regions", "us,eu", "--sync", "1"]);
-    cluster.globalfs_ok(&["place", "auto", "/us/ruled"]);
+    cluster.globalfs_ok(&["place", "auto", "/us/ruled", "--depth", "2"]);
     cluster.sync_all();
     let content = write(&cluster, "us/top/synced/f", BLOB);
 
@@ -26,6 +26,8 @@ fn synced_files_enter_no_group_that_their_regions_do_not_follow() {
         "place set /us/top --group ap",
         "place set /us/top/synced --group ap --no-move",
         "place auto /us/top/synced",
+        "place auto /us/top --depth 2",
+        "data set /us/ruled/team --regions us,eu --sync 1",
         "data set /us/ruled --regions us,eu --sync 1",
     ] {
         let (code, said) = refusal(&cluster, command);
@@ -33,6 +35,7 @@ fn synced_files_enter_no_group_that_their_regions_do_not_follow() {
     }
     let rename = || fs::rename(cluster.path("us", "us/top/synced/f"), cluster.path("us", "ap/f"));
     refused(rename(), Errno::PERM);
+    refused(fs::rename(cluster.path("us", "us/top/synced"), cluster.path("us", "ap/synced")), Errno::PERM);
     let moved = cluster.globalfs(&["place", "set", "/us/plain", "--group", "ap"]);
     assert!(moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("in fewer regions"));
 
@@ -65,18 +68,22 @@ fn file_with_thousands_of_extents_moves() {
     }
 }
 
-/// A group whose only learner is cut off goes on without it, so its failover can leave commands half done.
+/// A group whose only learner is cut off takes no file in. Its other commands go on, and may be left half done.
 #[test]
 fn failover_repairs_and_lists_what_was_left_half_done() {
     let cluster = Cluster::up(Options::default().separate().no_follow());
     cluster.globalfs_ok(&["region", "follow", "ap"]);
-    fs::create_dir(cluster.path("eu", "us/doomed")).unwrap();
+    create(&cluster.path("eu", "us/stays"), b"old").unwrap();
+    let impatient = cluster.second_mount("us", &["-o", "deadline=3s"]);
+    cluster.globalfs_ok(&["place", "set", "/", "--group", "eu", "--no-move"]);
     create(&cluster.path("eu", "eu/twice"), b"kept").unwrap();
     cluster.sync_all();
 
     cluster.cut("eu", "ap");
     fs::rename(cluster.path("eu", "eu/twice"), cluster.path("eu", "us/twice")).unwrap();
-    cluster.globalfs_ok(&["place", "set", "/us/doomed", "--group", "eu"]);
+    fs::create_dir(cluster.path("us", "doomed")).unwrap();
+    refused(fs::rename(impatient.join("us/stays"), impatient.join("eu/stays")), Errno::TIMEDOUT);
+    assert_eq!(fs::read(impatient.join("us/stays")).unwrap(), b"old");
     cluster.kill_region("eu");
     eventually(PATIENCE, "the silence to be long enough", || {
         cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
@@ -84,12 +91,35 @@ fn failover_repairs_and_lists_what_was_left_half_done() {
 
     let list = cluster.folder().join("lost.json");
     let (code, report) = json(&cluster, &format!("region failover eu --yes --list {}", list.display()));
-    let tree =
-        json!({ "lost": ["/us/doomed"], "found": [], "repaired": ["/eu/twice", "/us/twice"], "unfinished": null });
+    let tree = json!({ "lost": ["/doomed"], "found": [], "repaired": ["/eu/twice", "/us/twice"], "unfinished": null });
     assert_eq!((code, &report["tree"]), (Some(6), &tree));
 
     let mount = cluster.second_mount("ap", &[]);
-    assert!(!exists(&mount.join("us/doomed")));
+    assert!(!exists(&mount.join("doomed")));
+    assert_eq!(fs::read(mount.join("us/stays")).unwrap(), b"old");
     fs::remove_file(mount.join("us/twice")).unwrap();
     assert_eq!(fs::read(mount.join("eu/twice")).unwrap(), b"kept");
+}
+
+#[test]
+fn region_that_is_alone_renames_between_its_groups_but_moves_no_inode_until_the_failover() {
+    let cluster = Cluster::up(Options::default().separate().regions(&["us", "eu"]));
+    cluster.globalfs_ok(&["group", "create", "second", "--on", "us-1"]);
+    cluster.globalfs_ok(&["region", "follow", "eu"]);
+    fs::create_dir(cluster.path("us", "us/d")).unwrap();
+    cluster.globalfs_ok(&["place", "set", "/us/d", "--group", "second"]);
+    create(&cluster.path("us", "us/f"), b"old").unwrap();
+    cluster.sync_all();
+
+    cluster.kill_region("eu");
+    eventually(PATIENCE, "the silence to be long enough", || {
+        cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
+    });
+    fs::rename(cluster.path("us", "us/f"), cluster.path("us", "us/d/f")).unwrap();
+    assert_eq!(fs::read(cluster.path("us", "us/d/f")).unwrap(), b"old");
+
+    let list = cluster.folder().join("lost.json");
+    cluster.globalfs_ok(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
+    let (code, report) = json(&cluster, "place set /us/d --group second");
+    assert_eq!((code, &report["moved"]), (Some(0), &json!(1)), "{report}");
 }

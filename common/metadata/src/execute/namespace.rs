@@ -580,6 +580,20 @@ impl Machine for Namespace<'_> {
         self.contribute_beside(context.is_contended, command)
     }
 
+    /// A rename moves only the name, so the loss of this group's part leaves the inode to be found.
+    fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
+        if !matches!(admit(command), Ok(FsOp::Rename { .. })) {
+            return self.veto(context, command);
+        }
+
+        let usual = Machine::contribute(self, context, command);
+        let Ok(mut part) = codec::decode_contribution(&usual) else { return usual };
+        // An inode follows its name only into a directory that is placed on its own home.
+        let elsewhere = command.groups().find(|group| *group != self.group).unwrap_or(self.group);
+        part.facts.parents.iter_mut().for_each(|parent| parent.placement = elsewhere);
+        codec::encode_contribution(&part)
+    }
+
     fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
         self.enter(context);
         self.changes.refuses_tenant |= codec::is_tenants(&command.payload);

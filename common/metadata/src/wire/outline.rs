@@ -1,6 +1,7 @@
 //! The names and inodes of each update, defined in one place. They determine how groups execute it, what clients cache
 //! of it, and what must finish before it.
 
+use multicast::Stake;
 use multicast::ids::GroupId;
 use smallvec::{SmallVec, smallvec};
 
@@ -41,6 +42,38 @@ impl<'a> NamedEntry<'a> {
 }
 
 impl FsOp {
+    /// What the loss of one group's part of this update would cost.
+    #[must_use]
+    pub fn stake(&self, group: GroupId) -> Stake {
+        match self {
+            _ if self.moves_into(group) => Stake::Takeover,
+            FsOp::Create { .. } => Stake::Nothing,
+            // The other groups only confirm ancestors.
+            FsOp::Rename { from_parent, source, to_parent, target, .. }
+                if [from_parent, source].into_iter().chain(target).all(|node| node.home == to_parent.home) =>
+            {
+                Stake::Nothing
+            }
+            _ => Stake::Agreement,
+        }
+    }
+
+    /// True if a name or an inode may leave another group for this one.
+    fn moves_into(&self, group: GroupId) -> bool {
+        match self {
+            FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => *to == group,
+            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
+                let enters = |from: &NodeRef, node: &NodeRef, to: &NodeRef| {
+                    to.home == group && (from.home != group || (node.home != group && node.kind != FileKind::Directory))
+                };
+                let swapped = target.filter(|_| *mode == RenameMode::Exchange);
+                enters(from_parent, source, to_parent)
+                    || swapped.is_some_and(|node| enters(to_parent, &node, from_parent))
+            }
+            _ => false,
+        }
+    }
+
     /// The names and inodes that this update refers to.
     #[must_use]
     pub fn outline(&self) -> Outline<'_> {

@@ -113,9 +113,10 @@ fn describe(core: &Core, halt: &mut HaltStatus) {
     halt.is_decided = matches!(record, Record::Finish { .. });
     let command = match record {
         Record::Single { command, .. } => Some(command),
-        Record::Commit { id, .. } | Record::Yield { id, .. } | Record::Finish { id, .. } => {
-            core.order().unfinished(*id)
-        }
+        Record::Commit { id, .. }
+        | Record::Yield { id, .. }
+        | Record::CommitAlone { id, .. }
+        | Record::Finish { id, .. } => core.order().unfinished(*id),
         _ => None,
     };
     if let Some(command) = command {

@@ -68,6 +68,7 @@ pub fn start(
         Some(claim_buckets(setup, client.clone())),
         Some(back_up(setup, client.clone())),
         Some(follow_topology(setup, live, client)),
+        Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
         Some(hold_orphans(setup, node, endpoint.clone())),
         Some(scrub(setup)?),
@@ -78,6 +79,16 @@ pub fn start(
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
     Ok(tasks.into_iter().flatten().collect())
+}
+
+fn tell_lost_regions(setup: &Setup<'_>) -> Task {
+    let present = setup.present.subscribe();
+    Box::new(move |node| {
+        let cluster = present.borrow();
+        let lost = cluster.regions.iter().filter(|region| region.lost.is_some());
+        node.note_lost_regions(lost.map(|region| region.name.clone()).collect());
+        Ok(())
+    })
 }
 
 /// Gives the node its tenants and keys.
