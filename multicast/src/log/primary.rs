@@ -37,6 +37,8 @@ pub(super) struct Primary {
     flushed: (LogIndex, Time),
     /// Reading entries back from disk failed; no retry until the next heartbeat.
     read_failed: bool,
+    /// The entries up to here are not held back to form batches.
+    urgent_through: LogIndex,
 }
 
 /// A follower's replication progress.
@@ -250,6 +252,7 @@ impl Replicator {
             preferred_since: None,
             flushed: (LogIndex::ZERO, self.now),
             read_failed: false,
+            urgent_through: LogIndex::ZERO,
         });
         self.primary = Some(self.me);
         self.follow_membership();
@@ -337,7 +340,8 @@ impl Replicator {
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
             follower.gather(last, self.now, &self.timing);
-            follower.gathering = follower.gathering.filter(|_| !is_handing_over);
+            follower.gathering =
+                follower.gathering.filter(|_| !is_handing_over && follower.next > primary.urgent_through);
         }
         let should_send_commit = primary.should_send_commit(self.committed, last, self.now);
         let mut read_from: Option<LogIndex> = None;
@@ -563,6 +567,13 @@ impl Replicator {
         let all_quiet = primary.handing_over.is_none() && primary.followers.iter().all(is_quiet);
         let appended_through = if all_quiet { self.committed } else { LogIndex::ZERO };
         DeferrableInputs { persisted, appended_through }
+    }
+
+    /// Sends the entries up to `index` to all followers at once, because a command waits for them to arrive.
+    pub(crate) fn expedite(&mut self, index: LogIndex) {
+        if let Role::Primary(primary) = &mut self.role {
+            primary.urgent_through = index;
+        }
     }
 
     /// The longest log among the chosen followers, and when one that is not waiting for a state transfer last answered.

@@ -67,10 +67,13 @@ impl Sequencer {
     }
 
     fn withhold(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
-        if let Some(multi) = self.multis.get_mut(id).filter(|_| far_progress(cx).is_some()) {
+        if let Some((multi, (reached, _))) = self.multis.get_mut(id).zip(far_progress(cx)) {
             multi.stake = stake_in(cx, multi);
             if multi.stake == Stake::Nothing {
                 return self.tell(cx, id, fact);
+            }
+            if matches!(fact, Withheld::Contribution) && reached < cx.order.applied() {
+                cx.log.expedite(cx.order.applied());
             }
         }
         self.spread.withheld.push_back((cx.order.applied(), id, fact));
