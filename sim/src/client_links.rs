@@ -88,6 +88,10 @@ impl World {
         let lost = client.requests.values().filter(|request| request.connection == connection);
         let asks: Vec<AskId> = lost.filter_map(|request| request.ask).collect();
         client.requests.retain(|_, request| request.connection != connection);
+        // A mount dials again at once. Only where calls must end in time can that not wait for the next keep-alive.
+        if self.options.faults.outage.is_some() {
+            self.connection(number, node);
+        }
         for ask in asks {
             self.unanswered(number, ask, node);
         }
