@@ -21,6 +21,7 @@ use crate::progress::Progress;
 use crate::read::fetch::Flights;
 use crate::read::scattered::History;
 use crate::relay::Relayed;
+use crate::write::discard::Offers;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
@@ -139,6 +140,7 @@ pub(crate) struct StoreInner {
     pub(crate) memory: Mutex<MemoryCache>,
     pub(crate) history: History,
     pub(crate) relayed: OnceLock<Relayed>,
+    pub(crate) offers: Offers,
 }
 
 impl StoreInner {
@@ -179,6 +181,7 @@ impl BlobStore {
         let fetch_budget = limits.fetch_bytes_max.max(limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
         Ok(BlobStore {
             shared: Arc::new(StoreInner {
+                offers: Offers::default(),
                 local,
                 backends,
                 unusable: Mutex::new(outage.iter().map(|_| local).collect()),
@@ -222,6 +225,12 @@ impl BlobStore {
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
         let StoreInner { backends, local, link, limits, .. } = &*self.shared;
         backends.add(Backend::new(region, bucket, *local, link, limits))
+    }
+
+    /// Whether the region was [noted](Self::note_unusable) as unusable.
+    #[must_use]
+    pub fn is_unusable(&self, region: Region) -> bool {
+        self.shared.is_unusable(region)
     }
 
     /// Records that a region's bucket cannot be used from here, so that reads do not wait for it to be added.

@@ -51,6 +51,7 @@ impl BlobStore {
             if let Some(relay) = shared.relay() {
                 return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
             }
+            shared.offers.note(blob.id, target);
             let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
             shared.confirm(backend).await?;
             let data = match data {

@@ -1,7 +1,7 @@
 //! Deletes, in the background, the objects that an [`crate::Uploader`] has put and that nothing will refer to. What it
 //! cannot delete is left to the sweep.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,7 +19,31 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Most objects that wait, at about 50 bytes each.
 const QUEUED_MAX: usize = 1 << 16;
 
-/// The objects to delete, each in the bucket of its origin.
+/// Most far puts that are remembered: those of 256 GiB in whole blobs.
+const OFFERS_MAX: usize = 1 << 16;
+
+/// The latest puts into other regions' buckets that were made ahead of an update.
+#[derive(Default)]
+pub(crate) struct Offers(Mutex<VecDeque<(BlobId, Region)>>);
+
+impl Offers {
+    pub(crate) fn note(&self, id: BlobId, target: Region) {
+        let mut offers = self.0.lock();
+        if offers.len() == OFFERS_MAX {
+            offers.pop_front();
+        }
+        offers.push_back((id, target));
+    }
+
+    fn take(&self, ids: &BTreeSet<BlobId>) -> Vec<(BlobId, Region)> {
+        let mut offers = self.0.lock();
+        let taken = offers.iter().copied().filter(|(id, _)| ids.contains(id)).collect();
+        offers.retain(|(id, _)| !ids.contains(id));
+        taken
+    }
+}
+
+/// The objects to delete: in the bucket of their origin, and wherever they were [offered](Offers).
 pub(crate) struct Discards {
     store: BlobStore,
     /// Blobs are also abandoned on threads outside the runtime.
@@ -32,7 +56,7 @@ pub(crate) struct Discards {
 
 #[derive(Default)]
 struct Queue {
-    due: BTreeMap<BlobId, Instant>,
+    due: BTreeMap<(BlobId, Region), Instant>,
     has_task: bool,
 }
 
@@ -46,7 +70,7 @@ impl Discards {
     pub(crate) fn add(self: &Arc<Self>, id: BlobId, delay: Duration) {
         let mut queue = self.queue.lock();
         if queue.due.len() < QUEUED_MAX {
-            queue.due.insert(id, Instant::now() + delay);
+            queue.due.insert((id, id.origin), Instant::now() + delay);
         }
         if !std::mem::replace(&mut queue.has_task, true) {
             drop(queue);
@@ -57,19 +81,25 @@ impl Discards {
     /// Tries to delete the objects that are due by `until`, or all.
     pub(crate) async fn delete(&self, until: Option<Instant>) {
         let _deleting = self.deleting.lock().await;
-        let mut by_origin: BTreeMap<Region, Vec<BlobId>> = BTreeMap::new();
-        self.queue.lock().due.retain(|id, due| {
-            let is_due = until.is_none_or(|until| *due <= until);
-            if is_due {
-                by_origin.entry(id.origin).or_default().push(*id);
-            }
-            !is_due
-        });
-        for (origin, ids) in by_origin {
-            let backend = self.store.shared.backends.get(origin);
+        let is_due = |_: &_, due: &mut Instant| until.is_none_or(|until| *due <= until);
+        let mut objects = Vec::from_iter(self.queue.lock().due.extract_if(.., is_due).map(|(object, _)| object));
+        if objects.is_empty() {
+            return;
+        }
+
+        // A far put may still be under way, so its object is deleted a second time.
+        let offered = self.store.shared.offers.take(&objects.iter().map(|(id, _)| *id).collect());
+        let again = Instant::now() + self.store.shared.limits.stall_timeout;
+        self.queue.lock().due.extend(offered.iter().map(|object| (*object, again)));
+        objects.extend(offered);
+
+        let mut by_region: BTreeMap<Region, Vec<BlobId>> = BTreeMap::new();
+        objects.into_iter().for_each(|(id, region)| by_region.entry(region).or_default().push(id));
+        for (region, ids) in by_region {
+            let backend = self.store.shared.backends.get(region);
             for (id, error) in self.store.delete_in(&ids, backend.as_slice()).await {
                 if error.class() == ErrorClass::Retry {
-                    self.queue.lock().due.insert(id, Instant::now() + RETRY_PAUSE);
+                    self.queue.lock().due.insert((id, region), Instant::now() + RETRY_PAUSE);
                 } else if !self.has_warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         %error,

@@ -2,7 +2,7 @@
 
 mod copy;
 mod delete;
-mod discard;
+pub(crate) mod discard;
 pub(crate) mod divert;
 pub(crate) mod fence;
 pub(crate) mod uploader;
