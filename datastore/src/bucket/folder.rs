@@ -33,7 +33,7 @@ use rustix::fs::{
     renameat_with,
 };
 
-use super::stamp::{STAMP, STAMP_LEN_MAX};
+use super::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
 use crate::block::TABLE_ATTRIBUTE;
 
 const STORE: &str = "folder";
@@ -132,8 +132,12 @@ impl Folder {
         let mut known = self.identity.lock();
         match found {
             Ok(found) if found.is_same(&known) => {
-                // A new bucket gets its stamp only after it was opened.
-                *known = found;
+                // A new bucket gets its stamp only after it was opened, and a successor has other sub-folders.
+                if found.stamp.is_some() && found.stamp != known.stamp {
+                    self.durable.lock().clear();
+                    known.stamp = found.stamp;
+                }
+                known.numbers = found.numbers;
                 Ok(())
             }
             _ => Err(io::Error::other("the directory was removed or replaced; check that its disk is mounted")),
@@ -276,7 +280,9 @@ impl Identity {
 
     fn is_same(&self, other: &Identity) -> bool {
         match (&self.stamp, &other.stamp) {
-            (Some(one), Some(other)) => one == other,
+            (Some(one), Some(other)) => one == other || Stamp::have_one_owner(one, other),
+            // Nobody has read a stamp here yet, so the bucket will check this one before it is written to.
+            (Some(_), None) => true,
             _ => self.numbers == other.numbers,
         }
     }
@@ -341,6 +347,11 @@ impl ObjectStore for FolderStore {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> object_store::Result<GetResult> {
         let is_ranged = options.range.is_some();
         match self.local.get_opts(location, options).await {
+            Ok(found) if location.as_ref() == STAMP => {
+                // This remembers the stamp. A reader must also get one that is another owner's.
+                let _ = self.folder.ensure_present();
+                Ok(found)
+            }
             Ok(found) if is_ranged => Ok(tokio::task::spawn_blocking(move || with_table(found)).await?),
             // A disk that is not mounted any more is an outage and says nothing about the blob.
             Err(error @ object_store::Error::NotFound { .. }) => match self.folder.ensure_present() {

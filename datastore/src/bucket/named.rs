@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
+use object_store::ObjectStoreExt;
+
 use object_store::path::Path;
 use tokio::time::timeout;
 
@@ -81,6 +83,24 @@ impl Bucket {
             self.check_step("delete from it", delete).await?;
         }
         Ok(())
+    }
+
+    /// The id in the bucket's stamp, if it has one. Fails if that is another owner's.
+    pub async fn stamp_id(&self, owner: &Owner) -> Result<Option<String>> {
+        let Some(stamp) = self.stamp().await? else { return Ok(None) };
+        match owner.objection(&stamp) {
+            Some(reason) => Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason))),
+            None => Ok(Stamp::id_of(&stamp)),
+        }
+    }
+
+    /// Whether there is an object of this name that is not empty.
+    pub async fn has_object(&self, name: &str) -> Result<bool> {
+        let look = async || match self.store.head(&Path::from(name)).await {
+            Ok(object) => Ok(object.size > 0),
+            Err(error) => super::ignore_missing(error).map(|()| false),
+        };
+        self.check_step("read from it", look).await
     }
 
     /// The bucket's epoch. Fails if it has belonged to another region than `heir`, in whichever cluster.

@@ -108,6 +108,17 @@ impl Stamp {
         }
     }
 
+    /// The random id in an encoded stamp.
+    pub(crate) fn id_of(bytes: &[u8]) -> Option<String> {
+        Stamp::decode(bytes).ok().map(|stamp| stamp.id)
+    }
+
+    /// Whether two encoded stamps differ only in their ids: one bucket is the other's successor.
+    pub(crate) fn have_one_owner(one: &[u8], other: &[u8]) -> bool {
+        let owner = |bytes| Stamp::decode(bytes).ok().map(|stamp| Stamp { id: String::new(), ..stamp });
+        owner(one).is_some_and(|one| Some(one) == owner(other))
+    }
+
     fn whose(&self) -> String {
         format!("the bucket belongs to region {:?}", self.region_name)
     }

@@ -163,8 +163,10 @@ async fn folder_that_is_mounted_again_is_known_by_its_stamp() {
     std::fs::rename(&copy, &path).unwrap();
     bucket.put_new(&Path::from("blobs/2"), Bytes::from_static(b"data")).await.unwrap();
     assert!(path.join("blobs/2").exists());
-    // Another bucket of the same region is another one.
+    // The region's next bucket is used, and another region's is not.
     std::fs::write(path.join(STAMP), Stamp::new(&owner("prod", 0)).encode().unwrap()).unwrap();
+    bucket.put_new(&Path::from("blobs/4"), Bytes::from_static(b"data")).await.unwrap();
+    std::fs::write(path.join(STAMP), Stamp::new(&owner("prod", 1)).encode().unwrap()).unwrap();
     let failure = bucket.put_new(&Path::from("blobs/3"), Bytes::from_static(b"data")).await.unwrap_err();
     assert!(failure.reason.contains("was removed or replaced"), "{}", failure.reason);
 }
