@@ -68,6 +68,8 @@ pub enum Command {
     Clone(commands::clone::CloneArgs),
     /// Show nodes, groups and unfinished multi-group commands
     Status(commands::status::StatusArgs),
+    /// Say whether the data are safe, what each loss would cost, and what mends it
+    Doctor(commands::doctor::DoctorArgs),
     /// Show a live view of regions, groups and this machine's mounts
     Top(commands::top::TopArgs),
     /// Show which operations, paths and processes take the most time on a mount
@@ -170,6 +172,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Restore(args) => commands::clone::restore(globals, &args),
         Command::Clone(args) => commands::clone::run(globals, &args),
         Command::Status(args) => commands::status::run(globals, &args),
+        Command::Doctor(args) => commands::doctor::run(globals, &args),
         Command::Top(args) => commands::top::run(globals, &args),
         Command::Profile(args) => commands::profile::run(&args),
         Command::Info(args) => commands::info::run(globals, &args),

@@ -12,9 +12,11 @@ use crate::args::Globals;
 
 /// The default data directory of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
+/// Where the package keeps the configuration.
+const SYSTEM_FILE: &str = "/etc/globalfs/cluster.toml";
 
 /// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current directory, else
-/// of the default data directory.
+/// of the default data directory, else of the package.
 pub fn cluster(config: Option<&Path>, path: Option<&Path>) -> Result<Cluster> {
     cluster_and_region(config, path).map(|(cluster, _)| cluster)
 }
@@ -30,8 +32,8 @@ pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<
         }
     }
     let default = Path::new(DATA_DEFAULT).join(FILE_NAME);
-    if default.exists() {
-        return Ok((Cluster::load(&default)?, None));
+    if let Some(found) = [&default, Path::new(SYSTEM_FILE)].into_iter().find(|file| file.exists()) {
+        return Ok((Cluster::load(found)?, None));
     }
     Err(Failure::new(
         ErrorKind::Config,

@@ -4,7 +4,7 @@ use clap::Command;
 
 /// The headings, each with its commands in the order in which they are shown.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Start", &["up", "init", "mount", "umount", "status"]),
+    ("Start", &["up", "init", "mount", "umount", "status", "doctor"]),
     ("Files", &["copy", "clone", "watch", "sync", "clock", "warmup", "compact"]),
     ("Undo and backup", &["history", "snapshot", "trash", "restore", "backup", "purge"]),
     ("Placement and space", &["place", "data", "explain", "subvolume", "quota"]),

@@ -56,7 +56,8 @@ mod warmup;
 
 pub use client::feed::{ChangeBatch, Cursor, Feed, InvalidCursor};
 pub use client::{
-    Client, ConnectOptions, Explanation, File, MoveProgress, NewFile, OpenOptions, Placed, Reader, TreeSize, User,
+    Client, ConnectOptions, Explanation, File, MoveProgress, NewFile, OpenOptions, Placed, Reader, TreeChange,
+    TreeSize, User, Watcher,
 };
 #[doc(hidden)]
 pub use config::{
@@ -86,6 +87,9 @@ pub use metadata::wire::copies::InodePolicy;
 pub use metadata::wire::read::ListEntry;
 pub use metadata::wire::types::{Attr, FileKind};
 pub use multicast::ids::{GroupId, VectorClock};
+
+/// The log target with a line for each change of the cluster. Tests interrupt commands at these lines.
+const STEP_TARGET: &str = "globalfs_step";
 
 /// Compiles the examples of the manual.
 #[cfg(doctest)]

@@ -99,3 +99,5 @@ pub const SPREAD_LEVEL: Level = Level(7);
 pub const FILE_TRANSFER_LEVEL: Level = Level(7);
 /// A running cluster can repair the commands that a forced membership has left half done.
 pub const REPAIR_LEVEL: Level = Level(7);
+/// The global group has the registry of promises, buckets and unfinished commands, and groups sample their blobs.
+pub const REGISTRY_LEVEL: Level = Level(7);

@@ -399,6 +399,11 @@ impl Memberships {
     }
 }
 
+/// Given where each voter is: a place without which they have no majority, if there is one.
+pub fn vital<T: PartialEq>(places: &[T]) -> Option<&T> {
+    places.iter().find(|lost| 2 * places.iter().filter(|place| place != lost).count() <= places.len())
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

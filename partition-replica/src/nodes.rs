@@ -54,10 +54,17 @@ impl Nodes {
         self.known.write().retain(|node| node.number != number);
     }
 
-    /// Adds a node, and returns the removed node whose address it takes over, if any. Returns `None` and changes
+    /// Adds a node or changes its address, and returns the node whose link is outdated. Returns `None` and changes
     /// nothing if its number or name is taken, or if its address belongs to a node that is newer or still `listed`.
     pub fn add(&self, node: NodeInfo, listed: &[ReplicaId]) -> Option<Option<ReplicaId>> {
         let mut nodes = self.known.write();
+        let has_moved = |known: &&mut NodeInfo| {
+            (known.number, &known.name) == (node.number, &node.name) && known.address != node.address
+        };
+        if let Some(known) = nodes.iter_mut().find(has_moved) {
+            *known = node;
+            return Some(Some(known.number));
+        }
         if nodes.iter().any(|known| known.number == node.number || known.name == node.name) {
             return None;
         }
@@ -89,7 +96,8 @@ mod tests {
     fn later_node_takes_over_an_address_and_nothing_else() {
         let nodes = Nodes::new(vec![node(1, "a:1"), node(2, "b:1")]);
         assert_eq!(nodes.add(node(3, "c:1"), &[]), Some(None));
-        assert_eq!(nodes.add(node(3, "d:1"), &[]), None);
+        assert_eq!(nodes.add(node(3, "c:1"), &[]), None);
+        assert_eq!(nodes.add(node(3, "d:1"), &[]), Some(Some(ReplicaId(3))), "it has moved");
         assert_eq!(
             nodes.add(node(4, "b:1"), &[ReplicaId(2)]),
             None,

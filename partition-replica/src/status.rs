@@ -1,5 +1,7 @@
 //! A node's status report. Serializes to JSON; fields are only ever added.
 
+mod observations;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -13,6 +15,8 @@ use multicast::membership::MemberRole;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::wal::LogRetention;
+
+pub use observations::{BucketReport, Observations, ProbeRequests};
 
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -87,6 +91,9 @@ pub struct NodeStatus {
     /// When the disk was formatted, in Unix time. Unknown if an older version did that.
     #[serde(default)]
     pub formatted_at_ms: Option<u64>,
+    /// What the node's services have seen.
+    #[serde(default)]
+    pub observations: Observations,
 }
 
 /// A process that has tried to run on a copy of a node's disk.
@@ -407,6 +414,9 @@ pub struct GroupStatus {
     /// One entry for each region that gets copies of the group's blobs, or has got some.
     #[serde(default)]
     pub missing_copies: Vec<MissingCopies>,
+    /// The same for the judge of promises; `None` from an older node.
+    #[serde(default)]
+    pub obligations: Option<metadata::wire::copies::Obligations>,
 }
 
 impl GroupStatus {

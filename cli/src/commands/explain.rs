@@ -45,7 +45,7 @@ pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
         target.await_seen(client).await;
         let facts = client.explain(&target.path).await.map_err(|error| connect::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;
-        let report = Report::new(&target.cluster, &target.path, facts, members);
+        let report = Report::new(&target.cluster, &target.path, facts, members).judged(client).await;
         match args.json {
             true => say!("{}", report.as_json()),
             false => say_all(&as_text(&report)),
@@ -88,6 +88,7 @@ fn as_text(report: &Report<'_>) -> String {
     }
     text.push_str(&losses.render());
     text.push_str(&format!("\n{}\n", report.describe_content()));
+    text.extend(report.promises.iter().map(|promise| format!("Now {promise}.\n")));
     if !report.emulated {
         text.push_str("Distances are not known: there is no emulated network.\n");
     }

@@ -105,6 +105,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     say!("once the nodes run: globalfs place apply --config {}", cluster.file.display());
     say!("give the nodes {}, and keep a copy away from them and the buckets", cluster.key_file().display());
     say!("then, before the first real file: globalfs backup on --config {} --key-saved", cluster.file.display());
+    say!("and, to be able to undo mistakes: globalfs history on --config {} --window 1d", cluster.file.display());
     Ok(Exit::Done)
 }
 

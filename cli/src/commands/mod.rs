@@ -13,6 +13,7 @@ pub mod copy;
 pub mod csi;
 pub mod data;
 pub mod debug;
+pub mod doctor;
 pub mod explain;
 pub mod fsck;
 pub mod gateway;

@@ -183,7 +183,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         ));
     }
     let file = find::cluster(config.as_deref(), None)?;
-    let Some(region) = settings.region else {
+    let Some(region) = settings.region.or_else(|| mount::only_region(&file)) else {
         let regions = file.region_names().join(", ");
         return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; the regions are {regions}")));
     };
@@ -207,7 +207,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     }
     let client_options = ClientOptions {
         role: net::Role::Client,
-        identity: settings.identity.unwrap_or_else(|| region.clone()),
+        identity: settings.identity.unwrap_or_else(|| file.mount_identity(&region)),
         label: format!("{host_name}:{} pid {}", point.display(), std::process::id()),
         deadline,
         on_cut: settings.on_cut.map(Into::into).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! `globalfs node add|drain|remove`.
+//! `globalfs node add|set|drain|remove`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,6 +33,13 @@ Requires ca.key. Afterwards copy cluster.toml to all machines (running nodes rel
 to the new machine. Start `globalfs node --name eu-4 --initialise` there, and give it replicas with `globalfs \
 group`.")]
     Add(AddArgs),
+    /// Tell all machines a node's new address
+    #[command(after_help = "Examples:
+  globalfs node set eu-2 --address 10.0.1.9:4400
+
+Then start the node there. Running nodes and mounts follow, and files that still have the old address need no change. \
+If the node was stopped before this command, give it the changed cluster.toml.")]
+    Set(SetArgs),
     /// Move all replicas of a node elsewhere, one group after the other
     #[command(after_help = "Examples:
   globalfs node drain eu-2                   to running nodes, preferably in the same region
@@ -64,6 +71,21 @@ pub struct AddArgs {
     /// The node's data directory [default: nodes/NAME]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// The node's name
+    node: String,
+    /// The address at which other machines reach it from now on
+    #[arg(long, value_name = "HOST:PORT")]
+    address: String,
+    /// The address to bind, if that changes too
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -108,6 +130,16 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
             add(&file, &cluster, args)?;
             nodes::publish_topology(&file, &on_terminal(false))?;
             Ok(Exit::Done)
+        }
+        NodeAction::Set(SetArgs { node, address, listen, json }) => {
+            with_operator(&cluster, TimeSpan(ANSWER_TIMEOUT), !json, async |operator| {
+                nodes::set_address(operator, &file, cluster.node(node)?, address, listen.as_deref()).await?;
+                match json {
+                    true => say!("{}", json!({ "schema": 1, "node": node, "address": address })),
+                    false => say!("{node} has the address {address}: start it there"),
+                }
+                Ok(Exit::Done)
+            })
         }
         NodeAction::Drain(args) => {
             with_operator(&cluster, args.timeout, !args.json, async |operator| drain(operator, args).await)

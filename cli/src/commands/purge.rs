@@ -52,7 +52,7 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     let work = async |client: &Client| {
         let progress = &on_terminal(!args.json);
         let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, progress };
-        let Report { snapshots, open_inodes } = purge::run(&operator, args.before).await?;
+        let Report { snapshots, open_inodes } = purge::run(&operator, &client_options, args.before).await?;
         let open: Vec<String> = open_inodes.iter().map(|ino| ino.0.to_string()).collect();
         if args.json {
             say!("{}", json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open }));

@@ -3,7 +3,6 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use admin::status;
 use admin::top::{Frame, Totals};
 use clap::Args;
 use cluster::config::Cluster;
@@ -14,6 +13,7 @@ use cluster::units::TimeSpan;
 use daemons::mount::observe;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
+
 use indicatif::HumanBytes;
 use serde_json::Value;
 
@@ -83,7 +83,11 @@ async fn totals(client: &Client, cluster: &Cluster) -> Result<Totals> {
     let mounts = mounts
         .into_iter()
         .map(|(entry, report)| (entry.point.display().to_string(), report.map_err(|error| error.to_string())));
-    Ok(Totals { at, mounts: mounts.collect(), status: status::document(client, cluster, NODE_TIMEOUT).await })
+    Ok(Totals {
+        at,
+        mounts: mounts.collect(),
+        status: health::promises::status_document(client, cluster, NODE_TIMEOUT).await,
+    })
 }
 
 fn render(frame: &Frame) -> String {

@@ -4,7 +4,7 @@ import itertools
 import re
 import shutil
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -37,8 +37,8 @@ class Cluster:
         """A name that nothing has had."""
         return f"{prefix}{next(self._numbers)}"
 
-    def found(self) -> None:
-        self.buckets = {region: self.site.root / "buckets" / region for region in ["us", "eu", "ap"]}
+    def found(self, regions: Sequence[str] = ("us", "eu", "ap"), level: int | None = None) -> None:
+        self.buckets = {region: self.site.root / "buckets" / region for region in regions}
         (self.operator.folder / "tls").rmdir()
         self.operator.run(
             "init", ".", "--regions", ",".join(self.buckets), "--bucket", self.site.root / "buckets/{region}"
@@ -47,7 +47,7 @@ class Cluster:
         text = re.sub(r"127\.0\.0\.1:\d+", lambda _: self.site.address(), config.read_text())
         for key, value in SETTINGS.items():
             text = re.sub(rf"(?m)^{key} = .*", f'{key} = "{value}"', text)
-        config.write_text(text)
+        config.write_text(re.sub(r"(?m)^level = .*", f"level = {level}", text) if level else text)
         self.save_keys()
         self.found_nodes()
 

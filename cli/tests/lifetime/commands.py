@@ -11,6 +11,7 @@ NOT_PLAYED = {
         "status", "top", "profile", "debug", "explain", "watch", "clock", "trash list", "snapshot diff", "place list",
         "region list", "identity list", "man", "completion", "version",
     ],
+    "./x promises plays it": ["doctor", "node set"],
     "it measures, on files of its own": ["bench"],
     "its processes share one directory": ["up"],
     "it changes only an emulated network": ["wan"],

@@ -98,6 +98,17 @@ class Machine:
             raise self._failure(command, tries[-1])
         return tries[-1]
 
+    def paste(self, line: str, codes: Container[int] = (0,)) -> Done:
+        """Runs a line that the program has printed."""
+        return self.run(*shlex.split(line)[1:], codes=codes)
+
+    def spawn(self, command: str, *arguments: object, variables: Mapping[str, str] = {}) -> subprocess.Popen[str]:
+        """For a command that is to be interrupted. Both its outputs are in `stdout`."""
+        return subprocess.Popen(
+            self._line(command, arguments), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            text=True, cwd=self.folder, env={**self._environment(), **variables},
+        )  # fmt: skip
+
     def start(self, command: str, *arguments: object) -> None:
         line = [*self._line(command, arguments), "--die-with", str(os.getpid())]
         with self.log.open("a") as log, (self.folder / "output").open("w") as output:

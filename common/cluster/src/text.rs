@@ -25,7 +25,7 @@ pub fn escaped(path: &[u8]) -> String {
 
 /// One word of a command that is shown for the user to run in a shell.
 pub fn shell_word(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter)) {
+    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-,".contains(letter)) {
         return word.to_owned();
     }
     let quoted = |letter: char| match letter {

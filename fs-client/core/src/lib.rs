@@ -23,6 +23,7 @@ pub mod copies;
 pub mod fence;
 pub mod fill;
 pub mod group;
+pub mod intents;
 pub mod journal;
 pub mod listings;
 pub mod multi_group;

@@ -3,6 +3,7 @@
 mod config_file;
 pub(crate) mod feed;
 mod file;
+mod intents;
 mod paths;
 mod placement;
 mod policies;
@@ -28,6 +29,7 @@ use paths::root;
 
 pub use config_file::ConnectOptions;
 pub use file::{File, OpenOptions};
+pub use intents::{TreeChange, Watcher};
 pub(crate) use paths::names_of;
 pub use placement::{Explanation, Placed, TreeSize};
 pub use relocation::MoveProgress;

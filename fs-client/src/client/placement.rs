@@ -2,28 +2,29 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use client_core::intents;
 use futures::{StreamExt, stream};
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{FsOp, NewNode};
-use metadata::wire::read::ListEntry;
-use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
+
+use metadata::wire::types::{Attr, BlobId, FileKind, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
-use super::paths::{names_of, root};
-use super::relocation::{self, MoveProgress};
+use super::paths::{check_is_directory, names_of, root};
+use super::relocation::{self, MoveProgress, Spared};
 use super::user::SEARCH;
-use super::{Client, policies};
+use super::{Client, TreeChange};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::fs::log_errno;
+use crate::fs::{Visit, Walk, log_errno};
 
-/// Requests under way while placements are listed.
-const READS_AT_ONCE: usize = 128;
+/// Files whose policies are changed at once.
+const FILES_AT_ONCE: usize = 128;
 
 /// A directory whose placement differs from its parent's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,25 +73,19 @@ pub struct Explanation {
 impl Client {
     /// Places a directory on a group, which becomes the home of inodes created below it from now on.
     pub async fn set_placement(&self, path: &str, group: GroupId) -> Result<()> {
-        self.place(path, group).await.map(drop)
+        self.change_own_tree(path).await?.place(group, false, drop).await.map(drop)
     }
 
     /// As [`Client::set_placement`], and moves the directory and all that is below it to the group, calling `report`
     /// after each step. The tree stays usable throughout. After a failure, another call moves the rest.
+    /// A tree below it that is to outlive any region stays in its own group.
     pub async fn move_tree(
         &self,
         path: &str,
         group: GroupId,
         report: impl FnMut(MoveProgress),
     ) -> Result<MoveProgress> {
-        let ino = self.place(path, group).await?.ino;
-        let mut progress = MoveProgress::default();
-        if ino != InodeId::ROOT {
-            let (parent, name) = self.parent_of(path).await?;
-            progress.moved = u64::from(self.fs.names().move_inode(parent.node(), &name, group).await?);
-        }
-        let top = self.fs.table_or(ino, group);
-        Ok(relocation::move_below(&self.fs, top, group, progress, report).await?)
+        self.change_own_tree(path).await?.place(group, true, report).await
     }
 
     /// Prepares a directory for its placement on `group`, and if it `moves` all below it: each inode's own data policy
@@ -103,20 +98,16 @@ impl Client {
     #[doc(hidden)]
     pub async fn awaited_regions(&self, top: NodeRef, level: Option<u8>) -> Result<BTreeSet<u16>> {
         let regions = &Mutex::new(BTreeSet::new());
-        let note = |node| async move {
-            let policy = self.fs.writes().sync_policy(node).await?;
-            regions.lock().extend(policy.unwrap_or_default().regions);
-            Ok(())
-        };
-
-        match level {
-            None => _ = policies::set_trees(&self.fs, vec![top], &note, 0, &mut |_, _| {}).await?,
-            Some(level) => {
-                for dir in self.directories_at(top, level).await? {
-                    note(dir).await?;
-                }
+        let note = |Visit { node, depth, .. }| async move {
+            let is_last = level.is_some_and(|level| depth == usize::from(level));
+            if level.is_none() || is_last {
+                let policy = self.fs.writes().sync_policy(node).await?;
+                regions.lock().extend(policy.unwrap_or_default().regions);
             }
-        }
+            Ok((!is_last).then_some(()))
+        };
+        let how = if level.is_some() { Walk::DIRECTORIES } else { Walk::CONTENTS };
+        self.fs.trees().walk(how, (top, ()), note, |_, _| {}).await?;
         Ok(std::mem::take(&mut regions.lock()))
     }
 
@@ -131,32 +122,36 @@ impl Client {
     /// Counts what a move of the tree to `group` would move, until `limit` entries are seen.
     #[doc(hidden)]
     pub async fn tree_size(&self, top: NodeRef, group: Option<GroupId>, limit: u64) -> Result<TreeSize> {
-        let moves = |node: &NodeRef| u64::from(Some(node.home) != group);
-        let mut size = TreeSize { inodes: moves(&top), ..TreeSize::default() };
-        let (mut level, mut seen, mut unseen_names) = (vec![top], 0, BTreeMap::new());
-        while !level.is_empty() {
-            size.levels += 1;
-            let list = |dir| self.fs.names().list_all(dir, true);
-            let mut listings = stream::iter(std::mem::take(&mut level)).map(list).buffer_unordered(READS_AT_ONCE / 8);
-            while let Some(entries) = listings.next().await {
-                if seen >= limit {
-                    return Ok(size);
-                }
-                for ListEntry { dirent: node, attr, .. } in policies::unless_gone(entries)? {
-                    seen += 1;
-                    level.extend((node.kind == FileKind::Directory).then_some(node));
-                    let links = attr.filter(|attr| attr.kind != FileKind::Directory).map_or(1, |attr| attr.nlink);
-                    if links > 1 && moves(&node) > 0 {
-                        let unseen: &mut u32 = unseen_names.entry(node.ino).or_insert(links);
-                        *unseen = unseen.saturating_sub(1);
-                    } else {
-                        size.inodes += moves(&node);
-                    }
+        let tally = Mutex::new((TreeSize::default(), 0, BTreeMap::new()));
+        let count = |Visit { node, attr, depth, .. }| {
+            let (size, seen, unseen_names) = &mut *tally.lock();
+            *seen += 1;
+            if node.kind == FileKind::Directory {
+                size.levels = size.levels.max(depth as u32 + 1);
+            }
+            match attr.filter(|attr| attr.kind != FileKind::Directory).map_or(1, |attr| attr.nlink) {
+                _ if Some(node.home) == group => {}
+                0 | 1 => size.inodes += 1,
+                links => {
+                    let unseen: &mut u32 = unseen_names.entry(node.ino).or_insert(links);
+                    *unseen = unseen.saturating_sub(1);
                 }
             }
+            std::future::ready(if *seen > limit { Err(Errno::E2BIG.into()) } else { Ok(Some(())) })
+        };
+        let walked = self.fs.trees().walk(Walk::ALL, (top, ()), count, |_, _| {}).await;
+
+        let (size, _, unseen_names) = tally.into_inner();
+        let kept = unseen_names.values().filter(|unseen| **unseen > 0).count() as u64;
+        match walked {
+            Err(Error::Posix(Errno::E2BIG)) => Ok(size),
+            walked => walked.map(|_| TreeSize {
+                inodes: size.inodes + unseen_names.len() as u64 - kept,
+                kept,
+                is_whole: true,
+                ..size
+            }),
         }
-        size.kept = unseen_names.values().filter(|unseen| **unseen > 0).count() as u64;
-        Ok(TreeSize { inodes: size.inodes + unseen_names.len() as u64 - size.kept, is_whole: true, ..size })
     }
 
     async fn keep_policies(&self, tops: Vec<NodeRef>, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
@@ -172,37 +167,23 @@ impl Client {
         };
         let (covered, kept) = (&regions_of(group).await?, &Mutex::new(BTreeSet::new()));
         let (regions_of, writes) = (&regions_of, self.fs.writes());
-        let keep = |node: NodeRef| async move {
+        let keep = |Visit { node, .. }| async move {
             let old =
                 if node.kind == FileKind::Directory { self.fs.attrs().attr(node).await?.placement } else { node.home };
             let mut lacking = regions_of(old).await?;
             lacking.retain(|region| !covered.contains(region));
             if lacking.is_empty() {
-                return Ok(());
+                return Ok(moves.then_some(()));
             }
             kept.lock().extend(lacking.iter().copied());
             let own = writes.inode_policy(node).await?;
-            let regions: BTreeSet<u16> = own.regions.into_iter().chain(lacking).collect();
-            writes.set_inode_policy(node, &InodePolicy { regions: regions.into_iter().collect(), sync: own.sync }).await
+            writes.set_inode_policy(node, &own.union(&InodePolicy { regions: lacking, sync: 0 })).await?;
+            Ok(moves.then_some(()))
         };
-        match moves {
-            true => _ = policies::set_trees(&self.fs, tops, &keep, 0, &mut |_, _| {}).await?,
-            false => _ = try_join_all(tops.into_iter().map(keep)).await?,
-        }
+        let walk = |top| self.fs.trees().walk(Walk::CONTENTS, (top, ()), keep, |_, _| {});
+        let mut walks = stream::iter(tops).map(walk).buffer_unordered(FILES_AT_ONCE);
+        while walks.next().await.transpose()?.is_some() {}
         Ok(std::mem::take(&mut kept.lock()))
-    }
-
-    async fn directories_at(&self, top: NodeRef, level: u8) -> Result<Vec<NodeRef>> {
-        let mut found = vec![top];
-        for _ in 0..level {
-            for dir in std::mem::take(&mut found) {
-                let entries = policies::unless_gone(self.fs.names().list(dir).await)?;
-                found.extend(
-                    entries.into_iter().map(|entry| entry.dirent).filter(|node| node.kind == FileKind::Directory),
-                );
-            }
-        }
-        Ok(found)
     }
 
     async fn own_directory(&self, path: &str) -> Result<NodeRef> {
@@ -214,44 +195,26 @@ impl Client {
         Ok(attr.node())
     }
 
-    async fn place(&self, path: &str, group: GroupId) -> Result<NodeRef> {
-        let node = self.own_directory(path).await?;
-        self.fs.names().set_placement(node, group).await?;
-        Ok(node)
-    }
-
     /// Directories placed otherwise than their parents, at most `depth` levels below the root.
     /// Checks no permissions.
     pub async fn placements(&self, depth: usize) -> Result<Vec<Placed>> {
-        let attr = self.fs.attrs().attr(root()).await?;
-        let mut found = vec![Placed { path: "/".into(), placement: attr.placement, home: attr.home }];
-        let mut level = vec![(String::new(), root(), attr.placement)];
-        for _ in 0..depth {
-            let list = |(path, dir, placement)| async move { (path, self.fs.names().list(dir).await, placement) };
-            let (mut listings, mut below) = (stream::iter(level).map(list).buffered(READS_AT_ONCE / 8), Vec::new());
-            while let Some((path, entries, placement)) = listings.next().await {
-                for entry in policies::unless_gone(entries)? {
-                    if entry.dirent.kind == FileKind::Directory {
-                        below.push((
-                            format!("{path}/{}", String::from_utf8_lossy(&entry.name)),
-                            entry.dirent,
-                            placement,
-                        ));
-                    }
-                }
+        let found = &Mutex::new(Vec::new());
+        let compare = |visit: Visit<(Arc<str>, Option<GroupId>)>| async move {
+            let attr = self.fs.attrs().attr(visit.node).await?;
+            let path = visit.path_in(&visit.above.0);
+            if visit.above.1 != Some(attr.placement) {
+                found.lock().push((
+                    (visit.depth, attr.btime),
+                    Placed { path: path.clone(), placement: attr.placement, home: attr.home },
+                ));
             }
-            let stat = |(path, dir, above)| async move { (path, self.fs.attrs().attr(dir).await.map(Some), above) };
-            let mut attrs = stream::iter(below).map(stat).buffered(READS_AT_ONCE);
-            level = Vec::new();
-            while let Some((path, attr, above)) = attrs.next().await {
-                let Some(attr) = policies::unless_gone(attr)? else { continue };
-                if attr.placement != above {
-                    found.push(Placed { path: path.clone(), placement: attr.placement, home: attr.home });
-                }
-                level.push((path, attr.node(), attr.placement));
-            }
-        }
-        Ok(found)
+            Ok((visit.depth < depth).then(|| (path.into(), Some(attr.placement))))
+        };
+        self.fs.trees().walk(Walk::DIRECTORIES, (root(), ("/".into(), None)), compare, |_, _| {}).await?;
+
+        let mut found = std::mem::take(&mut *found.lock());
+        found.sort_by_key(|(order, _)| *order);
+        Ok(found.into_iter().map(|(_, placed)| placed).collect())
     }
 
     /// The facts behind `globalfs explain`.
@@ -313,33 +276,85 @@ impl Client {
             pending,
         })
     }
+}
 
-    /// The own data policy of a file or directory.
-    pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
-        Ok(self.fs.writes().inode_policy(self.walk(path).await?.node()).await?)
+impl TreeChange<'_> {
+    /// Places the top on a group and, if it `moves`, moves the tree there. A surviving tree below it stays in its own
+    /// group, and so do the directories on the way to it, unless the new group outlives any region too.
+    pub async fn place(&self, group: GroupId, moves: bool, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
+        let fs = &self.client.fs;
+        let top = self.top.attr.node();
+        check_is_directory(&self.top.attr)?;
+        let spared = if moves { self.place_nested(group).await? } else { Spared::default() };
+
+        let old = self.intent();
+        let new = intents::placed_on(&old, group);
+        match self.registry.intent(top.ino).is_some() || intents::is_weakened(&old, &new) {
+            true => self.rewrite(&old, new).await?,
+            false => self.record_if_possible(&old, fs.trees().note_groups(top, &[group].into())).await?,
+        }
+
+        fs.names().set_placement(top, group).await?;
+        if moves { self.move_to(group, spared, report).await } else { Ok(MoveProgress::default()) }
     }
 
-    /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report`
-    /// gets those done and found so far. After a failure, another call sets the rest.
-    pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
-        self.change_policy(path, |_| policy.clone(), report).await
+    /// Rewrites the intents of the trees that go along, and returns what stays.
+    async fn place_nested(&self, group: GroupId) -> Result<Spared> {
+        let nested = self.nested().await?;
+        let mut spared = Spared::default();
+        for (intent, found) in &nested {
+            if intents::is_shielded(intent) && intents::is_weakened(intent, &intents::placed_on(intent, group)) {
+                self.watcher.sparing(intent);
+                spared.trees.insert(intent.top.ino);
+                spared.directories.extend(found.above.iter().map(|dir| dir.ino));
+            }
+        }
+        if self.client.fs.volume.outlives_any_region(group) {
+            spared.directories.clear();
+        }
+
+        for (intent, found) in &nested {
+            if !spared.trees.iter().any(|top| found.attr.ino == *top || found.is_below(*top)) {
+                self.rewrite(intent, intents::placed_on(intent, group)).await?;
+            }
+        }
+        Ok(spared)
     }
 
-    /// As [`Client::set_policy`], with a policy for each inode that `change` derives from its present one.
-    pub async fn change_policy(
-        &self,
-        path: &str,
-        change: impl Fn(&InodePolicy) -> InodePolicy + Sync,
-        report: impl FnMut(u64, u64),
-    ) -> Result<u64> {
-        let attr = self.walk(path).await?;
-        self.user.check_owner(&attr)?;
-        Ok(policies::set_below(&self.fs, attr.node(), &change, report).await?)
+    /// Moves the top and its contents to a group, without the trees below it that have intents. Records nothing.
+    pub async fn gather(&self, group: GroupId, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
+        self.client.keep_policies(vec![self.top.attr.node()], group, true).await?;
+        if self.top.attr.kind == FileKind::Directory {
+            self.client.fs.names().set_placement(self.top.attr.node(), group).await?;
+        }
+        let trees = self.registry.intents().map(|intent| intent.top.ino).collect();
+        self.move_to(group, Spared { trees, ..Spared::default() }, report).await
     }
 
-    /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.
-    /// Checks no permissions.
-    pub async fn policies(&self, depth: usize) -> Result<Vec<(String, InodePolicy)>> {
-        Ok(policies::list(&self.fs, root(), depth).await?)
+    async fn move_to(&self, group: GroupId, spared: Spared, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
+        let fs = &self.client.fs;
+        let top = self.top.attr.node();
+        let mut progress = MoveProgress::default();
+        if let Some(parent) = self.top.above.last().filter(|_| !spared.directories.contains(&top.ino)) {
+            let mut name = Bytes::copy_from_slice(self.top.path.rsplit('/').next().unwrap_or_default().as_bytes());
+            if !fs.names().lookup(parent.node(), &name).await.is_ok_and(|found| found.ino == top.ino) {
+                name = fs.trees().name_in(parent, top.ino).await?;
+            }
+            if top.kind != FileKind::Directory {
+                return Ok(relocation::move_files(
+                    fs,
+                    vec![NamedInode { node: top, names: vec![(parent.node(), name)] }],
+                    group,
+                )
+                .await?);
+            }
+            progress.moved = u64::from(fs.names().move_inode(parent.node(), &name, group).await?);
+        }
+        if top.kind != FileKind::Directory {
+            return Ok(progress);
+        }
+
+        let moved = fs.attrs().attr(top).await?.node();
+        Ok(relocation::move_below(fs, moved, (group, spared), progress, report).await?)
     }
 }

@@ -2,103 +2,145 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::StreamExt;
+use client_core::intents;
 use metadata::wire::copies::InodePolicy;
-use metadata::wire::types::{FileKind, InodeId, NodeRef};
+use metadata::wire::registry::{Intent, IntentState};
+use metadata::wire::types::FileKind;
+use parking_lot::Mutex;
 
-use crate::errno::Errno;
-use crate::fs::{Fs, FsResult};
+use super::paths::root;
+use super::{Client, TreeChange};
+use crate::error::Result;
+use crate::fs::{Visit, Walk};
 
-/// Updates under way.
-const AT_ONCE: usize = 128;
-
-/// Others go on working in the tree.
-pub(crate) fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
-    match result {
-        Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
-        result => result,
+impl Client {
+    /// The own data policy of a file or directory.
+    pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
+        Ok(self.fs.writes().inode_policy(self.walk(path).await?.node()).await?)
     }
-}
 
-/// Gives an inode's new policy, from its present one.
-pub(crate) type Change<'a> = &'a (dyn Fn(&InodePolicy) -> InodePolicy + Sync);
-
-/// Changes the policy of `top` and of all below it, and returns the number of inodes. `report` gets the inodes done and
-/// found so far.
-pub(crate) async fn set_below(
-    fs: &Arc<Fs>,
-    top: NodeRef,
-    change: Change<'_>,
-    mut report: impl FnMut(u64, u64),
-) -> FsResult<u64> {
-    let set = |node: NodeRef| async move {
-        fs.writes().set_inode_policy(node, &change(&fs.writes().inode_policy(node).await?)).await
-    };
-    let policy = change(&fs.writes().inode_policy(top).await?);
-    if policy != InodePolicy::default() || top.kind != FileKind::Directory {
-        return set_trees(fs, vec![top], &set, 0, &mut report).await;
+    /// Sets the own data policy of a file, or of a directory and all below it. A tree below it that is to outlive any
+    /// region only gains regions. Returns the number of inodes; `report` gets those done and found so far. After a
+    /// failure, another call sets the rest.
+    pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
+        self.change_policy(path, |_| policy.clone(), report).await
     }
-    // The top is cleared last: after an interruption its policy shows that some below it are left.
-    let first = children(fs, top).await?;
-    let known: BTreeSet<InodeId> = first.iter().map(|node| node.ino).collect();
-    let done = set_trees(fs, first, &set, 0, &mut report).await?;
-    fs.writes().set_inode_policy(top, &policy).await?;
-    let mut new = children(fs, top).await?;
-    new.retain(|node| !known.contains(&node.ino));
-    set_trees(fs, new, &set, done + 1, &mut report).await
-}
 
-/// The entries that can have a policy.
-async fn children(fs: &Arc<Fs>, dir: NodeRef) -> FsResult<Vec<NodeRef>> {
-    let nodes = fs.names().list(dir).await?.into_iter().map(|entry| entry.dirent);
-    Ok(nodes.filter(|node| matches!(node.kind, FileKind::File | FileKind::Directory)).collect())
-}
+    /// As [`Client::set_policy`], with a policy for each inode that `change` derives from its present one.
+    pub async fn change_policy(
+        &self,
+        path: &str,
+        change: impl Fn(&InodePolicy) -> InodePolicy + Sync,
+        report: impl FnMut(u64, u64),
+    ) -> Result<u64> {
+        self.change_own_tree(path).await?.set_policies(&change, report).await
+    }
 
-/// Counts on from `done`. A directory is set before it is listed, so what is created meanwhile inherits the policy.
-pub(crate) async fn set_trees<F: Future<Output = FsResult<()>>>(
-    fs: &Arc<Fs>,
-    mut waiting: Vec<NodeRef>,
-    set: &impl Fn(NodeRef) -> F,
-    mut done: u64,
-    report: &mut impl FnMut(u64, u64),
-) -> FsResult<u64> {
-    while !waiting.is_empty() {
-        // Taken from the end, so that the walk goes deep and the list stays short.
-        let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
-        let found = done + (waiting.len() + batch.len()) as u64;
-        let visit = |node: NodeRef| async move {
-            set(node).await?;
-            if node.kind == FileKind::Directory { children(fs, node).await } else { Ok(Vec::new()) }
+    /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.
+    /// Checks no permissions.
+    pub async fn policies(&self, depth: usize) -> Result<Vec<(String, InodePolicy)>> {
+        let found = &Mutex::new(Vec::new());
+        let compare = |visit: Visit<Arc<(String, InodePolicy)>>| async move {
+            let own = (visit.path_in(&visit.above.0), self.fs.writes().inode_policy(visit.node).await?);
+            if own.1 != visit.above.1 {
+                found.lock().push(own.clone());
+            }
+            Ok((visit.depth < depth).then(|| Arc::new(own)))
         };
-        let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);
-        while let Some(entries) = visits.next().await {
-            waiting.extend(unless_gone(entries)?);
-            done += 1;
-            report(done, found);
-        }
+        let above = Arc::new(("/".to_owned(), InodePolicy::default()));
+        self.fs.trees().walk(Walk::DIRECTORIES, (root(), above), compare, |_, _| {}).await?;
+
+        let mut found = std::mem::take(&mut *found.lock());
+        found.sort_by(|one, other| one.0.cmp(&other.0));
+        Ok(found)
     }
-    Ok(done)
 }
 
-/// The directories whose policy is not their parent's, at most `depth` levels below the root.
-pub(crate) async fn list(fs: &Arc<Fs>, root: NodeRef, depth: usize) -> FsResult<Vec<(String, InodePolicy)>> {
-    let (mut found, mut waiting) = (Vec::new(), vec![(String::new(), root, InodePolicy::default(), 0)]);
-    while let Some((path, dir, above, level)) = waiting.pop() {
-        let Some(policy) = unless_gone(fs.writes().inode_policy(dir).await.map(Some))? else { continue };
-        if level < depth {
-            for entry in unless_gone(fs.names().list(dir).await)?
-                .into_iter()
-                .filter(|entry| entry.dirent.kind == FileKind::Directory)
-            {
-                let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
-                waiting.push((path, entry.dirent, policy.clone(), level + 1));
+impl TreeChange<'_> {
+    /// Changes the intents and the policies at and below the top, and returns the number of inodes.
+    pub async fn set_policies(
+        &self,
+        change: &(dyn Fn(&InodePolicy) -> InodePolicy + Sync),
+        mut report: impl FnMut(u64, u64),
+    ) -> Result<u64> {
+        let fs = &self.client.fs;
+        let top = self.top.attr.node();
+        let old = self.intent();
+        self.rewrite(&old, intents::with_policy(&old, change(&old.policy))).await?;
+
+        // The top is cleared last: after an interruption its policy shows that some below it are left.
+        let is_cleared =
+            top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).regions.is_empty();
+        let children = &Mutex::new(BTreeSet::new());
+        let has_weakened_links = &AtomicBool::new(false);
+        let set = |visit: Visit<(Arc<str>, bool)>| async move {
+            let Visit { node, depth, .. } = visit;
+            let path = visit.path_in(&visit.above.0);
+            if is_cleared && (depth == 0 || (depth == 1 && !children.lock().insert(node.ino))) {
+                return Ok((depth == 0).then_some(visit.above));
+            }
+
+            let nested = self.registry.intent(node.ino).filter(|_| depth > 0);
+            let is_shielded = visit.above.1 || nested.is_some_and(intents::is_shielded);
+            let next = |old: &InodePolicy| match is_shielded {
+                true => intents::shielded_policy(old, &change(old), |region| self.watcher.is_in_use(region)),
+                false => change(old),
+            };
+            if let Some(nested) = nested {
+                let nested = Intent { path: path.clone(), ..nested.clone() };
+                if next(&nested.policy) != change(&nested.policy) {
+                    self.watcher.sparing(&nested);
+                }
+                self.rewrite(&nested, intents::with_policy(&nested, next(&nested.policy))).await?;
+            }
+
+            let present = fs.writes().inode_policy(node).await?;
+            let policy = next(&present);
+            self.note_dropped(&present, &policy);
+            if node.kind == FileKind::File && !policy.covers(&present) && fs.attrs().attr(node).await?.nlink > 1 {
+                has_weakened_links.store(true, Ordering::Relaxed);
+            }
+            fs.writes().set_inode_policy(node, &policy).await?;
+            Ok(Some((path.into(), is_shielded)))
+        };
+
+        let start = (top, (Arc::from(self.top.path.as_str()), false));
+        let done = fs.trees().walk(Walk::CONTENTS, start.clone(), set, &mut report).await?;
+        if is_cleared {
+            self.note_dropped(&fs.writes().inode_policy(top).await?, &InodePolicy::default());
+            fs.writes().set_inode_policy(top, &InodePolicy::default()).await?;
+            fs.trees().walk(Walk::CONTENTS, start, set, |_, _| {}).await?;
+        }
+        if has_weakened_links.load(Ordering::Relaxed) {
+            self.reopen_other_trees().await?;
+        }
+        Ok(done)
+    }
+
+    fn note_dropped(&self, old: &InodePolicy, new: &InodePolicy) {
+        let sync = if new.sync < old.sync { old.sync } else { 0 };
+        let mut dropped = self.dropped.lock();
+        *dropped = dropped.union(&InodePolicy { sync, ..old.filtered(|region| !new.regions.contains(&region)) });
+    }
+
+    /// A file's other names may be in any tree, whose intent then has to be applied again.
+    async fn reopen_other_trees(&self) -> Result<()> {
+        let rewritten = self.rewritten();
+        let is_other = |intent: &&Intent| {
+            intent.state == IntentState::Applied
+                && intent.top.ino != self.top.attr.ino
+                && !rewritten.contains(&intent.top.ino)
+        };
+        let others = Vec::from_iter(self.registry.intents().filter(is_other));
+        for intent in others {
+            match self.rewrite(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await {
+                // The command that has changed it applies it too.
+                Ok(()) | Err(crate::Error::Posix(crate::Errno::EBUSY)) => {}
+                Err(error) => return Err(error),
             }
         }
-        if policy != above {
-            found.push((if path.is_empty() { "/".into() } else { path }, policy));
-        }
+        Ok(())
     }
-    found.sort_by(|one, other| one.0.cmp(&other.0));
-    Ok(found)
 }

@@ -20,7 +20,6 @@ use multicast::ids::GroupId;
 use multicast::levels::{FILE_TRANSFER_LEVEL, MOVES_LEVEL};
 use tokio::task::JoinSet;
 
-use super::policies::unless_gone;
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, log_errno};
 
@@ -56,6 +55,23 @@ pub struct MoveProgress {
     pub kept: u64,
 }
 
+/// What a move leaves where it is.
+#[derive(Default)]
+pub(crate) struct Spared {
+    /// These inodes, with all below them.
+    pub trees: BTreeSet<InodeId>,
+    /// These directories are placed, and their contents move.
+    pub directories: BTreeSet<InodeId>,
+}
+
+/// Others go on working in the tree.
+fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
+    match result {
+        Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
+        result => result,
+    }
+}
+
 /// The result of one task.
 enum Step {
     Listed { dir: NodeRef, weight: usize, entries: Vec<ListEntry> },
@@ -81,6 +97,7 @@ struct Mover<'a> {
     fs: &'a Arc<Fs>,
     to: GroupId,
     progress: MoveProgress,
+    spared: Spared,
     /// Each with the weight of its listing.
     unlisted: Vec<(NodeRef, usize)>,
     /// By the groups of their batches, the inodes' home first.
@@ -100,11 +117,11 @@ struct Mover<'a> {
 pub(crate) async fn move_below(
     fs: &Arc<Fs>,
     top: NodeRef,
-    to: GroupId,
+    (to, spared): (GroupId, Spared),
     progress: MoveProgress,
     mut report: impl FnMut(MoveProgress),
 ) -> FsResult<MoveProgress> {
-    let mut mover = Mover::new(fs, to, progress);
+    let mut mover = Mover { spared, ..Mover::new(fs, to, progress) };
     mover.add_listing(top, fs.names().list(top).await?);
     mover.run(&mut report).await?;
     // Only now are all names of a file known.
@@ -141,6 +158,7 @@ impl<'a> Mover<'a> {
             further_names,
             kept,
             steps,
+            spared: Spared::default(),
             batches: 0,
             singles: 0,
             listings: 0,
@@ -200,7 +218,8 @@ impl<'a> Mover<'a> {
             && let Some(inode) = self.apart.pop_front()
         {
             self.singles += 1;
-            self.steps.spawn(move_single(self.fs.clone(), inode, self.to));
+            let stays = self.spared.directories.contains(&inode.node.ino);
+            self.steps.spawn(move_single(self.fs.clone(), inode, self.to, stays));
         }
     }
 
@@ -240,7 +259,7 @@ impl<'a> Mover<'a> {
     fn add_listing(&mut self, dir: NodeRef, entries: Vec<ListEntry>) {
         self.progress.found += entries.len() as u64;
         for ListEntry { name, dirent: node, .. } in entries {
-            if node.home == self.to && node.kind != FileKind::Directory {
+            if self.spared.trees.contains(&node.ino) || (node.home == self.to && node.kind != FileKind::Directory) {
                 self.progress.done += 1;
                 continue;
             }
@@ -263,7 +282,7 @@ impl<'a> Mover<'a> {
         if inode.names.len() > MOVED_NAMES_MAX || others.len() >= DESTINATIONS_MAX {
             return self.note(inode, Fate::Kept, 0);
         }
-        if inode.node.home == self.to {
+        if inode.node.home == self.to || self.spared.directories.contains(&inode.node.ino) {
             return self.apart.push_back(inode);
         }
         let queue = self.waiting.entry([inode.node.home].into_iter().chain(others).collect()).or_default();
@@ -275,6 +294,7 @@ impl<'a> Mover<'a> {
         let node = match fate {
             Fate::Postponed => return self.add(inode),
             Fate::Apart => return self.apart.push_back(inode),
+            Fate::WasThere if self.spared.directories.contains(&inode.node.ino) => inode.node,
             Fate::Moved | Fate::WasThere => NodeRef { home: self.to, ..inode.node },
             Fate::Kept | Fate::Gone => inode.node,
         };
@@ -370,13 +390,13 @@ async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<b
 }
 
 /// Moves whatever the inode's first name stands for by now.
-async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId) -> FsResult<Step> {
+async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId, stays: bool) -> FsResult<Step> {
     let (node, (parent, name)) = (inode.node, &inode.names[0]);
     let moving = async {
         if node.kind == FileKind::Directory {
             fs.names().set_placement(node, to).await?;
         }
-        if node.home == to {
+        if node.home == to || stays {
             return Ok(false);
         }
         // The listing is almost always still right, which saves a lookup. The general way sorts out any refusal.

@@ -35,7 +35,7 @@ impl Client {
     /// Sends an operator's request to a node and returns its reply unchecked.
     #[doc(hidden)]
     pub async fn operate(&self, node: ReplicaId, operation: Operation) -> Result<Reply> {
-        self.engine.operate(node, operation).await
+        self.engine.operate(node, operation).await.inspect(|_| tracing::debug!(target: crate::STEP_TARGET, "operated"))
     }
 
     /// The groups' members, as far as a node knows them.
@@ -181,7 +181,8 @@ impl Client {
     }
 
     /// As [`Client::level`], but opens no session.
-    pub(super) async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
+    #[doc(hidden)]
+    pub async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
         if self.engine.level(group) < level {
             // The known level may be outdated, or not reported yet.
             self.engine.ask_levels();

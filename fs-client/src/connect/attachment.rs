@@ -81,12 +81,14 @@ impl Attachment {
     /// has failed over. Nothing more may be written to its bucket then.
     pub async fn follow(self, file: Cluster, on_removal: impl Fn()) {
         let mut is_removed = false;
+        let latest = parking_lot::Mutex::new(None);
         let changed = |live: &LiveConfig| {
             let cluster = live.cluster();
             if self.is_outdated(&cluster) {
                 return;
             }
             self.learn(&cluster);
+            *latest.lock() = Some(cluster.clone());
             self.client.forget_groups(&cluster.deleted_groups);
             let regions = cluster.regions.iter().chain(&cluster.removed_regions);
             for region in regions.filter(|region| region.name == self.region) {
@@ -100,8 +102,17 @@ impl Attachment {
                 }
             }
         };
+        // A bucket's credentials may arrive after its region.
+        let retry = async {
+            loop {
+                tokio::time::sleep(TOPOLOGY_INTERVAL).await;
+                if let Some(cluster) = latest.lock().as_ref().filter(|cluster| cluster.tenant.is_none()) {
+                    super::learn_regions(cluster, &self.store);
+                }
+            }
+        };
         let live = LiveConfig::new(file, Topology::default());
-        topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed).await;
+        tokio::join!(topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed), retry);
     }
 }
 

@@ -453,6 +453,7 @@ pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
                 store.add(Region(region.number), bucket);
                 tracing::info!(region = region.name, "added the bucket of a new region");
             }
+            Ok(Err(_)) | Err(_) if store.is_unusable(Region(region.number)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(
                     region = region.name,

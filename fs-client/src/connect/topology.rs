@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
-use cluster::config::{Cluster, denied};
+use cluster::config::{Cluster, contacts, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use futures::StreamExt;
@@ -81,9 +81,11 @@ pub(crate) fn fetch_newest<'a>(
     client_options: &'a ClientOptions,
 ) -> BoxFuture<'a, Result<Topology>> {
     Box::pin(async move {
-        let client = super::connect_as_anybody(file, client_options).await?;
-        let found = newest(&client, file, client_options.deadline).await;
+        let known = &contacts::with_saved(file);
+        let client = super::connect_as_anybody(known, client_options).await?;
+        let found = newest(&client, known, client_options.deadline).await;
         let found = super::finish(&client, found).await?;
+        contacts::save(file, &found);
         denied::learn(&file.clone().with_topology(&found), &found);
         Ok(found)
     })

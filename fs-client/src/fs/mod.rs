@@ -18,6 +18,7 @@ mod report;
 mod resuming;
 mod rights;
 mod top;
+mod trees;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -58,6 +59,7 @@ pub use metadata::wire::publish::PageRequest;
 pub(crate) use names::UnitRule;
 pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
 pub use reads::Reads;
+pub use trees::{Located, Setting, Trees, Visit, Walk};
 pub use writes::{
     Cause, Compacted, Compaction, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted, Unpublished, Write, WriteOutcome,
     Writes, asked_by, known_asker,

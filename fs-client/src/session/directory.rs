@@ -141,6 +141,7 @@ impl Engine {
     /// Applies a node's report. `seen_before` is the client's clock from before the question.
     pub(super) fn learn_directory(&self, from: ReplicaId, directory: &Directory, seen_before: &VectorClock) {
         for NodeAddress { number, name, region, address } in &directory.nodes {
+            self.links.get(*number).inspect(|link| link.learn_address(address));
             let (name, region, address) = (name.clone(), region.clone(), address.clone());
             self.links.add(NodeInfo { number: *number, name, region, address });
         }

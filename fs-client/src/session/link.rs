@@ -47,6 +47,8 @@ const BATCH_MAX: usize = 256;
 pub struct Link {
     /// The node.
     pub node: NodeInfo,
+    /// The address that nodes have first given for it, and the last other one.
+    reported: Mutex<(Option<String>, Option<String>)>,
     endpoint: Endpoint,
     state: Mutex<State>,
     wanted: Notify,
@@ -88,10 +90,19 @@ struct PendingReply {
 }
 
 impl Link {
+    /// Notes where another node says that this one is.
+    pub fn learn_address(&self, address: &str) {
+        let (first, moved) = &mut *self.reported.lock();
+        if first.get_or_insert_with(|| address.into()) != address && address != self.node.address {
+            *moved = Some(address.into());
+        }
+    }
+
     /// A link that connects when it is first wanted.
     pub fn spawn(node: NodeInfo, endpoint: Endpoint, dispatcher: Arc<Dispatcher>) -> Arc<Link> {
         let link = Arc::new(Link {
             node,
+            reported: Mutex::default(),
             endpoint,
             state: Mutex::new(State {
                 live: None,
@@ -352,7 +363,11 @@ async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
 }
 
 async fn connect(link: Arc<Link>) -> net::Result<Channel> {
-    let (sender, mut receiver, connection) = open_channel(&link.endpoint, &link.node).await?;
+    // The configured address may be this machine's own way to the node, so it is tried too.
+    let moved = link.reported.lock().1.clone().map(|address| NodeInfo { address, ..link.node.clone() });
+    let attempts =
+        Vec::from_iter([&link.node].into_iter().chain(&moved).map(|node| Box::pin(open_channel(&link.endpoint, node))));
+    let (sender, mut receiver, connection) = futures::future::select_ok(attempts).await?.0;
     if let Some(tenancy) = &link.tenancy
         && let Err(denial) = tenancy.learn(introduce(tenancy.introduction, &sender, &mut receiver).await?)
     {

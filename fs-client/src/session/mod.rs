@@ -47,6 +47,7 @@ use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock
 use net::Endpoint;
 use tokio::sync::Semaphore;
 
+use crate::STEP_TARGET;
 use crate::activity::{MountReport, NodeReport};
 use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, SessionResume};
 use crate::errno::Errno;
@@ -278,6 +279,7 @@ impl Volume for Engine {
         }
         Box::pin(async move {
             let outcome = self.settle_within_quota(update).await?;
+            tracing::debug!(target: STEP_TARGET, kind = ?std::mem::discriminant(&*update.op), "updated");
             self.update_counts.note(&update.op);
             Ok(outcome)
         })
@@ -331,6 +333,10 @@ impl Volume for Engine {
             }
             self.adopt(&token.clock).await
         })
+    }
+
+    fn outlives_any_region(&self, group: GroupId) -> bool {
+        self.voter_regions(group).is_ok_and(|voters| multicast::membership::vital(&voters).is_none())
     }
 
     fn groups(&self) -> Vec<GroupId> {
@@ -439,9 +445,15 @@ impl Volume for Engine {
 
     fn node_status(&self, node: ReplicaId) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
-            match self.ask_node(node, Request::Status).await? {
-                Reply::Status(document) => Ok(document),
-                _ => Err(Error::Refused { node: node.to_string(), why: "no status".into() }),
+            const BUSY_PAUSE: Duration = Duration::from_millis(20);
+            let until = Instant::now() + self.config.timeouts.attempt;
+            loop {
+                match self.ask_node(node, Request::Status).await? {
+                    Reply::Status(document) => return Ok(document),
+                    // A node that is busy with other reports must not pass for one that is down.
+                    Reply::Unavailable { .. } if Instant::now() < until => tokio::time::sleep(BUSY_PAUSE).await,
+                    _ => return Err(Error::Refused { node: node.to_string(), why: "no status".into() }),
+                }
             }
         })
     }

@@ -59,7 +59,7 @@ impl Engine {
         Ok(voters.into_iter().filter_map(|voter| self.links.get(voter)).collect())
     }
 
-    fn voter_regions(&self, group: GroupId) -> Result<Vec<String>> {
+    pub(super) fn voter_regions(&self, group: GroupId) -> Result<Vec<String>> {
         Ok(self.voter_links(group)?.iter().map(|link| link.node.region.clone()).collect())
     }
 

@@ -115,6 +115,11 @@ pub trait Volume: Send + Sync + 'static {
         true
     }
 
+    /// Whether a group's voters, as far as they are known, keep a quorum without any one region.
+    fn outlives_any_region(&self, _group: GroupId) -> bool {
+        false
+    }
+
     /// How long an answer from the farthest node takes, of those that this client is connected to.
     fn distance(&self) -> Duration {
         Duration::ZERO

@@ -10,6 +10,7 @@ use metadata::wire::codec;
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::{FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, OpError};
+use metadata::wire::registry::Subject;
 use metadata::wire::subvolume::LedgerChange;
 use multicast::Change;
 use multicast::ids::GroupId;
@@ -140,6 +141,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
             ("quota", json!({ "subvolume": label, "quota": quota }))
         }
         FsOp::Catalog(CatalogChange::BackedUp { .. } | CatalogChange::Quiet { .. }) => return None,
+        FsOp::Register(change) if matches!(change.subject, Subject::Tree(_)) => plain("promise"),
         FsOp::Repair(repair) => ("repair", json!({ "repaired": repair.ino.0 })),
         FsOp::Catalog(change) => ("history", json!(change)),
         FsOp::Access(change) => match &**change {
@@ -153,6 +155,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         | FsOp::StageMove { .. }
         | FsOp::CancelMove { .. }
         | FsOp::ReserveNumbers { .. }
+        | FsOp::Register(_)
         | FsOp::Accessed { .. }
         | FsOp::Batch(_)
         | FsOp::Replicate { .. }

@@ -601,6 +601,7 @@ impl Driver {
         status.removals_left = metadata::rows::left_for_later(&self.parts.state).unwrap_or_default();
         status.used_bytes = metadata::rows::used_bytes(&self.parts.state).ok();
         status.backup = BackupAge::of(&self.parts.state, Time(corrected));
+        status.obligations = metadata::rows::copies::obligations(&self.parts.state).ok();
         status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status
     }

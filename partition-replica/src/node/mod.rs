@@ -46,7 +46,7 @@ use crate::server::client::Clients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
 use crate::status::{
-    BackupStatus, BucketStatus, CollectorStatus, CompactorStatus, NodeStatus, ScrubStatus, SweptBucket,
+    BackupStatus, CollectorStatus, CompactorStatus, NodeStatus, Observations, ProbeRequests, ScrubStatus, SweptBucket,
 };
 use crate::storage::folder::DataFolder;
 use crate::storage::hosting::Hosting;
@@ -116,7 +116,8 @@ pub(crate) struct NodeContext {
     pub stop_signal: StopSignal,
     /// The collector's latest status.
     pub collector: Mutex<Option<CollectorStatus>>,
-    bucket: Mutex<Option<BucketStatus>>,
+    observations: Mutex<Observations>,
+    pub(crate) probe_requests: Mutex<ProbeRequests>,
     scrubs: Mutex<Vec<ScrubStatus>>,
     swept: Mutex<Vec<SweptBucket>>,
     compactor: Mutex<CompactorStatus>,
@@ -216,7 +217,8 @@ impl Node {
             stop_signal,
             collector: Mutex::default(),
             purged: Mutex::default(),
-            bucket: Mutex::default(),
+            observations: Mutex::default(),
+            probe_requests: Mutex::default(),
             scrubs: Mutex::default(),
             swept: Mutex::default(),
             compactor: Mutex::default(),
@@ -264,9 +266,14 @@ impl Node {
         self.shared.learn_groups(groups, deleted)
     }
 
-    /// Records the health of the region's bucket, for the node's status.
-    pub fn note_bucket(&self, status: BucketStatus) {
-        *self.shared.bucket.lock() = Some(status);
+    /// Records what the node's services have seen, for its status.
+    pub fn observe(&self, note: impl FnOnce(&mut Observations)) {
+        note(&mut self.shared.observations.lock());
+    }
+
+    /// The probes of the buckets that clients have asked for.
+    pub fn probe_requests(&self) -> ProbeRequests {
+        *self.shared.probe_requests.lock()
     }
 
     /// Records the scrubs that this node runs, for its status.

@@ -33,6 +33,7 @@ impl NodeContext {
         let is_late = |replica: &&Arc<ReplicaHandle>| groups.iter().all(|group| group.group != replica.id.0);
         let late: Vec<GroupStatus> = replicas.iter().filter(is_late).map(|replica| self.late(replica.id)).collect();
         groups.extend(late);
+        let observations = self.observations.lock().clone();
         NodeStatus {
             newest_level: Level::NEWEST.0,
             disk: Some(self.folder.incarnation().to_string()),
@@ -52,7 +53,8 @@ impl NodeContext {
                 .filter_map(|node| Some((node.name.clone(), self.peer_status(&node)?)))
                 .collect(),
             collector: self.collector.lock().clone(),
-            bucket: self.bucket.lock().clone(),
+            bucket: observations.own_bucket(),
+            observations,
             scrubs: self.scrubs.lock().clone(),
             swept: self.swept.lock().clone(),
             compactor: self.compactor.lock().clone(),

@@ -33,7 +33,8 @@ pub fn directory(shared: &NodeContext) -> Directory {
 /// Executes or refuses an operator's request.
 pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
-    if !ticket.client().is_operator() {
+    let is_harmless = matches!(operation, Operation::ProbeBuckets { .. }) && ticket.client().admission().is_none();
+    if !ticket.client().is_operator() && !is_harmless {
         tracing::warn!(
             peer = ticket.client().name(),
             ?operation,
@@ -88,6 +89,10 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
         (Operation::Host { .. }, _) => on_disk(shared, ticket, move |shared| shared.host(group).map(Operated::Hosted)),
         (Operation::Unhost { members, .. }, _) => {
             on_disk(shared, ticket, move |shared| shared.unhost(group, members).map(|()| Operated::Unhosted));
+        }
+        (Operation::ProbeBuckets { samples }, _) => {
+            let round = shared.probe_requests.lock().add(samples);
+            ticket.reply(Reply::Operated(Operated::Probing(round)));
         }
         (Operation::Purge { through }, _) => {
             on_disk(shared, ticket, |shared| shared.purge(through).map(|()| Operated::Purged).map_err(Refusal::Failed));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use metadata::read::answer::ENTRIES_MAX;
 use metadata::wire::codec;
-use metadata::wire::footprint::{key_access, key_topology};
+use metadata::wire::footprint::{key_access, key_records, key_topology};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::protocol::{Position, Reply, Request, ToClient};
@@ -319,6 +319,10 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
         && !(client.is_operator() || access::is_member(shared, client) || client.admission().is_some())
     {
         return Some("the client's certificate does not allow changing tenants or keys");
+    }
+    // Operators run the command lines that `status` prints from these records.
+    if touches(command, key_records()) && !(client.is_operator() || access::is_member(shared, client)) {
+        return Some("the client's certificate does not allow recording commands or buckets");
     }
     // It would write the topology back without what it does not know, such as cache nodes or revocations.
     let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);

@@ -1,18 +1,22 @@
 //! Compacts the files at or below a path now.
 
+use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect;
-use fs_client::fs::{Compaction, Scope};
+use fs_client::fs::{Compaction, Scope, Visit, Walk};
 use fs_client::{Client, Errno, Error};
-use futures::StreamExt;
+
 use maintenance::compactor::is_in_use;
-use metadata::wire::types::{FileKind, NodeRef};
+use metadata::wire::types::FileKind;
 use multicast::levels::COMPACTION_LEVEL;
 use serde::Serialize;
+
+use crate::promises::shown;
 
 /// Files that are looked at together. Most need one read and no more.
 const FILES_AT_ONCE: usize = 8;
@@ -47,51 +51,44 @@ pub struct Report {
 /// Walks the tree. `client` must come from [`maintenance::compactor::connect`].
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
     let top = client.stat(plan.path).await.map_err(|error| connect::path_failure(plan.path, error))?;
-    let (counter, mut report) = (progress.count("files"), Report::default());
+    let counter = progress.count("entries");
+    let report = &RefCell::new(Report::default());
     let is_in_use = &|region| is_in_use(cluster, region);
     let how = &Compaction { scope: Scope::All, is_dry_run: plan.is_dry_run, is_in_use, pace: &|_| Duration::ZERO };
-    let mut batches = vec![vec![(plan.path.to_owned(), NodeRef { ino: top.ino, kind: top.kind, home: top.home })]];
-    while let Some(entries) = batches.pop() {
-        let files = entries.iter().filter(|(_, node)| node.kind == FileKind::File);
-        let compact = async |(path, node): &(String, NodeRef)| (path.clone(), client.compact(*node, how).await);
-        let mut all = futures::stream::iter(files).map(compact).buffer_unordered(FILES_AT_ONCE);
-        while let Some((path, compacted)) = all.next().await {
-            counter.advance(1);
-            report.files += 1;
-            match compacted {
-                Ok(done) => {
-                    report.compacted_files += u64::from(done.blobs > 0);
-                    report.pieces += done.pieces;
-                    report.blobs += done.blobs;
-                    report.bytes += done.bytes;
-                    if done.is_busy {
-                        report.note(
-                            &path,
-                            &"a mount's journal holds the file, or it is being truncated: try again later",
-                        );
-                    }
+    let compact = |visit: Visit<Arc<str>>| async move {
+        let path = visit.path_in(&visit.above);
+        if visit.node.kind != FileKind::File {
+            return Ok(Some(path.into()));
+        }
+
+        let compacted = client.compact(visit.node, how).await;
+        let mut report = report.borrow_mut();
+        report.files += 1;
+        match compacted {
+            Ok(done) => {
+                report.compacted_files += u64::from(done.blobs > 0);
+                report.pieces += done.pieces;
+                report.blobs += done.blobs;
+                report.bytes += done.bytes;
+                if done.is_busy {
+                    report.note(&path, &"a mount's journal holds the file, or it is being truncated: try again later");
                 }
-                // Others go on working in the tree.
-                Err(Error::Posix(Errno::ESTALE)) => {}
-                Err(Error::Posix(Errno::EOPNOTSUPP)) => {
-                    let problem =
-                        format!("compaction needs level {COMPACTION_LEVEL}: run `globalfs upgrade finish` first");
-                    return Err(Failure::new(ErrorKind::Conflict, problem));
-                }
-                Err(error @ Error::Data(_)) => report.note(&path, &error),
-                Err(error) => return Err(connect::path_failure(&path, error)),
             }
+            Err(error @ Error::Data(_)) => report.note(&path, &error),
+            Err(error) => return Err(error),
         }
-        for (path, dir) in entries.iter().filter(|(_, node)| node.kind == FileKind::Directory) {
-            let listed = match client.fs().names().list(*dir).await {
-                Err(Errno::ENOENT | Errno::ESTALE) => continue,
-                listed => listed.map_err(|errno| connect::path_failure(path, errno.into()))?,
-            };
-            let below = |name: &[u8]| format!("{}/{}", path.trim_end_matches('/'), String::from_utf8_lossy(name));
-            batches.push(listed.iter().map(|entry| (below(&entry.name), entry.dirent)).collect());
+        Ok(None)
+    };
+
+    let walk = Walk { at_once: FILES_AT_ONCE, ..Walk::CONTENTS };
+    match client.fs().trees().walk(walk, (top.node(), plan.path.into()), compact, shown(&counter)).await {
+        Ok(_) => Ok(report.take()),
+        Err(Error::Posix(Errno::EOPNOTSUPP)) => {
+            let problem = format!("compaction needs level {COMPACTION_LEVEL}: run `globalfs upgrade finish` first");
+            Err(Failure::new(ErrorKind::Conflict, problem))
         }
+        Err(error) => Err(connect::path_failure(plan.path, error)),
     }
-    Ok(report)
 }
 
 impl Report {

@@ -1,9 +1,10 @@
 //! Gives a region a replica of each group, so that its mounts read nearby: once by `globalfs region follow`, or
 //! whenever the cluster changes if the region has `follow = true`.
 
-use cluster::config::{Cluster, Group, Node, Region};
+use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
+use health::status::following;
 use multicast::Membership;
 use multicast::ids::GroupId;
 
@@ -58,16 +59,6 @@ pub async fn add_learners<'a>(
     Ok(replicas)
 }
 
-/// The groups of which a region with `follow = true` has no replica. A region without nodes cannot have any.
-pub(crate) fn missing<'a>(
-    cluster: &'a Cluster,
-    region: &Region,
-    has_replica: impl Fn(&Group) -> bool,
-) -> Vec<&'a Group> {
-    let can_follow = region.follows() && cluster.nodes.iter().any(|node| node.region == region.name);
-    cluster.groups.iter().filter(|group| can_follow && !group.is_closing && !has_replica(group)).collect()
-}
-
 /// The result of [`complete`].
 #[derive(Default)]
 pub struct Completion<'a> {
@@ -88,7 +79,7 @@ pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a
     let mut failed: Vec<GroupId> = Vec::new();
     for region in &cluster.regions {
         let has_replica = |group: &Group| known.readable(group.id).iter().any(|node| node.region == region.name);
-        for group in missing(cluster, region, has_replica) {
+        for group in following::lacking(cluster, region, has_replica) {
             if failed.contains(&group.id) {
                 continue;
             }

@@ -17,19 +17,23 @@ pub mod history;
 pub mod identity;
 pub mod info;
 pub mod init;
-pub mod metrics;
-pub mod names;
+
 pub mod nodes;
 pub mod operator;
 pub mod place;
 pub mod profile;
+mod promises;
 pub mod region;
 pub mod rules;
 mod spread;
-pub mod status;
+mod steward;
+
 pub mod subvolume;
 pub mod tenant;
 pub mod top;
+pub mod unfinished;
 pub mod upgrade;
 pub mod usage;
 pub mod warmup;
+
+pub use steward::Steward;

@@ -10,12 +10,17 @@ use cluster::progress::Progress;
 use cluster::units::ByteSize;
 use fs_client::Client;
 use fs_client::connect::client_failure;
+use health::promises::Assessment;
+use health::status;
+use maintenance_core::promise::Member;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
+
+use crate::unfinished::Unfinished;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// A node that does not report its status within this time counts as down.
@@ -382,6 +387,25 @@ impl Operator<'_> {
         }
     }
 
+    /// Begins the record of a command.
+    pub(crate) async fn unfinished(&self, target: &str, words: &[&str]) -> Unfinished<'_> {
+        Unfinished::new(self.client, self.progress, target, words).await
+    }
+
+    /// All promises, as the judge sees them now.
+    pub async fn assess(&self) -> Assessment<'_> {
+        Assessment::make(self.client, self.cluster, &status::ask(self.client, self.cluster, STATUS_TIMEOUT).await).await
+    }
+
+    /// Asks the judge which promises a change of a group's members would break. Only those with `sync` rest on members.
+    pub(crate) async fn breaches(&self, group: &Group, change: impl FnOnce(&mut Vec<Member>)) -> Vec<String> {
+        let registry = tokio::time::timeout(2 * STATUS_TIMEOUT, self.client.registry()).await;
+        if registry.into_iter().flatten().all(|registry| registry.intents().all(|intent| intent.policy.sync == 0)) {
+            return Vec::new();
+        }
+        self.assess().await.breaches(|facts| change(&mut facts.groups.entry(group.id).or_default().members))
+    }
+
     /// Fails below the level that `what` needs.
     pub(crate) async fn require_level(&self, group: GroupId, level: Level, what: &str) -> Result {
         if self.client.level(group).await.map_err(client_failure)? >= level {
@@ -398,6 +422,9 @@ impl Operator<'_> {
     pub async fn remove(&self, group: &Group, node: ReplicaId) -> Result<bool> {
         let mut members = self.members(group).await?;
         if members.member(node).is_some() {
+            self.progress
+                .confirm(self.breaches(group, |members| members.retain(|member| member.node != node)).await)
+                .await?;
             let change = MemberChange::Remove { replica: node };
             // Do not query the membership again: a newly elected primary may still report an older one.
             members = self.change(group, change, |members| members.member(node).is_none()).await?;

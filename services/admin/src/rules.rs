@@ -8,9 +8,8 @@ use cluster::config::{Cluster, Rule};
 use cluster::error::Result;
 use cluster::progress::Progress;
 use fs_client::{Client, Errno, connect};
+use health::names::directory_path;
 use serde::Serialize;
-
-use crate::names::directory_path;
 
 /// Clients that reach a current replica of `global` learn of a change within this time.
 pub const PROPAGATION: Duration = Duration::from_secs(7);
@@ -31,15 +30,15 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Shown>> {
     let mut all = Vec::new();
     for rule in &cluster.rules {
         let groups = rule.groups.iter().map(|(region, group)| (region.clone(), cluster.group_name(*group))).collect();
-        all.push(Shown { path: path_of(client, cluster, rule).await?, depth: rule.depth, groups });
+        all.push(Shown { path: path_of(client, rule).await?, depth: rule.depth, groups });
     }
     all.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(all)
 }
 
 /// The path of a rule's directory; `None` if that has been removed.
-pub(crate) async fn path_of(client: &Client, cluster: &Cluster, rule: &Rule) -> Result<Option<String>> {
-    match directory_path(client, cluster, rule.directory, &mut BTreeMap::new()).await {
+pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<String>> {
+    match directory_path(client, rule.directory, &mut BTreeMap::new()).await {
         Ok(path) => Ok(Some(if path.is_empty() { "/".into() } else { path })),
         Err(Errno::ESTALE) => Ok(None),
         Err(errno) => Err(connect::path_failure("the directory of a rule of `place auto`", errno.into())),

@@ -5,8 +5,7 @@ use metadata::wire::types::Attr;
 
 /// A region without which these voters have no quorum, if there is one.
 pub(crate) fn vital_region<'a>(voters: &[&'a Node]) -> Option<&'a str> {
-    let is_vital = |region: &&str| 2 * voters.iter().filter(|voter| voter.region != *region).count() <= voters.len();
-    voters.iter().map(|voter| voter.region.as_str()).find(is_vital)
+    multicast::membership::vital(&Vec::from_iter(voters.iter().map(|voter| voter.region.as_str()))).copied()
 }
 
 /// The group of a directory, if that is in a tree of `place set --survive`.

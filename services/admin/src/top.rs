@@ -11,7 +11,7 @@ use serde_json::Value;
 pub struct Totals {
     /// When they were read.
     pub at: Instant,
-    /// The [status document](crate::status::document).
+    /// The [status document](health::promises::status_document).
     pub status: Value,
     /// Each local mount point with its report, or why there is none.
     pub mounts: Vec<(String, std::result::Result<MountReport, String>)>,

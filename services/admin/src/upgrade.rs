@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::client_failure;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::Level;
-use multicast::ids::ReplicaId;
+use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::status::NodeStatus;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::operator::{Operator, is_transient, primary_of};
+use crate::promises::Enforcer;
 
 /// How long a group may take to raise its level: an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,13 +90,21 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// Raises all groups to the newest level, provided that every node supports it.
+/// Raises all groups to the newest level, provided that every node supports it. Then records the promises of older
+/// releases, and warns of those that are broken.
 pub async fn finish(operator: &Operator<'_>) -> Result {
     if let Some(obstacle) = Survey::make(operator).await.obstacle() {
         return Err(obstacle);
     }
     for group in &operator.cluster.groups {
         raise(operator, group).await?;
+    }
+
+    let Operator { client, cluster, progress, .. } = *operator;
+    client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
+    Enforcer { client, cluster, progress }.derive().await?;
+    for alarm in operator.assess().await.alarms().into_iter().filter(|alarm| alarm.is_problem) {
+        progress.warn(format!("{}. {}", alarm.what, alarm.action));
     }
     Ok(())
 }

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use admin::metrics::{Sample, put, put_histogram};
 use cluster::error::Result;
 use cluster::process;
 use fs_client::connect::{self, client_failure};
 use fs_client::{Client, ConnectOptions};
 use gateway::{Report, Server, Settings};
+use health::metrics::{Sample, put, put_histogram};
 use serde_json::json;
 
 use crate::http::{self, Address};

@@ -8,6 +8,8 @@ pub mod compactor;
 pub mod mirror;
 pub mod ownership;
 mod pace;
+pub mod refill;
+pub mod registry;
 pub mod replicator;
 pub mod retention;
 pub mod scrub;

@@ -16,8 +16,8 @@ use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
+use metadata::check::ScanFact;
 use metadata::check::survey::Survey;
-use metadata::check::{ScanFact, SpillStore};
 use metadata::wire::copies::{Places, StoredBlob, TASKS_MAX};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -123,7 +123,7 @@ impl Scrub<'_> {
         for shard in findings.next_shard..SHARDS {
             self.counter.set_done(shard.into());
             let (mut next, shard) = (findings.clone(), shard as u8);
-            self.compare(shard, read_shard(&spill, shard)?, &mut next).await?;
+            self.compare(shard, BTreeSet::from_iter(spill.records(shard.into())?), &mut next).await?;
             *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
             save(findings);
         }
@@ -156,8 +156,7 @@ impl Scrub<'_> {
             for node in nodes {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
-                        let record = postcard::to_allocvec(&blob).expect("encoding a blob in memory cannot fail");
-                        spill.put(blob_ids::object_id(blob.id).shard().into(), &record)
+                        spill.push(blob_ids::object_id(blob.id).shard().into(), &blob)
                     }
                     _ => Ok(()),
                 };
@@ -334,14 +333,4 @@ impl Scrub<'_> {
         }
         Ok(known)
     }
-}
-
-fn read_shard(spill: &Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
-    let mut blobs = BTreeSet::new();
-    let see = |blob| {
-        blobs.insert(blob);
-        Ok(())
-    };
-    spill.decode(shard.into(), see).or_kind(ErrorKind::Other)?;
-    Ok(blobs)
 }

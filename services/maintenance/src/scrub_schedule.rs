@@ -1,9 +1,10 @@
-//! A node scrubs buckets every `timeouts.scrub`, and goes on after a restart where it stopped.
+//! A node scrubs buckets every `timeouts.scrub`, and goes on after a restart where it stopped. It also makes the
+//! scrubs that a [refill](crate::refill) needs.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
@@ -14,9 +15,14 @@ use partition_replica::status::ScrubStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::bucket_watch::Reports;
+use crate::refill::{Owed, SETTLING_TIME};
+use crate::registry::Feed;
 use crate::scrub::{Findings, Scrub};
 
-/// The longest pause between looks at the schedule, and after a failure.
+/// The pause between looks at the schedule.
+const TICK: Duration = Duration::from_secs(1);
+/// The longest pause after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// The file `scrub` in a node's data folder, by region.
@@ -27,6 +33,9 @@ struct Bucket {
     /// The end of the last scrub, or else the time when this node took the bucket over.
     since_unix_s: u64,
     running: Option<Findings>,
+    /// The end of the last attempt that has failed, or was part of a refill.
+    #[serde(skip)]
+    tried: Option<Instant>,
     status: ScrubStatus,
 }
 
@@ -54,29 +63,42 @@ impl Schedule {
     }
 
     /// Scrubs until the process ends.
-    pub async fn run(self) {
+    pub async fn run(self, registry: Feed, reports: watch::Receiver<Reports>) {
         let mut saved: Saved =
             fs::read(&self.file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         loop {
             let cluster = self.cluster.borrow().clone();
+            let is_guarded = |region: &Region| {
+                region.is_in_use() && reports.borrow().get(&region.number).is_some_and(|report| report.is_warden)
+            };
             let regions: Vec<&Region> =
-                cluster.regions.iter().filter(|region| self.is_ours(&cluster, region)).collect();
+                cluster.regions.iter().filter(|region| self.is_ours(&cluster, region) || is_guarded(region)).collect();
             saved.retain(|name, _| regions.iter().any(|region| region.name == *name));
             for region in regions {
                 if !saved.contains_key(&region.name) {
                     let status = ScrubStatus { region: region.name.clone(), ..ScrubStatus::default() };
-                    saved.insert(region.name.clone(), Bucket { since_unix_s: now_unix_s(), running: None, status });
+                    saved.insert(
+                        region.name.clone(),
+                        Bucket { since_unix_s: now_unix_s(), running: None, status, tried: None },
+                    );
                     self.save(&saved);
                 }
                 let bucket = &saved[&region.name];
-                if bucket.running.is_some()
-                    || now_unix_s().saturating_sub(bucket.since_unix_s) >= cluster.timeouts.scrub.as_secs()
+                let owed = registry
+                    .borrow()
+                    .as_ref()
+                    .and_then(|registry| Owed::of(registry, region))
+                    .filter(|_| is_guarded(region));
+                let is_old = now_unix_s().saturating_sub(bucket.since_unix_s) >= cluster.timeouts.scrub.as_secs();
+                let pause = if owed.is_some() { SETTLING_TIME } else { PAUSE_MAX.min(cluster.timeouts.scrub / 4) };
+                if (owed.is_some() || bucket.running.is_some() || is_old)
+                    && bucket.tried.is_none_or(|at| at.elapsed() >= pause)
                 {
-                    self.scrub(&cluster, region, &mut saved).await;
+                    self.scrub(&cluster, region, owed.as_ref(), &mut saved).await;
                 }
             }
             self.status.send_replace(saved.values().map(|bucket| bucket.status.clone()).collect());
-            tokio::time::sleep(PAUSE_MAX.min(cluster.timeouts.scrub / 4)).await;
+            tokio::time::sleep(TICK).await;
         }
     }
 
@@ -86,9 +108,9 @@ impl Schedule {
         first.is_some_and(|first| first.id == self.node.id) && region.is_in_use()
     }
 
-    async fn scrub(&self, cluster: &Cluster, region: &Region, saved: &mut Saved) {
-        let mut findings = saved[&region.name].running.clone().unwrap_or_default();
-        let done = self.go_on(cluster, region, &mut findings, saved).await;
+    async fn scrub(&self, cluster: &Cluster, region: &Region, owed: Option<&Owed>, saved: &mut Saved) {
+        let mut findings = saved[&region.name].running.clone().filter(|_| owed.is_none()).unwrap_or_default();
+        let done = self.go_on(cluster, region, owed, &mut findings, saved).await;
         let bucket = saved.entry(region.name.clone()).or_default();
         match done {
             Ok(_) => {
@@ -97,7 +119,7 @@ impl Schedule {
                 let (since_unix_s, region, repairs) = (now_unix_s(), region.name.clone(), lost + damaged);
                 let status =
                     ScrubStatus { region, finished_unix_s: Some(since_unix_s), repairs, unknown, problem: None };
-                *bucket = Bucket { since_unix_s, running: None, status };
+                *bucket = Bucket { since_unix_s, running: None, status, tried: owed.map(|_| Instant::now()) };
             }
             Err(failure) => {
                 tracing::warn!(
@@ -106,12 +128,20 @@ impl Schedule {
                     "the scrub is postponed; see `globalfs status`"
                 );
                 bucket.status.problem = Some(failure.message());
+                bucket.tried = Some(Instant::now());
             }
         }
         self.save(saved);
     }
 
-    async fn go_on(&self, cluster: &Cluster, region: &Region, findings: &mut Findings, saved: &mut Saved) -> Result {
+    async fn go_on(
+        &self,
+        cluster: &Cluster,
+        region: &Region,
+        owed: Option<&Owed>,
+        findings: &mut Findings,
+        saved: &mut Saved,
+    ) -> Result {
         let client_options = ClientOptions::of_node(&self.node, "scrub", cluster.timeouts.deadline);
         let client_options = &ClientOptions { consistency: Consistency::Linearizable, ..client_options };
         let store = &connect::store_unchecked(cluster, client_options, cluster.watch_wan()?)?;
@@ -123,7 +153,11 @@ impl Schedule {
                 saved.entry(region.name.clone()).or_default().running = Some(findings.clone());
                 self.save(saved);
             };
-            scrub.run(findings, save).await
+            scrub.run(findings, save).await?;
+            match owed.filter(|owed| owed.is_final) {
+                Some(owed) => owed.settle(client).await,
+                None => Ok(()),
+            }
         })
         .await
     }

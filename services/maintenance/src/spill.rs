@@ -27,6 +27,23 @@ struct Part {
     recent: Vec<u8>,
 }
 
+impl Spill {
+    /// Adds a value to a part.
+    pub fn push(&mut self, part: usize, value: &impl serde::Serialize) -> Result<(), Error> {
+        self.put(part, &postcard::to_allocvec(value).map_err(|error| Error::StoreFailed(error.to_string()))?)
+    }
+
+    /// All values of a part.
+    pub fn records<T: serde::de::DeserializeOwned>(&self, part: usize) -> Result<Vec<T>, Error> {
+        let mut all = Vec::new();
+        self.decode(part, |value| {
+            all.push(value);
+            Ok(())
+        })?;
+        Ok(all)
+    }
+}
+
 impl SpillStore for Spill {
     fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error> {
         let Part { chunks, recent } = self.parts.entry(part).or_default();

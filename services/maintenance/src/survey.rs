@@ -1,6 +1,6 @@
 //! Reads a [survey](metadata::check::survey) of a replica from its node.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -12,6 +12,10 @@ use partition_replica::inspect;
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The reason with which nodes of all releases close the connection, before any fact, if they have no room for a survey.
+const BUSY: &str = "too many inspections";
+const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Passes the facts of a node's replica to `see`. `counter` counts rows.
 pub async fn ask(
@@ -26,8 +30,6 @@ pub async fn ask(
         Failure::new(ErrorKind::Unavailable, format!("cannot read group {} on {}: {why}", group.name, node.name))
     };
     let addresses = node.resolve()?;
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
-    let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;
     counter.set_subject(format!("group {}", group.name));
     counter.set_done(0);
     let mut count = |fact| match fact {
@@ -37,7 +39,16 @@ pub async fn ask(
         }
         fact => see(fact),
     };
-    let surveyed =
-        inspect::survey(&connection, group.id, asked, &mut count, |state| counter.set_total(state.rows)).await;
-    surveyed.map(drop).map_err(|failed| unread(&failed))
+
+    let began = Instant::now();
+    loop {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
+        let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;
+        match inspect::survey(&connection, group.id, asked, &mut count, |state| counter.set_total(state.rows)).await {
+            Err(failed) if failed.to_string().contains(BUSY) && began.elapsed() < BUSY_TIMEOUT => {
+                tokio::time::sleep(BUSY_PAUSE).await
+            }
+            surveyed => return surveyed.map(drop).map_err(|failed| unread(&failed)),
+        }
+    }
 }

@@ -445,6 +445,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Catalog(_)
         | FsOp::Ledger { .. }
         | FsOp::Share { .. }
+        | FsOp::Register(_)
         | FsOp::Access(_)
         | FsOp::Retain { .. } => {}
     }

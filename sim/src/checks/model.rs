@@ -43,6 +43,7 @@ pub struct Model {
     topology: u64,
     /// The versions of the access document that have been replaced.
     replaced_access: BTreeSet<u64>,
+    replaced_records: BTreeSet<Option<u64>>,
 }
 
 impl Default for Model {
@@ -61,6 +62,7 @@ impl Default for Model {
             entries: BTreeMap::new(),
             topology: 0,
             replaced_access: BTreeSet::new(),
+            replaced_records: BTreeSet::new(),
         }
     }
 }
@@ -203,6 +205,9 @@ impl Model {
                     (known.home, known.placement) = (*to, *to);
                 }
                 Ok(())
+            }
+            (FsOp::Register(change), _) => {
+                expect(self.replaced_records.insert(change.expected), "two changes replaced the same record")
             }
             (FsOp::Access(_), _) => {
                 let is_first = replaced_version(op).is_none_or(|version| self.replaced_access.insert(version));
@@ -365,6 +370,7 @@ impl Model {
             OpError::Errno(Errno::Invalid) => self.would_loop(op) || matches!(op, FsOp::CreateWritten { .. }),
             OpError::Errno(Errno::Exists) => {
                 matches!(op, FsOp::SetTopology { after, .. } if *after != self.topology)
+                    || matches!(op, FsOp::Register(change) if self.replaced_records.contains(&change.expected))
                     || replaced_version(op).is_some_and(|version| self.replaced_access.contains(&version))
             }
             OpError::Errno(Errno::Malformed) => false,
@@ -497,6 +503,7 @@ impl Operands {
             | FsOp::Catalog(_)
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
+            | FsOp::Register(_)
             | FsOp::Access(_)
             | FsOp::Retain { .. } => {}
         }

@@ -49,6 +49,7 @@ pub enum OpKind {
     Access,
     MoveInodes,
     Repair,
+    Register,
 }
 
 impl OpKind {
@@ -97,6 +98,7 @@ impl OpKind {
             FsOp::Share { .. } => OpKind::Share,
             FsOp::Unprotect { .. } => OpKind::Unprotect,
             FsOp::Publish(_) => OpKind::Publish,
+            FsOp::Register(_) => OpKind::Register,
             FsOp::Access(_) => OpKind::Access,
             FsOp::MoveInodes { .. } => OpKind::MoveInodes,
             FsOp::Repair(_) => OpKind::Repair,
@@ -137,6 +139,7 @@ impl Application {
             OpKind::Ledger | OpKind::Share => self.use_subvolumes().await,
             OpKind::Unprotect => self.unprotect().await,
             OpKind::Publish => self.publish(None).await,
+            OpKind::Register => self.register().await,
             OpKind::Access => self.change_access().await,
             OpKind::MoveInodes if self.chance(500) => self.move_large_file().await,
             OpKind::MoveInodes => self.move_inodes().await,

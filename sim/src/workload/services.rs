@@ -9,6 +9,7 @@ use metadata::wire::moves::{NamedInode, names_of};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::{Record, RegistryChange, Subject};
 use metadata::wire::repair::{Entry, Repair};
 use metadata::wire::types::{Attr, BlobId, Content, FileKind, NodeRef};
 use metadata::wire::values::Moves;
@@ -167,6 +168,17 @@ impl Application {
         let Ok(ReadAnswer::Topology(known)) = read else { return };
         let after = known.map_or(0, |known| known.version);
         self.submit(FsOp::SetTopology { after, document: Bytes::from_static(b"topology") }).await;
+    }
+
+    pub(super) async fn register(&self) {
+        let read = self.context.read(GroupId::GLOBAL, ReadOp::Registry { known: 0, after: None }, false).await;
+        let Ok(ReadAnswer::Registry(page)) = read else { return };
+        let change = RegistryChange {
+            subject: Subject::Derivation,
+            expected: Some(page.version),
+            next: Some(Record::Derivation),
+        };
+        self.submit(FsOp::Register(Box::new(change))).await;
     }
 
     pub(super) async fn change_access(&self) {

@@ -57,7 +57,7 @@ enum Action {
 
 The root and placed subtrees stand for whole groups: that is one update, and covers every file that lives there. \
 Elsewhere, and with --tree or --sync, the command walks the tree and sets each file and directory; repeat it after an \
-interruption. New files then take the policy of their directory, and keep it when they are moved. A file is kept where \
+interruption. Files that are created or moved there then take the policy, and keep it. A file is kept where \
 it was written, in its group's regions, and in its own. The command names the regions that it drops from a policy; \
 their copies stay until `globalfs data trim`.")]
     Set(set::SetArgs),

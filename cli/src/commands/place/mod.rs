@@ -137,7 +137,8 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             parent.bind()?;
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
-            runtime.block_on(tool::with_client(&file, &client_options, async |client| {
+            let known = connect::topology::current(file.clone());
+            runtime.block_on(connect::with_client(&known, &client_options, async |client| {
                 place::apply(client, &file, &client_options, &on_terminal(false)).await?;
                 Ok(Exit::Done)
             }))

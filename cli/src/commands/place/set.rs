@@ -33,7 +33,8 @@ pub const HELP: &str = "Examples:
   globalfs place set /mnt/globalfs/orders --survive us,eu,ap          outlives any region; us leads
 
 The directory stays usable while it moves. After an interruption, run the command again. Regions that only the \
-data policy of its old group has become part of its own policy.
+data policy of its old group has become part of its own policy. A tree of --survive below it stays where it is. \
+The directory /GROUP is created if it is missing.
 
 With --survive, every update waits for the nearest other region, and renames and links across the tree's border fail \
 with EXDEV. Exit code 0 only if the whole tree is seen to outlive any region and its bucket; 6 if a part does not.";
@@ -102,6 +103,7 @@ async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: 
 
 async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let progress = on_terminal(!args.no_move && !args.json);
+    place::create_own_directory(client, path, group).await?;
     let place::Report { progress: MoveProgress { moved, kept, .. }, kept_regions } =
         place::set(client, cluster, path, group, !args.no_move, &progress).await?;
     if args.json {

@@ -213,7 +213,10 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
             Action::Set(args) => set::run(&operator, &file, &client_options, args).await,
             Action::Risk { region, json } => {
                 let region = cluster.region(region)?;
-                let risk = admin::region::risk::assess(&operator, &client_options, region).await?;
+                let risk = admin::region::risk::assess(&operator, &client_options, region)
+                    .await?
+                    .with_promises(&operator)
+                    .await;
                 if *json {
                     say!("{}", risk.as_json(region))
                 } else {

@@ -39,6 +39,9 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     for horizon in horizons {
         tell!("{}", horizon.describe(name));
     }
+    for promise in &risk.promises {
+        tell!("{promise}");
+    }
     for problem in &risk.problems {
         tell!("globalfs: {problem}");
     }

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use admin::operator::Operator;
 use admin::place::advise;
-use admin::status::{
-    self, GroupView, NodeReport, alarms, clocks, copies, entries_behind, halts, lag, metrics, primary_name,
-};
 use admin::usage;
 use clap::Args;
 use cluster::config::Cluster;
@@ -17,6 +14,10 @@ use cluster::error::Result;
 use cluster::process;
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::ClientOptions;
+use health::promises::Assessment;
+use health::status::{
+    self, GroupView, NodeReport, alarms, clocks, copies, entries_behind, halts, lag, metrics, primary_name,
+};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::UnfinishedStatus;
@@ -37,7 +38,7 @@ const LINES_MAX: usize = 12;
   globalfs status --json | jq '.groups[] | {name, primary, lag}'
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
-Exit code 0 if all is well; 5 if a node is down, a group has no primary, a replica is halted or quarantined, a node's \
+Exit code 0 if all is well; 5 if a promise is broken, a node is down, a group has no primary, a replica is halted or quarantined, a node's \
 clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, nodes \
 cannot reach each other, or a clone of a node was just refused; 4 if no node answers.")]
 pub struct StatusArgs {
@@ -62,9 +63,14 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
         let nodes = status::ask(client, &cluster, args.timeout.0).await;
         let groups = status::views(&cluster, &nodes);
+        let promises = Assessment::make(client, &cluster, &nodes).await;
         match (args.json, args.metrics) {
-            (true, _) => say!("{}", status::as_json(&cluster, &nodes, &groups)),
-            (false, true) => say_all(&metrics::render(&cluster, &nodes, &groups)),
+            (true, _) => say!("{}", promises.status_json(&nodes)),
+            (false, true) => {
+                let mut text = metrics::render(&cluster, &nodes, &groups);
+                status::metrics::put_promises(&mut text, &promises.counts());
+                say_all(&text);
+            }
             (false, false) => {
                 let failures = copies::missing(&cluster, &groups).filter_map(|(_, missing)| missing.failure.as_ref());
                 let failed: BTreeSet<BlobId> = failures.map(|(blob, _)| *blob).collect();
@@ -74,19 +80,24 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
                 let files =
                     tokio::time::timeout(args.timeout.0, usage::files_of(&operator, &client_options, &failed)).await;
                 say_all(&as_tables(&cluster, &nodes, &groups, &files.unwrap_or_default()));
+                say_all(&remarks::promises(&promises));
                 let moves = tokio::time::timeout(args.timeout.0, advise::notable(client, &cluster, &nodes)).await;
                 say_all(&remarks::misplaced(&moves.unwrap_or_default()));
             }
         }
-        Ok(verdict(&cluster, &nodes, &groups))
+        Ok(verdict(&cluster, &nodes, &groups, &promises))
     }))
 }
 
-fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
+fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], promises: &Assessment<'_>) -> Exit {
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
     }
-    if alarms::all(cluster, nodes, groups).iter().any(|alarm| alarm.is_problem) { Exit::Problems } else { Exit::Done }
+    if alarms::all(cluster, nodes, groups, promises.alarms()).iter().any(|alarm| alarm.is_problem) {
+        Exit::Problems
+    } else {
+        Exit::Done
+    }
 }
 
 fn as_tables(
@@ -123,9 +134,16 @@ fn as_tables(
     for alarm in outage.alarms(cluster) {
         text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
     }
+    for node in nodes.iter().filter(|node| node.answer.is_err() && !outage.has_region(node.region)) {
+        text.push_str(&format!("\n{}\n{}\n", red(&format!("node {} is down", node.name)), alarms::DOWN_ACTION));
+    }
     let clones = status::clones::alarms(cluster, nodes);
-    for alarm in
-        alarms::missing_keys(nodes).into_iter().chain(clones).chain(status::survival::alarms(cluster, nodes, groups))
+    for alarm in alarms::missing_keys(nodes)
+        .into_iter()
+        .chain(clones)
+        .chain(alarms::unusable_buckets(nodes))
+        .chain(status::certificates::alarms(cluster, nodes))
+        .chain(status::voters::pairs(groups))
     {
         let colour = if alarm.is_problem { red } else { yellow };
         text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));
@@ -259,8 +277,8 @@ fn client_name(command: &UnfinishedStatus) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use admin::status::StatusError;
     use fs_client::Error;
+    use health::status::StatusError;
 
     use super::*;
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin::names::{node_name, region_name};
 use admin::place::advise::Move;
-use admin::status::alarms::Alarm;
-use admin::status::lag::Lag;
-use admin::status::{
-    GroupView, NodeReport, backup, broken_buckets, copies, following, links, quarantined, space, voters,
-};
 use cluster::config::{Cluster, Region};
 use cluster::units::{ByteSize, TimeSpan};
+use health::names::{node_name, region_name};
+use health::status::alarms::Alarm;
+use health::status::lag::Lag;
+use health::status::{
+    GroupView, NodeReport, backup, broken_buckets, copies, following, links, quarantined, space, voters,
+};
 use indicatif::HumanBytes;
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
@@ -220,6 +220,20 @@ pub fn single_voters(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     let colour = if is_problem { red } else { yellow };
     format!("\n{}\n", colour(&format!("{what}. {action}")))
 }
+/// The promises that are not kept, the unfinished commands, and a summary.
+pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
+    let alarm = |Alarm { is_problem, what, action }| {
+        format!("\n{}\n{action}\n", if is_problem { red(&what) } else { yellow(&what) })
+    };
+    let kept = assessment.promises.iter().filter(|one| one.findings.is_empty()).count();
+    let summary = match assessment.promises.len() {
+        _ if assessment.registry.is_none() => "the promises cannot be read".to_owned(),
+        0 => "file contents without a data policy have one copy".to_owned(),
+        all => format!("{kept} of {all} promises are kept"),
+    };
+    String::from_iter(assessment.alarms().into_iter().map(alarm)) + &format!("\n{summary}: see `globalfs doctor`\n")
+}
+
 pub fn since(elapsed_ms: u64) -> String {
     TimeSpan(Duration::from_millis(elapsed_ms)).to_string()
 }

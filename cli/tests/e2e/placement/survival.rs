@@ -168,7 +168,7 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
         // No part of the quota has stayed with the dead group.
         let mut limited = File::create(cluster.path("ap", "orders/limited/file")).unwrap();
         limited.write_all(&random.bytes(900_000)).and_then(|()| limited.sync_all()).unwrap();
-        assert!(cluster.status().to_string().contains("2 of the 3 voters of group us-eu-ap"));
+        assert!(cluster.status().to_string().contains("too few voters of group us-eu-ap"));
     });
 }
 

@@ -38,6 +38,7 @@ impl LiveConfig {
     pub fn learn(&mut self, topology: Topology) -> bool {
         let is_new = topology.rank() > self.topology.rank();
         if is_new {
+            super::contacts::save(&self.file, &topology);
             self.topology = topology;
         }
         is_new

@@ -1,6 +1,7 @@
 //! The cluster's configuration: `cluster.toml` turned into a checked type once, at the edge.
 
 mod check;
+pub mod contacts;
 pub mod denied;
 mod error;
 mod file;
@@ -485,10 +486,22 @@ impl Cluster {
         if let Some(name) = [TOOL_CLIENT, region].into_iter().find(|name| is_usable(name)) {
             return name.to_owned();
         }
+        self.client_identities().into_iter().find(|name| is_usable(name)).unwrap_or_else(|| TOOL_CLIENT.into())
+    }
+
+    /// The certificate for a mount: this machine's only one if that is no other region's, or else the region's.
+    pub fn mount_identity(&self, region: &str) -> String {
+        let mut own = self.client_identities();
+        own.remove(TOOL_CLIENT);
+        own.pop_first().filter(|name| own.is_empty() && self.region(name).is_err()).unwrap_or_else(|| region.into())
+    }
+
+    /// The names of the client keys on this machine.
+    fn client_identities(&self) -> BTreeSet<String> {
         let entries = fs::read_dir(&self.tls).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let clients = names.filter_map(|name| Some(name.strip_prefix("client.")?.strip_suffix(".key")?.to_owned()));
-        clients.filter(|name| is_usable(name)).min().unwrap_or_else(|| TOOL_CLIENT.into())
+        clients.collect()
     }
 
     /// The emulated network, if there is one.

@@ -148,6 +148,9 @@ pub struct NodeEntry {
     pub region: String,
     /// The address at which other machines reach the node.
     pub address: String,
+    /// The addresses that `node set` has replaced. A file that still has one of them is outdated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_addresses: Vec<String>,
     /// The listen address, if different from `address`.
     #[serde(default)]
     pub listen: Option<String>,
@@ -275,6 +278,7 @@ impl Topology {
                 name: node.name.clone(),
                 region: node.region.clone(),
                 address: node.address.clone(),
+                former_addresses: Vec::new(),
                 listen: node.listen.clone(),
                 data: node.data.strip_prefix(base).unwrap_or(&node.data).into(),
                 removed,
@@ -293,6 +297,25 @@ impl Topology {
             ));
         }
         Ok(next)
+    }
+}
+
+impl NodeEntry {
+    /// The node with the machine-local settings of a file.
+    pub(super) fn as_seen_from(&self, file: &Cluster) -> Node {
+        let recorded = Node {
+            id: ReplicaId(self.number),
+            name: self.name.clone(),
+            region: self.region.clone(),
+            address: self.address.clone(),
+            listen: self.listen.clone(),
+            data: file.file.parent().unwrap_or(Path::new("/")).join(&self.data),
+        };
+        match file.nodes.iter().chain(&file.removed).find(|node| node.name == self.name) {
+            Some(own) if self.former_addresses.contains(&own.address) => Node { data: own.data.clone(), ..recorded },
+            Some(own) => Node { id: recorded.id, region: recorded.region, ..own.clone() },
+            None => recorded,
+        }
     }
 }
 
@@ -333,22 +356,7 @@ impl Cluster {
             (Region { name, number, bucket, follow, access, is_closing, lost, history }, entry.removed)
         };
         let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
-        let own_nodes = || self.nodes.iter().chain(&self.removed);
-        let node = |entry: &NodeEntry| {
-            let (id, region) = (ReplicaId(entry.number), entry.region.clone());
-            let node = match own_nodes().find(|node| node.name == entry.name) {
-                Some(own) => Node { id, region, ..own.clone() },
-                None => Node {
-                    id,
-                    name: entry.name.clone(),
-                    region,
-                    address: entry.address.clone(),
-                    listen: entry.listen.clone(),
-                    data: base.join(&entry.data),
-                },
-            };
-            (node, entry.removed)
-        };
+        let node = |entry: &NodeEntry| (entry.as_seen_from(&self), entry.removed);
         let (removed, mut nodes) = split_removed(topology.nodes.iter().map(node));
         // A node that is only in the file so far can still be contacted.
         let is_known =

@@ -257,6 +257,8 @@ impl GroupRows {
             keys::RETIRED => drop(rows::decode::<rows::Retired>(key, value)?),
             _ if key == keys::unfinished() => self.unfinished = rows::decode::<rows::Unfinished>(key, value)?.count,
             _ if key == keys::moves() => drop(rows::decode::<Moves>(key, value)?),
+            _ if key == keys::registry_head() => _ = rows::decode::<rows::registry::RegistryHead>(key, value)?,
+            keys::REGISTERED => drop(rows::decode::<crate::wire::registry::Entry>(key, value)?),
             _ if key == keys::access() => drop(rows::decode::<Access>(key, value)?),
             _ if key == keys::topology() => drop(rows::decode::<Topology>(key, value)?),
             _ if key == keys::counters() => self.counters = rows::decode(key, value)?,

@@ -503,6 +503,7 @@ impl<'s> Namespace<'s> {
             FsOp::Publish(publish) => self.publish_new(now, session, publish),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
+            FsOp::Register(change) => self.register(change),
             FsOp::Access(change) => self.change_access(change),
             FsOp::SetData { regions, .. } => self.set_data(regions),
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),

@@ -101,6 +101,8 @@ impl TenantReader<'_> {
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
             | ReadOp::Activity
+            | ReadOp::Registry { .. }
+            | ReadOp::BlobSample { .. }
             | ReadOp::Access { .. } => Ok(FORBIDDEN),
         }
     }

@@ -59,6 +59,8 @@
 //! | 35 | census | | how far past references are counted |
 //! | 36 | past references | origin, writer, sequence | the number of the blob's references that are past rows; absent if zero |
 //! | 37 | file transfer | ino | [`FileTransfer`](crate::rows::FileTransfer) |
+//! | 38 | registry | | [`RegistryHead`](crate::rows::registry::RegistryHead); in the global group only, as is the next |
+//! | 39 | registered | kind of subject, its number | [`Entry`](crate::wire::registry::Entry) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -69,6 +71,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::copies::{Direction, Queue};
+use crate::wire::registry::Subject;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
 
@@ -119,6 +122,7 @@ pub(crate) const NAME: u8 = 0x32;
 pub(crate) const TOUCHES: u8 = 0x33;
 pub(crate) const PAST_REFERENCES: u8 = 0x36;
 pub(crate) const FILE_TRANSFER: u8 = 0x37;
+pub(crate) const REGISTERED: u8 = 0x39;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -216,7 +220,7 @@ pub(crate) fn blob_of(key: &[u8]) -> Option<BlobId> {
     Some(BlobId { origin: region_at(key, 1)?, writer: number_at(key, 3)?, sequence: number_at(key, 11)? })
 }
 
-fn of_blob(kind: u8, blob: BlobId) -> Vec<u8> {
+pub(crate) fn of_blob(kind: u8, blob: BlobId) -> Vec<u8> {
     let mut key = vec![kind];
     key.extend_from_slice(&blob.origin.to_be_bytes());
     key.extend_from_slice(&blob.writer.to_be_bytes());
@@ -312,6 +316,21 @@ pub(crate) fn activity() -> Vec<u8> {
 
 pub(crate) fn access() -> Vec<u8> {
     vec![0x34]
+}
+
+pub(crate) fn registry_head() -> Vec<u8> {
+    vec![0x38]
+}
+
+pub(crate) fn registered(subject: Subject) -> Vec<u8> {
+    let (kind, number): (u8, u64) = match subject {
+        Subject::Derivation => (0, 0),
+        Subject::Bucket(region) => (1, region.into()),
+        Subject::Command(id) => (2, id.into()),
+        Subject::Tree(top) => (3, top.0),
+        Subject::Group(id) => (4, id.0.into()),
+    };
+    [&[REGISTERED, kind][..], &number.to_be_bytes()].concat()
 }
 
 pub(crate) fn census() -> Vec<u8> {

@@ -10,6 +10,7 @@ pub mod holders;
 pub mod keys;
 pub(crate) mod locks;
 pub(crate) mod pieces;
+pub mod registry;
 pub mod sessions;
 pub mod store;
 pub mod subvolume;

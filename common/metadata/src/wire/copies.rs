@@ -24,6 +24,9 @@ pub const REASON_BYTES_MAX: usize = 1024;
 /// leased and is deleted with its inode.
 pub const POLICY_XATTR: &[u8] = b"\0data";
 
+/// From level 7 on, this reason marks the copies of [`Queue::Old`], also while they are claimed.
+pub const BACKFILL: &str = "old";
+
 /// Where a group keeps its blobs, besides the bucket that each was written to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
@@ -46,6 +49,26 @@ impl InodePolicy {
     /// Decodes the value of [`POLICY_XATTR`].
     pub fn decode(value: &[u8]) -> Result<InodePolicy, Error> {
         row_codec::decode(POLICY_XATTR, value)
+    }
+
+    /// Whether it asks for all that `other` does.
+    #[must_use]
+    pub fn covers(&self, other: &InodePolicy) -> bool {
+        self.sync >= other.sync && other.regions.iter().all(|region| self.regions.contains(region))
+    }
+
+    /// The weakest policy that covers both.
+    #[must_use]
+    pub fn union(&self, other: &InodePolicy) -> InodePolicy {
+        let regions = std::collections::BTreeSet::from_iter(self.regions.iter().chain(&other.regions).copied());
+        InodePolicy { regions: regions.into_iter().collect(), sync: self.sync.max(other.sync) }
+    }
+
+    /// The policy with only some of its regions. No write waits for more than are left.
+    #[must_use]
+    pub fn filtered(&self, is_kept: impl Fn(u16) -> bool) -> InodePolicy {
+        let regions = Vec::from_iter(self.regions.iter().copied().filter(|region| is_kept(*region)));
+        InodePolicy { sync: self.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)), regions }
     }
 }
 
@@ -129,7 +152,7 @@ pub struct PendingCopy {
     pub since: TimeNs,
     /// The number of failed attempts.
     pub failures: u32,
-    /// The reason of the last one.
+    /// The reason of the last one. Before the first attempt it is [`BACKFILL`] or empty.
     pub reason: String,
 }
 
@@ -208,4 +231,37 @@ pub struct CopyStatus {
     pub policy: Option<Policy>,
     /// Every direction that has ever had a pending copy.
     pub backlogs: Vec<(Direction, Backlog)>,
+}
+
+/// Some of a group's blobs of one origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobSample {
+    /// Each with its regions.
+    pub blobs: Vec<(BlobId, Places)>,
+    /// The group has no others of that origin.
+    pub is_complete: bool,
+}
+
+/// What a group's policies ask for, and what it still owes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obligations {
+    /// The regions of the group's own policy.
+    pub policy: Vec<u16>,
+    /// That policy has not reached all older blobs.
+    pub is_scanning: bool,
+    /// One for each direction with pending copies.
+    pub debts: Vec<Debt>,
+}
+
+/// The pending copies of one direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Debt {
+    /// The region that lacks them.
+    pub target: u16,
+    /// When the oldest was requested.
+    pub since: TimeNs,
+    /// An attempt at one has failed.
+    pub has_failed: bool,
+    /// Some are of blobs that are older than their policy, or were lost.
+    pub is_backfill: bool,
 }

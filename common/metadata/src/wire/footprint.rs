@@ -23,6 +23,7 @@ use crate::wire::journal::Batch;
 use crate::wire::moves::names_of;
 use crate::wire::op::{FsOp, RenameMode};
 use crate::wire::read::ReadOp;
+use crate::wire::registry::Subject;
 use crate::wire::repair::found_name;
 use crate::wire::types::{FileKind, InodeId, NodeRef};
 
@@ -80,6 +81,17 @@ pub fn key_topology() -> Key {
 #[must_use]
 pub fn key_access() -> Key {
     key(9, 0, &[])
+}
+
+/// The registry's intents.
+fn key_intents() -> Key {
+    key(8, 1, &[])
+}
+
+/// The registry's other records, which only operators and nodes may write.
+#[must_use]
+pub fn key_records() -> Key {
+    key(8, 2, &[])
 }
 
 fn key(tag: u8, id: u64, name: &[u8]) -> Key {
@@ -244,6 +256,14 @@ impl FsOp {
                     footprint.touch(*home, key_inode(*ino), Mode::Write);
                 }
             }
+            FsOp::Register(change) => {
+                let key = if let Subject::Tree(_) | Subject::Group(_) = change.subject {
+                    key_intents()
+                } else {
+                    key_records()
+                };
+                footprint.touch(GroupId::GLOBAL, key, Mode::Write);
+            }
             FsOp::Access(_) => footprint.touch(GroupId::GLOBAL, key_access(), Mode::Write),
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::Catalog(_) | FsOp::Ledger { .. } => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
@@ -310,6 +330,8 @@ impl ReadOp {
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
             | ReadOp::Activity
+            | ReadOp::Registry { .. }
+            | ReadOp::BlobSample { .. }
             | ReadOp::Touched { .. }
             | ReadOp::Names { .. }
             | ReadOp::Resolve(_)

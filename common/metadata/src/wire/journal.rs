@@ -178,6 +178,7 @@ impl FsOp {
             | FsOp::CreateNameless { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::Register(_)
             | FsOp::Access(_)
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
@@ -247,6 +248,8 @@ impl ReadOp {
             | ReadOp::Accounts { .. }
             | ReadOp::Backup
             | ReadOp::Activity
+            | ReadOp::Registry { .. }
+            | ReadOp::BlobSample { .. }
             | ReadOp::Touched { .. }
             | ReadOp::Names { .. }
             | ReadOp::Resolve(_)

@@ -20,6 +20,7 @@ pub mod outline;
 pub mod protocol;
 pub mod publish;
 pub mod read;
+pub mod registry;
 pub mod repair;
 pub mod row_codec;
 pub mod subvolume;

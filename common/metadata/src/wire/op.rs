@@ -4,8 +4,8 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, MOVES_LEVEL,
-    NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL,
-    WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL,
+    TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,7 @@ use crate::wire::history::{CatalogChange, Retention};
 use crate::wire::journal::Batch;
 use crate::wire::moves::NamedInode;
 use crate::wire::publish::Publish;
+use crate::wire::registry::RegistryChange;
 use crate::wire::repair::Repair;
 use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
 use crate::wire::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
@@ -597,6 +598,8 @@ pub enum FsOp {
     },
     /// Makes an inode and its names agree after a forced membership. `Stale` if they have changed since the scan.
     Repair(Box<Repair>),
+    /// Changes the [registry](crate::wire::registry), in the global group.
+    Register(Box<RegistryChange>),
 }
 
 impl FsOp {
@@ -617,6 +620,7 @@ impl FsOp {
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
             FsOp::Create { node: NewNode::Resharded { .. }, .. } => YIELD_LEVEL,
+            FsOp::Register(_) => REGISTRY_LEVEL,
             FsOp::Repair(_) => REPAIR_LEVEL,
             FsOp::Access(_) => ACCESS_LEVEL,
             FsOp::MoveInodes { .. } => MOVES_LEVEL,

@@ -116,6 +116,11 @@ pub enum Operation {
         /// For each group, a committed entry.
         through: Vec<(GroupId, LogIndex)>,
     },
+    /// Has the node probe all buckets now. Any client but a tenant may ask a node that knows level 7.
+    ProbeBuckets {
+        /// Also look for a sample of the blobs.
+        samples: bool,
+    },
 }
 
 /// A place in a group's two lists of garbage.
@@ -151,7 +156,7 @@ impl Operation {
             | Operation::Skip { group, .. }
             | Operation::Leftovers { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
-            Operation::Purge { .. } => GroupId::GLOBAL,
+            Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,
         }
     }
 }
@@ -176,6 +181,8 @@ pub enum Operated {
     Leftovers(Box<Leftovers>),
     /// The node's files are rewritten.
     Purged,
+    /// The node's status will have reports on the buckets with this round, or a later one.
+    Probing(u64),
 }
 
 /// Why nothing was done.

@@ -137,6 +137,7 @@ impl FsOp {
             FsOp::ReleaseOrphans { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::Register(_)
             | FsOp::Access(_)
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }

@@ -10,12 +10,13 @@ use crate::wire::access::Access;
 use crate::wire::backup::{Activity, Backup};
 use crate::wire::codec;
 use crate::wire::compaction::Layout;
-use crate::wire::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
+use crate::wire::copies::{BlobSample, CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::wire::footprint::key_inode;
 use crate::wire::history::{Bookmark, HistoryStatus, Snapshot, TouchedPage};
 use crate::wire::op::{LockKind, LockRange};
 use crate::wire::outcome::OpError;
 use crate::wire::publish::{PageRequest, SortedEntry};
+use crate::wire::registry::{RegistryPage, Subject};
 use crate::wire::subvolume::{Account, Label, SubvolumeStatus};
 use crate::wire::types::{Attr, Content, Dirent, InodeId};
 
@@ -183,6 +184,20 @@ pub enum ReadOp {
     },
     /// Since when the groups are idle, from the global group. Requires level 6.
     Activity,
+    /// A page of the registry, from the global group. Requires level 7, as does the next.
+    Registry {
+        /// The version that the client has.
+        known: u64,
+        /// The last subject of the previous page.
+        after: Option<Subject>,
+    },
+    /// Some of the blobs that the group refers to.
+    BlobSample {
+        /// The region in which they were written.
+        origin: u16,
+        /// A random number, which chooses them.
+        seed: u64,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -314,6 +329,10 @@ pub enum ReadAnswer {
     Access(Option<Box<Access>>),
     /// To `Activity`.
     Activity(Box<Activity>),
+    /// To `Registry`.
+    Registry(RegistryPage),
+    /// To `BlobSample`.
+    BlobSample(BlobSample),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -352,6 +371,8 @@ impl ReadAnswer {
             | ReadAnswer::Accounts(_)
             | ReadAnswer::Backup(_)
             | ReadAnswer::Activity(_)
+            | ReadAnswer::Registry(_)
+            | ReadAnswer::BlobSample(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -400,6 +421,8 @@ impl ReadAnswer {
             | ReadAnswer::Accounts(_)
             | ReadAnswer::Backup(_)
             | ReadAnswer::Activity(_)
+            | ReadAnswer::Registry(_)
+            | ReadAnswer::BlobSample(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

@@ -68,6 +68,12 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             entry_name(to_name)?;
             rename_chains(op).map(|_| ()).ok_or(Errno::Malformed)
         }
+        FsOp::Register(change) => change
+            .next
+            .as_ref()
+            .is_none_or(|record| record.subject() == change.subject)
+            .then_some(())
+            .ok_or(Errno::Malformed),
         FsOp::Access(change) => match &**change {
             AccessChange::Join { name, .. } if !is_machine_name(name) => Err(Errno::Invalid),
             _ => Ok(()),

@@ -432,5 +432,5 @@ fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
     let op = FsOp::Replicate { home: HERE, direction: EAST, reports, claim: None };
     world.cluster.submit(S, &op).unwrap();
     let costs = [pending, state(&world) - without, metadata::wire::codec::encode_op(&op).len()];
-    assert_eq!(costs.map(|bytes| bytes / BLOBS), [79, 24, 16]);
+    assert_eq!(costs.map(|bytes| bytes / BLOBS), [82, 24, 16]);
 }

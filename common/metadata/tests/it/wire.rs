@@ -687,6 +687,59 @@ fn outage_formats() -> Vec<Bytes> {
     vec![encode_op(&FsOp::Repair(Box::new(repair))), postcard::to_allocvec(&values).unwrap().into()]
 }
 
+fn registry_formats() -> Vec<Bytes> {
+    use metadata::wire::copies::{BlobSample, InodePolicy};
+    use metadata::wire::registry::*;
+
+    let survival = Some(Survival { regions: vec![2, 0, 1], group: GroupId(3), is_inherited: true });
+    let intent = Intent {
+        top: ROOT,
+        path: "/a".into(),
+        policy: InodePolicy { regions: vec![0, 1], sync: 1 },
+        survival,
+        groups: [GroupId(3)].into(),
+        groups_above: [GroupId(0)].into(),
+        state: IntentState::Disputed("/a/b".into()),
+    };
+    let bucket = BucketRecord {
+        region: 1,
+        incarnation: BucketIncarnation { generation: 2, stamp: "s".into() },
+        needs_scrub: true,
+    };
+    let command = CommandRecord {
+        id: 300,
+        words: vec!["w".into()],
+        is_protecting: true,
+        ends_with: Some(InodeId(7)),
+        voters: [(GroupId(1), 3)].into(),
+        failure: Some("f".into()),
+    };
+    let group =
+        metadata::wire::registry::GroupIntent { group: GroupId(2), regions: vec![1], guests: [GroupId(3)].into() };
+    let records = [
+        Record::Derivation,
+        Record::Bucket(bucket),
+        Record::Command(command),
+        Record::Tree(intent),
+        Record::Group(group),
+    ];
+    let change = |record: Record| RegistryChange { subject: record.subject(), expected: Some(5), next: Some(record) };
+
+    let page = RegistryPage {
+        version: 9,
+        entries: vec![Entry { version: 8, changed: TimeNs(7), record: Record::Derivation }],
+        has_more: true,
+    };
+    let reads = (
+        ReadOp::Registry { known: 1, after: Some(Subject::Bucket(2)) },
+        ReadOp::BlobSample { origin: 1, seed: 2 },
+        ReadAnswer::Registry(page),
+        ReadAnswer::BlobSample(BlobSample::default()),
+    );
+    let updates = records.map(|record| encode_op(&FsOp::Register(Box::new(change(record)))));
+    updates.into_iter().chain([postcard::to_allocvec(&reads).unwrap().into()]).collect()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -802,6 +855,9 @@ fn golden() -> String {
     }
     for bytes in outage_formats() {
         writeln!(text, "outage {}", hex(&bytes)).unwrap();
+    }
+    for bytes in registry_formats() {
+        writeln!(text, "registry {}", hex(&bytes)).unwrap();
     }
     text
 }

@@ -38,7 +38,7 @@ async fn tree(fs: &Arc<Fs>) {
 }
 
 async fn move_all(cluster: &Arc<MemCluster>, report: impl FnMut(MoveProgress)) -> FsResult<MoveProgress> {
-    move_below(&client(cluster), ROOT, TO, MoveProgress::default(), report).await
+    move_below(&client(cluster), ROOT, (TO, Spared::default()), MoveProgress::default(), report).await
 }
 
 /// The entries whose inode, or whose future children, live outside [`TO`].
@@ -105,7 +105,8 @@ async fn file_with_many_names_moves_if_all_are_in_the_tree() {
         fs.names().link(inside, below, &link.to_string().into()).await.unwrap();
     }
     fs.names().link(shared, ROOT, &"outside".into()).await.unwrap();
-    let progress = move_below(&client(&cluster), top, TO, MoveProgress::default(), drop).await.unwrap();
+    let progress =
+        move_below(&client(&cluster), top, (TO, Spared::default()), MoveProgress::default(), drop).await.unwrap();
     assert_eq!(progress, MoveProgress { found: FILES + 3, done: FILES + 3, moved: 2, kept: 1 });
 
     let names = vec![(top, "shared".into()), (ROOT, "outside".into())];

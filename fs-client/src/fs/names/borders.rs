@@ -24,9 +24,13 @@ impl Names<'_> {
         self.state.surviving_groups.lock().contains(&group)
     }
 
+    pub(in crate::fs) fn has_surviving_groups(self) -> bool {
+        !self.state.surviving_groups.lock().is_empty()
+    }
+
     /// Fails if a border lies between two directories.
     pub async fn check_border(self, from: NodeRef, to: NodeRef) -> FsResult<()> {
-        if from.ino == to.ino || self.state.surviving_groups.lock().is_empty() {
+        if from.ino == to.ino || !self.has_surviving_groups() {
             return Ok(());
         }
         let (left, entered) = (self.surviving_group(from).await?, self.surviving_group(to).await?);

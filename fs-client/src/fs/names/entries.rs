@@ -205,12 +205,14 @@ impl<'a> Names<'a> {
         if node.kind == FileKind::Directory {
             return Err(Errno::EPERM);
         }
+        self.fs.trees().admit(node, None, parent, None).await?;
         let mut facts = self.facts();
         loop {
             let op = FsOp::Link { node: facts.at_home(node), parent: facts.at_home(parent), name: name.clone() };
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
                 Some(Done::Node { attr, .. }) => {
                     self.fs.table.adopt(attr.ino);
+                    self.fs.trees().welcome(attr.node(), None, parent).await;
                     return Ok(*attr);
                 }
                 Some(_) => return Err(Errno::EIO),
@@ -286,8 +288,14 @@ impl<'a> Names<'a> {
                 self.fs.losses().check_whole(source.ino)?;
             }
             self.fs.writes().check_rename(source, from_parent, to_parent).await?;
+            self.fs.trees().admit(source, Some(from_parent), to_parent, target.filter(|_| mode.replaces())).await?;
             if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
                 self.fs.writes().check_rename(target, to_parent, from_parent).await?;
+                self.fs.trees().admit(target, Some(to_parent), from_parent, None).await?;
+            }
+            if facts.is_first_try() {
+                // Protecting a large tree may have taken longer than the deadline.
+                facts = self.facts();
             }
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());
@@ -310,7 +318,11 @@ impl<'a> Names<'a> {
                     if let Some(target) = target {
                         self.fs.table.moved(target.ino, target.home);
                         self.track_orphan(&target, keep_open);
+                        if mode == RenameMode::Exchange {
+                            self.fs.trees().welcome(target.node(), Some(to_parent), from_parent).await;
+                        }
                     }
+                    self.fs.trees().welcome(attr.node(), Some(from_parent), to_parent).await;
                     return Ok(());
                 }
                 Some(_) => return Ok(()),

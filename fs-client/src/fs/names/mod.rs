@@ -17,6 +17,7 @@ mod units;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use metadata::wire::registry::Registry;
 use metadata::wire::types::InodeId;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
@@ -49,6 +50,8 @@ pub(super) struct State {
     prefetcher: prefetch::Prefetcher,
     unit_rules: Mutex<BTreeMap<InodeId, UnitRule>>,
     surviving_groups: Mutex<BTreeSet<GroupId>>,
+    /// As it was last read.
+    pub(super) registry: Mutex<Arc<Registry>>,
 }
 
 impl State {
@@ -61,6 +64,7 @@ impl State {
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
             unit_rules: Mutex::default(),
             surviving_groups: Mutex::default(),
+            registry: Mutex::default(),
         }
     }
 

@@ -24,6 +24,10 @@ impl Names<'_> {
         *self.state.unit_rules.lock() = rules;
     }
 
+    pub(in crate::fs) fn has_unit_rule(self, dir: InodeId) -> bool {
+        self.state.unit_rules.lock().contains_key(&dir)
+    }
+
     /// The node to create after so many refusals. A directory of another group tries another counter of inode numbers
     /// each time, because a stalled creation of any other name may hold one.
     pub(super) fn for_attempt(self, node: &NewNode, parent: NodeRef, refusals: u32) -> NewNode {

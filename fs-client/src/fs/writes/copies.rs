@@ -135,6 +135,12 @@ impl Writes<'_> {
         Ok(())
     }
 
+    /// Makes the copies of all committed contents for which a file's policy lets its writers wait.
+    pub(in crate::fs) async fn copy_whole_file(self, node: NodeRef) -> FsResult<()> {
+        let blobs = self.fs.reads().blobs_of(node).await?.into_iter().map(|blob| (blob, Holders::new())).collect();
+        self.await_copies(node, &blobs).await
+    }
+
     /// As [`Writes::sync_copies`], also for what was written before the handle was opened.
     pub(super) async fn sync_all_copies(self, file: &OpenFile, asker: &ErrorRecipient) -> FsResult<()> {
         let next_handle = asker.next.load(Ordering::Relaxed);

@@ -19,6 +19,7 @@ use fs_client::bookmark::format_time;
 use fs_client::connect::{self, client_failure, topology};
 use fs_client::{Client, GroupId};
 use futures::future::{join_all, try_join_all};
+use health::status;
 use maintenance::backup::archive::bucket_failure;
 use maintenance::backup::{names, records};
 use maintenance::ownership;
@@ -31,7 +32,6 @@ pub use rebuild::{Findings, GroupFindings, Plan};
 pub use restore::{Restored, restore, verify};
 
 use crate::access::late_nodes;
-use crate::status;
 use crate::{history, init};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -14,6 +14,7 @@ use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use datastore::KeyId;
 use fs_client::bookmark::format_time;
+use health::names::region_name;
 use maintenance::backup::archive::bucket_failure;
 use maintenance::spill::Spill;
 use metadata::check::reconcile::{Reconciled, reconcile};
@@ -38,7 +39,6 @@ use super::sources::{Source, Sources};
 use super::successor;
 use super::target::{Choice, Groups};
 use crate::fsck;
-use crate::names::region_name;
 
 /// The beginning of the name of [`Findings::common_snapshot`].
 const COMMON_SNAPSHOT: &str = "last-common";
@@ -153,6 +153,9 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     });
     let number = sources.restore_begun + 1;
     let mut topology = successor::topology(file, &old, &voters.collect(), number)?;
+    // The topology has only the levels of the groups' founding, and the states may have been upgraded since.
+    let level = replayed[&GroupId::GLOBAL].order.level();
+    topology.groups.iter_mut().for_each(|group| group.level = group.level.max(level.0));
     let cluster = file.clone().with_topology(&topology);
     let configuration = successor::configuration(file, &cluster, number)?;
     for (region, source) in buckets(&cluster, &sources) {

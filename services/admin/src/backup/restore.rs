@@ -16,6 +16,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use datastore::Bucket;
 use fs_client::connect::{self, ClientOptions};
+use health::status;
 use maintenance::backup::archive::{Archive, bucket_failure};
 use maintenance::backup::names::Lineage;
 use maintenance::backup::recovery_point::LOSS_MAX_S;
@@ -31,7 +32,7 @@ use partition_replica::status::BackupAge;
 use super::STATUS_TIMEOUT;
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
-use crate::{config_file, identity, init, status};
+use crate::{config_file, identity, init};
 
 /// A finished restore.
 #[derive(Debug)]

@@ -7,12 +7,11 @@ pub mod status;
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{Client, connect};
+use health::names::region_names;
 use metadata::wire::copies::CopyStatus;
 use metadata::wire::op::FsOp;
 use multicast::ids::GroupId;
 use serde::Serialize;
-
-use crate::names::region_names;
 
 /// A group's policy and backlogs; below the level of copies it has none.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
@@ -29,9 +28,12 @@ pub(crate) async fn group_regions(client: &Client, group: GroupId) -> Result<Vec
 async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
     let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
     let outcome = client.update(op).await.map_err(connect::client_failure)?;
-    outcome
-        .map(drop)
-        .map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))
+    outcome.map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))?;
+
+    if let Err(error) = client.fs().trees().note_group_policy(group.id, regions, &[].into()).await {
+        tracing::warn!(group = group.name, %error, "the policy is set, but group global has not recorded it; repeat the command later");
+    }
+    Ok(())
 }
 
 /// Gives the root's policy to a group that has never had one.

@@ -7,10 +7,11 @@ use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::collect;
-use maintenance::scrub::{Finding, Findings, Scrub};
+use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
 use metadata::wire::types::BlobId;
 
 use crate::operator::Operator;
+use crate::unfinished::Unfinished;
 use crate::usage;
 
 /// The result for one bucket.
@@ -55,7 +56,16 @@ pub async fn run<'a>(
         let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, counter };
         let mut findings =
             Findings { next_shard: if all.is_empty() { plan.first_shard } else { 0 }, ..Findings::default() };
-        let done = scrub.run(&mut findings, |_| ()).await;
+        let words = ["data", if trims { "trim" } else { "scrub" }, &region.name];
+        let command = Unfinished::new(client, progress, &words.join(" "), &words).await;
+        let command =
+            command.option(reads_content, &["--content"]).option(true, &["--from", &findings.next_shard.to_string()]);
+        let note = |findings: &Findings| {
+            if let Some(shard) = command.record.borrow_mut().words.last_mut() {
+                *shard = findings.next_shard.min(SHARDS - 1).to_string();
+            }
+        };
+        let done = command.run(scrub.run(&mut findings, note)).await;
         drop(scrub);
         let problem = match done {
             Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),

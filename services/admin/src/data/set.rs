@@ -8,21 +8,24 @@ use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::members::Members;
-use fs_client::{Client, connect};
+use fs_client::{Client, Errno, Error, connect};
+use health::names::region_names;
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
-use parking_lot::Mutex;
 
-use super::{GroupPolicy, copies, set_policy};
-use crate::names::region_names;
+use super::{GroupPolicy, copies, group_regions, set_policy};
+use crate::promises::{Enforcer, shown};
 use crate::rules;
+use crate::unfinished::Unfinished;
 
 /// Other trees of a group are looked for down to this level, as in `place list`, or to that of the path.
 const TREES_DEPTH: usize = 2;
 /// The search crosses other groups, which may be down.
 const TREES_TIMEOUT: Duration = Duration::from_secs(5);
+/// A change starts over when another command has changed the same tree.
+const ATTEMPTS_MAX: u32 = 8;
 
 /// Region numbers.
 type Regions = BTreeSet<u16>;
@@ -173,7 +176,9 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let groups = if plan.is_tree { Vec::new() } else { whole_groups(client, cluster, path, &attr).await? };
     let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
     let own = change.of_inode(&old, is_whole);
-    let walks = !is_whole || plan.sync > 0 || old != InodePolicy::default();
+    let enforcer = &Enforcer { client, cluster, progress };
+    let intent = enforcer.change(path).await?.intent();
+    let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
     // A tree may reach into any group.
     for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
         if client.level(group.id).await.map_err(connect::client_failure)? < COPIES_LEVEL {
@@ -197,26 +202,27 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             connect::open_bucket(cluster, region).await?;
         }
     }
-    let (mut dropped, mut policies) = (Dropped::default(), Vec::new());
-    for group in &groups {
-        let old = copies(client, group).await?.policy.unwrap_or_default().regions;
-        let new = change.of_group(&old);
-        // Every group has the root's policy anyway.
-        if groups.len() < cluster.groups.len() {
-            extend_to_units(client, cluster, group, &new, progress).await?;
-        }
-        set_policy(client, group, &new).await?;
-        dropped.note(&change, &old);
-        policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
-    }
-    let inodes = if walks { set_tree(client, path, &change, is_whole, &mut dropped, progress).await? } else { 0 };
-    let names = |numbers: &[u16]| region_names(cluster, numbers);
-    let gone = names(&Vec::from_iter(dropped.regions));
-    let (regions, targets) = (names(&own.regions), change.targets());
     let other_trees = match groups[..] {
         [group] => other_trees(client, path, group).await,
         _ => Some(Vec::new()),
     };
+
+    let command = unfinished(client, progress, plan, &attr).await;
+    command.record.borrow_mut().is_protecting = !change.targets().is_empty();
+    command.record.borrow_mut().ends_with =
+        (!is_whole && plan.remove.is_empty() && own.covers(&old)).then_some(attr.ino);
+    let mut dropped = Dropped::default();
+    let setting = async {
+        let policies = set_groups(enforcer, path, &groups, &change, &mut dropped).await?;
+        let inodes = if walks { set_tree(enforcer, path, &change, is_whole, &mut dropped).await? } else { 0 };
+        Ok((policies, inodes))
+    };
+    let (policies, inodes) = command.run(setting).await?;
+
+    let names = |numbers: &[u16]| region_names(cluster, numbers);
+    let gone = names(&Vec::from_iter(dropped.regions));
+    let (regions, targets) = (names(&own.regions), change.targets());
+
     Ok(Report {
         groups: policies,
         other_trees,
@@ -235,60 +241,104 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     })
 }
 
-/// Gives a group's regions to the trees of its directories that have a rule: their units live in other groups.
-async fn extend_to_units(
-    client: &Client,
-    cluster: &Cluster,
-    group: &Group,
-    regions: &[u16],
-    progress: &Progress,
-) -> Result {
-    for rule in cluster.rules.iter().filter(|_| !regions.is_empty()) {
-        let Some(path) = rules::path_of(client, cluster, rule).await? else { continue };
-        if client.stat(&path).await.map_err(|error| connect::path_failure(&path, error))?.placement == group.id {
-            add_to_tree(client, &path, regions, progress).await?;
+async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<'_>, top: &Attr) -> Unfinished<'a> {
+    let lists = [("--regions", plan.regions), ("--add", plan.add), ("--remove", plan.remove)];
+    let command = Unfinished::new(client, progress, &format!("data {}", top.ino), &["data", "set", plan.path]).await;
+    lists
+        .iter()
+        .fold(command, |command, (name, list)| command.option(!list.is_empty(), &[name, &list.join(",")]))
+        .option(lists.iter().all(|(_, list)| list.is_empty()), &["--none"])
+        .option(plan.sync > 0, &["--sync", &plan.sync.to_string()])
+        .option(plan.is_tree, &["--tree"])
+        .option(!plan.checks_buckets, &["--no-check"])
+}
+
+/// Changes the policies of whole groups.
+async fn set_groups(
+    enforcer: &Enforcer<'_>,
+    path: &str,
+    groups: &[&Group],
+    change: &Change,
+    dropped: &mut Dropped,
+) -> Result<Vec<GroupPolicy>> {
+    let Enforcer { client, cluster, progress } = *enforcer;
+    let mut policies = Vec::new();
+    for group in groups {
+        let old = group_regions(client, group.id).await?;
+        let new = change.of_group(&old);
+        let lost = Vec::from_iter(old.iter().copied().filter(|region| !new.contains(region)));
+        if !lost.is_empty() {
+            let regions = region_names(cluster, &lost).join(", ");
+            progress
+                .warn(format!("this ends the promise that all files of group {} have copies in {regions}", group.name));
+        }
+
+        // Every group has the root's policy anyway.
+        if groups.len() < cluster.groups.len() {
+            cover_units(enforcer, path, group, &new, &lost).await?;
+        }
+        set_policy(client, group, &new).await?;
+        dropped.note(change, &old);
+        policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
+    }
+    Ok(policies)
+}
+
+/// Units live in other groups than their rule's directory, and are to have that one's regions. So its tree gets as its
+/// own those that its group gains, and those that a group of its units is about to lose.
+async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &[u16], lost: &[u16]) -> Result {
+    let client = enforcer.client;
+    for rule in &enforcer.cluster.rules {
+        let Some(path) = rules::path_of(client, rule).await? else { continue };
+        let placement = client.stat(&path).await.map_err(|error| connect::path_failure(&path, error))?.placement;
+        if placement == group.id {
+            add_to_tree(enforcer, &path, new).await?;
+        } else if rule.groups.values().any(|id| *id == group.id) && !Path::new(named).starts_with(&path) {
+            let mut regions = group_regions(client, placement).await?;
+            regions.retain(|region| lost.contains(region));
+            add_to_tree(enforcer, &path, &regions).await?;
         }
     }
     Ok(())
 }
 
 /// Adds regions to the own policy of each inode at and below `path`.
-pub(crate) async fn add_to_tree(client: &Client, path: &str, regions: &[u16], progress: &Progress) -> Result {
+pub(crate) async fn add_to_tree(enforcer: &Enforcer<'_>, path: &str, regions: &[u16]) -> Result {
     if regions.is_empty() {
         return Ok(());
     }
     let change = Change::Edit { add: regions.iter().copied().collect(), remove: Regions::new() };
-    set_tree(client, path, &change, false, &mut Dropped::default(), progress).await.map(drop)
+    set_tree(enforcer, path, &change, false, &mut Dropped::default()).await.map(drop)
 }
 
 /// Changes the own policy of each inode at and below `path`, and returns their number.
 async fn set_tree(
-    client: &Client,
+    enforcer: &Enforcer<'_>,
     path: &str,
     change: &Change,
     is_whole: bool,
     dropped: &mut Dropped,
-    progress: &Progress,
 ) -> Result<u64> {
-    let (counter, dropped) = (progress.count("files and directories"), Mutex::new(dropped));
-    let show = |done, found| {
-        counter.set_total(found);
-        counter.set_done(done);
-    };
-    let apply = |old: &InodePolicy| {
-        let (new, mut dropped) = (change.of_inode(old, is_whole), dropped.lock());
-        dropped.note(change, &old.regions);
-        if new.sync < old.sync {
-            dropped.sync = dropped.sync.max(old.sync);
+    let counter = enforcer.progress.count("files and directories");
+    let mut attempts = 1;
+    let (tree, set) = loop {
+        let tree = enforcer.change(path).await?;
+        match tree.set_policies(&|old| change.of_inode(old, is_whole), shown(&counter)).await {
+            Err(Error::Posix(Errno::EBUSY)) if attempts < ATTEMPTS_MAX => attempts += 1,
+            set => break (tree, set),
         }
-        new
     };
-    let set = client.change_policy(path, apply, show).await;
     drop(counter);
-    set.map_err(|error| {
+
+    let inodes = set.map_err(|error| {
         let failure = connect::path_failure(path, error);
         Failure::new(failure.kind, format!("{}; repeat the command to set the rest", failure.message()))
-    })
+    })?;
+
+    let lost = tree.dropped();
+    dropped.note(change, &lost.regions);
+    dropped.sync = dropped.sync.max(lost.sync);
+    enforcer.settle_all(&tree).await.map(|()| inodes)
 }
 
 /// The groups that a path stands for: all for the root, one for the top of a placed subtree that is no unit.
@@ -359,7 +409,7 @@ async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<
     let mut groups = Vec::new();
     for rule in &cluster.rules {
         // A rule elsewhere may be in a group that is down.
-        let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, cluster, rule)).await;
+        let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, rule)).await;
         let Ok(Ok(Some(ruled))) = found else { continue };
         let below_rule = Path::new(path).strip_prefix(&ruled).map(|rest| rest.components().count());
         if Path::new(&ruled).starts_with(path) || below_rule.is_ok_and(|levels| levels < usize::from(rule.depth)) {
@@ -367,4 +417,26 @@ async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<
         }
     }
     groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy(regions: &[u16], sync: u8) -> InodePolicy {
+        InodePolicy { regions: regions.to_vec(), sync }
+    }
+
+    #[test]
+    fn edit_keeps_sync_as_far_as_regions_are_left() {
+        let edit = Change::Edit { add: [3].into(), remove: [0, 1].into() };
+        assert_eq!(edit.of_inode(&policy(&[0, 1, 2], 2), false), policy(&[2, 3], 2));
+        assert_eq!(edit.of_inode(&policy(&[0, 1], 2), false), policy(&[3], 1));
+    }
+
+    #[test]
+    fn inodes_of_whole_groups_get_a_policy_only_for_sync() {
+        let replace = |sync| Change::Replace { regions: [0, 1].into(), sync }.of_inode(&policy(&[2], 1), true);
+        assert_eq!([replace(0), replace(1)], [policy(&[], 0), policy(&[0, 1], 1)]);
+    }
 }

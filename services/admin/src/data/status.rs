@@ -7,18 +7,23 @@ use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
+use health::names::region_name;
+use health::promises::{Assessment, probe_buckets};
+use health::status;
 use maintenance::replicator::age;
+use maintenance_core::promise::BucketHealth;
 use metadata::wire::copies::{CopyStatus, PendingCopy, Queue};
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::IntentState;
 use metadata::wire::types::BlobId;
 use serde::Serialize;
 
 use super::copies;
-use crate::names::region_name;
 use crate::operator::Operator;
 use crate::usage;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The copies of one group in one region.
 #[derive(Default, Serialize)]
@@ -86,6 +91,7 @@ pub struct Plan {
 /// Asks every group for its missing copies.
 pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, plan: Plan) -> Report {
     let Operator { cluster, client, progress, .. } = *operator;
+    let (doubts, problems) = await_nodes(operator, plan.waits).await;
     let mut report = Report::ask(client, cluster).await;
     if plan.waits {
         let counter = progress.count("bytes");
@@ -100,10 +106,55 @@ pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, pla
             report = Report::ask(client, cluster).await;
         }
     }
+    report.rows.iter_mut().for_each(|row| row.scanning |= doubts);
+    report.problems.extend(problems);
     if plan.names_files && !report.failures.is_empty() {
         report.name_files(operator, client_options).await;
     }
     report
+}
+
+/// The groups know all missing copies only when the nodes have scrubbed replaced buckets and applied all intents.
+/// Returns whether that is still going on, and what prevents it.
+async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>) {
+    let Operator { cluster, client, progress, .. } = *operator;
+    let mut nodes = if waits {
+        probe_buckets(client, cluster, false).await
+    } else {
+        status::ask(client, cluster, NODE_TIMEOUT).await
+    };
+    let mut has_said = false;
+    loop {
+        let Assessment { facts, promises, .. } = Assessment::make(client, cluster, &nodes).await;
+        let having = |health| {
+            facts
+                .regions
+                .iter()
+                .filter(move |(_, region)| region.bucket == health)
+                .map(|(number, _)| region_name(cluster, *number))
+        };
+        let suspects = Vec::from_iter(having(BucketHealth::Suspect));
+        let is_busy =
+            !suspects.is_empty() || promises.iter().any(|one| one.promise.state == Some(IntentState::Applying));
+
+        let emptied = having(BucketHealth::Unstamped)
+            .map(|region| format!("the bucket of {region} was emptied or replaced: see `globalfs doctor`"));
+        let stuck = status::copies::scrubs(&nodes).filter(|scrub| suspects.contains(&scrub.region));
+        let stuck = stuck.filter_map(|scrub| {
+            Some(format!("the scrub of {} is postponed: {}", scrub.region, scrub.problem.as_ref()?))
+        });
+        let problems = Vec::from_iter(emptied.chain(stuck).filter(|_| waits && !promises.is_empty()));
+        if !waits || !is_busy || !problems.is_empty() || facts.groups.values().any(|group| group.obligations.is_none())
+        {
+            return (is_busy, problems);
+        }
+
+        if !std::mem::replace(&mut has_said, true) {
+            progress.step("waiting for the nodes to find out which copies are missing");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
+    }
 }
 
 impl Report {

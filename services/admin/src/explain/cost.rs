@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use cluster::config::Cluster;
 use fs_client::connect::members::Members;
+use health::status::NodeReport;
+use maintenance_core::promise::Fate;
 use multicast::ids::{GroupId, ReplicaId};
 use net::wan::Matrix;
-
-use crate::status::NodeReport;
 
 /// Log entries of a multi-group command in each group.
 const ENTRIES: f64 = 3.0;
@@ -107,15 +107,9 @@ impl<'a> Distances<'a> {
         Some(to_primary.and(across).and(entries))
     }
 
-    /// Whether a quorum of the group's voters is outside a region.
-    pub fn quorum_without(&self, group: GroupId, lost: &str) -> bool {
-        let left = self.members.voters(group).iter().filter(|voter| voter.region != lost).count();
-        left >= self.quorum_size(group)
-    }
-
-    /// Whether a replica outside the region can answer reads.
-    pub fn readable_without(&self, group: GroupId, lost: &str) -> bool {
-        self.members.readable(group).iter().any(|replica| replica.region != lost)
+    /// What becomes of a group without a region.
+    pub fn fate(&self, group: GroupId, lost: &str) -> Fate {
+        health::promises::fate_without(&self.members, group, lost)
     }
 
     /// From the primary to the last voter that makes a quorum with it.
@@ -224,9 +218,9 @@ mod tests {
     fn lost_region_stops_only_its_own_groups() {
         let cluster = cluster();
         let distances = geo3(&cluster);
-        assert!(distances.quorum_without(GLOBAL, "us") && distances.readable_without(GLOBAL, "us"));
-        assert!(!distances.quorum_without(EU, "eu") && !distances.readable_without(EU, "eu"));
-        assert!(distances.quorum_without(EU, "us"));
+        assert!(distances.fate(GLOBAL, "us") == Fate::Continues && distances.fate(GLOBAL, "us") != Fate::Lost);
+        assert!(distances.fate(EU, "eu") != Fate::Continues && distances.fate(EU, "eu") == Fate::Lost);
+        assert!(distances.fate(EU, "us") == Fate::Continues);
     }
 
     #[test]
@@ -243,7 +237,7 @@ mod tests {
         assert_eq!(distances.update(&[EU], "eu").unwrap().round_trips, 1);
         // A learner answers reads, and counts for no quorum.
         assert_eq!(distances.read(&[EU], "us").unwrap().round_trips, 0);
-        assert!(distances.readable_without(EU, "ap") && !distances.quorum_without(EU, "ap"));
+        assert!(distances.fate(EU, "ap") != Fate::Lost && distances.fate(EU, "ap") != Fate::Continues);
     }
 
     #[test]

@@ -2,14 +2,18 @@
 
 mod cost;
 
+use std::time::Duration;
+
 use cluster::config::Cluster;
-use fs_client::Explanation;
 use fs_client::connect::members::Members;
+use fs_client::{Client, Explanation};
+use health::names::region_name;
+use health::promises::{self, Assessment};
+use health::status;
+use maintenance_core::promise::{BucketHealth, Fate};
 use multicast::ids::GroupId;
 use net::wan;
 use serde_json::{Value, json};
-
-use crate::names::region_name;
 
 pub use cost::Cost;
 pub(crate) use cost::Distances;
@@ -29,6 +33,8 @@ pub struct Report<'a> {
     distances: Distances<'a>,
     /// An emulated network gives the distances, so costs have a duration.
     pub emulated: bool,
+    /// The promises that cover the path, once it is [judged](Self::judged).
+    pub promises: Vec<promises::Report>,
 }
 
 /// One row of the cost table: an action and the groups it involves.
@@ -48,7 +54,31 @@ impl<'a> Report<'a> {
     pub fn new(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Report<'a> {
         let matrix = cluster.wan.as_deref().and_then(|file| wan::read_file(file).ok());
         let emulated = matrix.is_some();
-        Report { cluster, path, facts, distances: Distances::new(members, matrix), emulated }
+        Report { cluster, path, facts, distances: Distances::new(members, matrix), emulated, promises: Vec::new() }
+    }
+
+    /// Adds the judge's verdicts, and takes the copies that no longer count for pending ones.
+    pub async fn judged(mut self, client: &Client) -> Self {
+        let nodes = status::ask(client, self.cluster, Duration::from_secs(1)).await;
+        let assessment = Assessment::make(client, self.cluster, &nodes).await;
+        let Explanation { attr, parent, content, pending, .. } = &mut self.facts;
+        let above = client.fs().trees().ancestors(parent).await.unwrap_or_default();
+        let way = Vec::from_iter(
+            above.iter().map(|dir| dir.ino).chain([parent.ino]).chain(attr.as_ref().map(|attr| attr.ino)),
+        );
+        self.promises = assessment.covering(&way, attr.as_ref().unwrap_or(parent).placement);
+
+        let is_void = |number: &u16| {
+            assessment
+                .facts
+                .regions
+                .get(number)
+                .is_some_and(|region| matches!(region.bucket, BucketHealth::Suspect | BucketHealth::Unstamped))
+        };
+        pending.extend(content.iter().flatten().copied().filter(is_void));
+        *content =
+            content.iter().map(|regions| regions.iter().copied().filter(|number| !is_void(number)).collect()).collect();
+        self
     }
 
     /// The actions whose costs differ.
@@ -120,11 +150,8 @@ impl<'a> Report<'a> {
     /// Whether the other regions can still perform the action when `lost` is down.
     pub fn works_without(&self, action: &Action<'_>, lost: &str) -> bool {
         let possible = |group: &GroupId| {
-            if action.reads {
-                self.distances.readable_without(*group, lost)
-            } else {
-                self.distances.quorum_without(*group, lost)
-            }
+            let fate = self.distances.fate(*group, lost);
+            if action.reads { fate != Fate::Lost } else { fate == Fate::Continues }
         };
         action.groups.iter().all(possible)
             && action.buckets.iter().all(|part| part.iter().any(|region| *region != lost))
@@ -201,6 +228,7 @@ impl<'a> Report<'a> {
             "placement": self.cluster.group_name(attr.map_or(self.facts.parent.placement, |attr| attr.placement)),
             "followed_in": self.followers(), "actions": actions, "content": self.buckets(),
             "pending_copies": self.pending(),
+            "promises": self.promises,
         })
     }
 }

@@ -34,6 +34,20 @@ pub async fn create(
     voters: &[String],
     waits: bool,
 ) -> Result<Cluster> {
+    voters.iter().try_for_each(|voter| operator.cluster.node(voter).map(drop))?;
+    let command =
+        operator.unfinished(&format!("group {name}"), &["group", "create", name, "--on", &voters.join(",")]).await;
+    command.run(found(operator, file, name, voters, waits)).await
+}
+
+/// As [`create`], within another command.
+pub(crate) async fn found(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    name: &str,
+    voters: &[String],
+    waits: bool,
+) -> Result<Cluster> {
     net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
     let nodes = voters.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
     let Some(&founder) = nodes.first() else {
@@ -97,6 +111,14 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
             "group global cannot be deleted: it holds the root directory and the topology",
         ));
     }
+    let command = operator.unfinished(&format!("group {}", group.name), &["group", "delete", &group.name]).await;
+    command.run(close(operator, file, group, is_empty(operator, client_options, group))).await?;
+    await_deletion(operator, &file.clone().with_topology(&topology::fetch(operator.client).await?), group).await;
+    Ok(())
+}
+
+/// Closes a group, and marks it as deleted if it then passes the check.
+async fn close(operator: &Operator<'_>, file: &Cluster, group: &Group, check: impl Future<Output = Result>) -> Result {
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut Topology, _| {
             for known in next.groups.iter_mut().filter(|known| known.name == group.name) {
@@ -109,13 +131,16 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     if mark(true, false).await?.rules.iter().any(|rule| rule.groups.values().any(|name| *name == group.name)) {
         rules::await_clients(operator.progress).await;
     }
-    if let Err(failure) = is_empty(operator, client_options, group).await {
+    if let Err(failure) = check.await {
         mark(false, false).await?;
         return Err(failure);
     }
-    let remaining = file.clone().with_topology(&mark(false, true).await?);
+    mark(false, true).await.map(drop)
+}
+
+async fn await_deletion(operator: &Operator<'_>, remaining: &Cluster, group: &Group) {
     operator.client.forget_groups(&[group.id]);
-    quota::repair_or_warn(operator.client, &remaining, operator.progress).await;
+    quota::repair_or_warn(operator.client, remaining, operator.progress).await;
     let until = Instant::now() + DELETE_TIMEOUT;
     let is_there = |replica: &GroupStatus| replica.group == group.id.0;
     while Instant::now() < until
@@ -131,7 +156,6 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
             node.name
         ));
     }
-    Ok(())
 }
 
 /// Moves each file to the group of one of its names, and returns how many have moved.

@@ -2,12 +2,22 @@
 
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use maintenance_core::promise::Member;
 use multicast::MemberRole;
 
 use crate::operator::{Operator, TargetRole};
 
 /// Adds a member and, if `waits`, waits until it has caught up.
 pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: TargetRole, waits: bool) -> Result {
+    if wanted == TargetRole::Voter {
+        let voter =
+            Member { node: node.id, region: operator.cluster.region_number(&node.region), is_voter: true, is_up: true };
+        let join = |members: &mut Vec<Member>| {
+            members.retain(|member| member.node != node.id);
+            members.push(voter);
+        };
+        operator.progress.confirm(operator.breaches(group, join).await).await?;
+    }
     operator.add(group, node, wanted).await?;
     if waits {
         operator.await_member(group, node, wanted).await?;
@@ -81,7 +91,14 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
     let known = members.member(new.id);
     // A learner may merely follow, unless it waits for the place that `old` has left in a full group.
     let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
-    let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
+    let command = operator
+        .unfinished(
+            &format!("replace {} {}", group.id, old.id),
+            &["group", "replace", &group.name, &old.name, &new.name],
+        )
+        .await;
+    let is_begun =
+        command.is_resumed() || known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
     if members.member(old.id).is_none() && !is_begun {
         return Err(Failure::new(ErrorKind::Conflict, format!("{} is not a member of group {}", old.name, group.name)));
     }
@@ -99,7 +116,7 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
         }
         return Ok(());
     }
-    let is_deleted = operator.replace(group, old.id, new).await?;
+    let is_deleted = command.run(operator.replace(group, old.id, new)).await?;
     note_left(operator, group, old, is_deleted);
     Ok(())
 }

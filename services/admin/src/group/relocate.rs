@@ -3,7 +3,9 @@
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::topology;
+use fs_client::connect::{client_failure, topology};
+use maintenance_core::promise::Member;
+use metadata::wire::registry::{Intent, Record};
 use multicast::ids::GroupId;
 use multicast::levels::MOVES_LEVEL;
 use serde::Serialize;
@@ -38,13 +40,25 @@ pub async fn run(
     let members = operator.members(group).await?;
     operator.require_level(group.id, MOVES_LEVEL, "moving a group").await?;
     let (old, mut new) = (operator.voters_of(&members), operator.candidates(Some(&members), region).await);
-    let count = voters_wanted(&old);
+    let command =
+        operator.unfinished(&format!("move {}", group.id), &["group", "move", &group.name, "--to", region]).await;
+    let count = usize::from(*command.record.borrow_mut().voters.entry(group.id).or_insert(voters_wanted(&old) as u8));
     new.truncate(count.min(new.len().saturating_sub(1) | 1));
     if new.is_empty() {
         let problem = format!("no node of region {region} answers: see `globalfs status`; nothing was changed");
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
-    let losses = losses(operator.cluster, group, &old, (region, new.len()));
+    let mut losses = losses(operator.cluster, group, &old, (region, new.len()));
+    let relocate = |members: &mut Vec<Member>| {
+        members.iter_mut().for_each(|member| member.is_voter = false);
+        members.extend(new.iter().map(|node| Member {
+            node: node.id,
+            region: target.number,
+            is_voter: true,
+            is_up: true,
+        }));
+    };
+    losses.extend(operator.breaches(group, relocate).await);
     let names = |nodes: &[&Node]| nodes.iter().map(|node| node.name.clone()).collect();
     let report = Report { from: names(&old), voters: names(&new) };
     if is_dry_run {
@@ -52,17 +66,30 @@ pub async fn run(
         return Ok(report);
     }
     operator.progress.confirm(losses).await?;
+    command.run(move_voters(operator, file, group, &new)).await.map(|()| report)
+}
+
+async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new: &[&Node]) -> Result {
     if !group.survives.is_empty() {
+        // This is one of the ways to end the survival of the group's trees.
+        let registry = operator.client.registry().await.map_err(client_failure)?;
+        for intent in registry
+            .all_intents()
+            .filter(|intent| intent.survival.as_ref().is_some_and(|survival| survival.group == group.id))
+        {
+            let ended = Record::Tree(Intent { survival: None, ..intent.clone() });
+            operator.client.fs().trees().record(ended, None).await.map_err(client_failure)?;
+        }
+
         let unmark = |next: &mut Topology, _| {
             next.groups.iter_mut().filter(|known| known.name == group.name).for_each(|known| known.survives.clear());
             Ok(())
         };
         topology::change(operator.client, file, unmark).await?;
     }
-    operator.set_voters(group, &new).await?;
+    operator.set_voters(group, new).await?;
     // The old primary has handed over, and the command ends when updates go on.
-    operator.primary(group).await?;
-    Ok(report)
+    operator.primary(group).await.map(drop)
 }
 
 /// An odd number that is the same at each step of a move, during which a group has the voters of both regions.

@@ -7,6 +7,7 @@
 
 mod checks;
 mod parents;
+mod protection;
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -37,6 +38,7 @@ use super::{of_group, snapshots, undo};
 use crate::spread::surviving_group;
 use crate::subvolume::{self, remove_tree};
 use crate::tenant;
+use crate::unfinished::Unfinished;
 
 /// The snapshot that holds the source expires after this time if the command is killed.
 const PIN_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -131,7 +133,26 @@ async fn run_along(
             tokio::time::sleep(LOCK_PAUSE).await;
         }
     }
-    let copied = job.run().await;
+    let [source, target] = [plan.source, plan.target].map(|path| {
+        way.iter()
+            .fold(path.to_string_lossy().into_owned(), |path, name| format!("{path}/{}", String::from_utf8_lossy(name)))
+    });
+    let words: &[&str] = if source == target && plan.state.is_some() && !plan.as_subvolume {
+        &["restore", &target]
+    } else {
+        &["clone", &source, &target]
+    };
+    let command = Unfinished::new(client, progress, &format!("clone {hash}"), words).await;
+    let command = match &plan.state {
+        Some(Bookmark::Snapshot(name)) => command.option(true, &["--from", name]),
+        Some(Bookmark::Second(second)) => {
+            command.option(true, &["--at", &format_time(i64::from(*second) * 1_000_000_000)])
+        }
+        None => command,
+    };
+    let command =
+        command.option(plan.existing != Existing::Refuse, &["--replace"]).option(plan.as_subvolume, &["--subvolume"]);
+    let copied = job.run(&command).await;
     if !is_unavailable(&copied) {
         // Otherwise the end of the session releases it.
         let _ = job.lock(None).await;
@@ -158,7 +179,7 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    async fn run(&self) -> Result<Report> {
+    async fn run(&self, command: &Unfinished<'_>) -> Result<Report> {
         let Job { client, plan, dir, .. } = *self;
         let caught_up = client.fs().names().catch_up_with(dir, Instant::now()).await;
         caught_up.map_err(|errno| self.failure(errno.into()))?;
@@ -169,6 +190,9 @@ impl Job<'_> {
                 && client.fs().names().list(workshop.node()).await.is_ok_and(|entries| entries.is_empty())
             {
                 self.clean_up().await;
+            }
+            if command.is_resumed() {
+                command.run(async { Ok(()) }).await?;
             }
             return Err(exists(plan.target));
         }
@@ -184,7 +208,11 @@ impl Job<'_> {
                 self.pin(None).await?
             }
         };
-        let copied = self.copy(Past { client, moment }, old.as_ref()).await;
+        command.run(self.copy_and_clean(Past { client, moment }, old)).await
+    }
+
+    async fn copy_and_clean(&self, past: Past<'_>, old: Option<Attr>) -> Result<Report> {
+        let copied = self.copy(past, old.as_ref()).await;
         // After an outage the next attempt needs the snapshot.
         if !is_unavailable(&copied) && self.lock(Some(LockKind::Write)).await.unwrap_or(false) {
             self.clean_up().await;
@@ -259,15 +287,18 @@ impl Job<'_> {
             true => self.copy_beside(past, &source, old, &replaced).await,
             false => self.copy_in_place(past, &sites, &replaced).await,
         };
-        if copied.is_ok() {
-            self.keep_surviving(&replaced).await?;
+        if let Ok((totals, _)) = &copied {
+            if !self.client.fs().trees().has_registry() {
+                self.keep_surviving(&replaced).await?;
+            }
+            self.conclude(totals).await?;
         } else if !sites.is_empty() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
             self.clear(&sites).await;
         }
         copied
     }
 
-    /// A copy is born in the groups of its source. Where it is to outlive any region, it moves on.
+    /// Below the level of the registry: where a copy is to outlive any region, it moves on after it has got its name.
     async fn keep_surviving(&self, replaced: &Replaced) -> Result {
         let Job { client, cluster, .. } = *self;
         let around = self.surviving_group.map(|group| (self.plan.target.to_owned(), group));
@@ -311,9 +342,12 @@ impl Job<'_> {
             let workshop = make_workshop(client, dir, &self.workshop()).await?;
             let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries")).along(self.way);
             tree.copy(source, workshop, subvolumes, replaced.top()).await?;
-            Ok((workshop, tree.into_totals()))
+            Ok((workshop, tree.take_totals()))
         };
         let (workshop, totals) = built.await.map_err(|error| self.failure(error))?;
+        // A directory that is restored, or that replaces one, brings its own placement.
+        let is_newcomer = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
+        self.protect(&[(workshop, is_newcomer.then_some(workshop.home))], &totals).await?;
         self.check_lock().await?;
         let publish = |mode| client.fs().names().rename((workshop, &COPY), (dir, &self.name), mode);
         let (undo, published) = match publish(RenameMode::NoReplace).await {
@@ -351,6 +385,14 @@ impl Job<'_> {
             built => built,
         }
         .map_err(|error| self.failure(error))?;
+        let totals = tree.take_totals();
+        let mut workshops = Vec::new();
+        for site in sites {
+            workshops.extend(
+                self.lookup(site.dir.node(), name).await?.map(|workshop| (workshop.node(), Some(site.dir.placement))),
+            );
+        }
+        self.protect(&workshops, &totals).await?;
         self.check_lock().await?;
         let undo = self.keep_for_undo(replaced).await?;
         for (site, copy) in sites.iter().zip(copies) {
@@ -370,7 +412,7 @@ impl Job<'_> {
             // All that is missing if this fails is the modification time.
             let _ = tree.adopt_attributes(site).await;
         }
-        Ok((tree.into_totals(), undo))
+        Ok((totals, undo))
     }
 
     /// The session may have expired while this process was stopped.

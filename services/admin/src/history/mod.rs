@@ -7,6 +7,7 @@ mod past;
 pub mod purge;
 mod replaced;
 pub mod snapshots;
+mod strays;
 mod tree_copy;
 mod undo;
 

@@ -2,7 +2,7 @@
 //!
 //! Deleted bytes leave by stages, and each begins when the one before has ended: the mounts close a removed file, its
 //! rows leave the window and are pruned, and its blobs are collected. A purge only waits for those, so it deletes
-//! nothing that could still be read. Then it has the nodes rewrite their files.
+//! nothing that could still be read. Then it has the nodes rewrite their files, and searches the buckets.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::TimeSpan;
 use fs_client::GroupId;
-use fs_client::connect::client_failure;
+use fs_client::connect::{ClientOptions, client_failure};
 use metadata::wire::history::{HistoryStatus, Retention};
 use metadata::wire::operate::{GarbagePosition, Leftovers, Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
@@ -41,10 +41,20 @@ pub struct Report {
 }
 
 /// Purges what was deleted before a Unix second, or before now. It can be repeated after an interruption.
-pub async fn run(operator: &Operator<'_>, before: Option<u32>) -> Result<Report> {
+pub async fn run(operator: &Operator<'_>, options: &ClientOptions, before: Option<u32>) -> Result<Report> {
     let purge = Purge { operator, until: Instant::now() + operator.timeout };
     purge.check_nodes().await?;
     purge.check_window(before).await?;
+
+    let time =
+        before.map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000)).unwrap_or_default();
+    let command = operator.unfinished("purge", &["purge"]).await.option(before.is_some(), &["--before", &time]);
+    command.run(run_stages(&purge, options, before)).await
+}
+
+async fn run_stages(purge: &Purge<'_>, options: &ClientOptions, before: Option<u32>) -> Result<Report> {
+    let operator = purge.operator;
+    let began = SystemTime::now();
     let open_inodes = purge.await_closing().await?;
     let retention = purge.await_window(before).await?;
     let snapshots = snapshots::list(operator.client).await?.into_iter().map(|snapshot| snapshot.name).collect();
@@ -64,6 +74,7 @@ pub async fn run(operator: &Operator<'_>, before: Option<u32>) -> Result<Report>
     for node in &operator.cluster.nodes {
         purge.rewrite_files(node, &through).await?;
     }
+    super::strays::delete(operator, options, began).await?;
     Ok(Report { snapshots, open_inodes })
 }
 

@@ -1,8 +1,10 @@
 //! Surveys the tree that a copy is to replace, and decides what of it stays.
 //!
 //! Encryption, a quota, tenants' rights and running mounts all hang on a directory's inode. Such a directory therefore
-//! *stays*, as do those on the way to it, and only its entries are replaced. Data policies pass to the copy by path.
+//! *stays*, as do those on the way to it, and only its entries are replaced. Data policies, promises and rules pass to the
+//! copy by path.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Instant;
 
@@ -12,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use cluster::config::Cluster;
 use cluster::text::escaped;
-use fs_client::fs::{Named, PageRequest};
-use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, InodePolicy, Result};
-use futures::{StreamExt, TryStreamExt, stream};
+use fs_client::fs::{Setting, Visit, Walk};
+use fs_client::{Attr, Bytes, Client, FileKind, GroupId, InodePolicy, Result};
+
 use metadata::wire::access::Access;
 
 use super::past::Past;
@@ -23,8 +25,6 @@ use crate::spread::surviving_group;
 
 /// Begins the name of a directory in which a copy is built. It is no part of any tree that is copied.
 pub(super) const WORKSHOP_PREFIX: &str = ".globalfs-clone-";
-const LISTINGS_AT_ONCE: usize = 16;
-const POLICIES_AT_ONCE: usize = 256;
 
 /// What is at the target.
 #[derive(Default)]
@@ -67,6 +67,15 @@ impl<'a> Spot<'a> {
         Spot { index: found.copied().unwrap_or(self.index), is_exact: found.is_some(), ..self }
     }
 
+    /// The directory that is at this path now.
+    pub(super) fn directory(self) -> Option<&'a Attr> {
+        self.tree
+            .nodes
+            .get(self.index)
+            .map(|node| &node.attr)
+            .filter(|attr| self.is_exact && attr.kind == FileKind::Directory)
+    }
+
     pub(super) fn stays(self) -> bool {
         self.is_exact && self.tree.nodes.get(self.index).is_some_and(|node| node.stays)
     }
@@ -96,22 +105,23 @@ impl Replaced {
 
     /// Walks the tree at `path`.
     pub(super) async fn survey(client: &Client, path: &Path, top: Attr) -> Result<Replaced> {
-        let mut tree = Replaced { path: path.components().collect(), ..Replaced::default() };
-        let (began, mut next) = (Instant::now(), 0);
-        client.fs().names().catch_up_with(top.node(), began).await?;
-        let policy = client.fs().writes().inode_policy(top.node()).await?;
-        tree.add(None, Bytes::new(), top, policy);
-        while next < tree.nodes.len() {
-            let batch = next..tree.nodes.len().min(next + LISTINGS_AT_ONCE);
-            let listings = tree.nodes[batch.clone()].iter().map(|node| entries_of(client, &node.attr, began));
-            for (parent, entries) in batch.clone().zip(futures::future::try_join_all(listings).await?) {
-                for (Named { name, attr, .. }, policy) in entries {
-                    tree.add(Some(parent), name, attr, policy);
-                }
+        let fs = client.fs();
+        let began = Instant::now();
+        let tree = &RefCell::new(Replaced { path: path.components().collect(), ..Replaced::default() });
+        let note = |Visit { node, name, above, .. }: Visit<Option<usize>>| async move {
+            if name.starts_with(WORKSHOP_PREFIX.as_bytes()) {
+                return Ok(None);
             }
-            next = batch.end;
-        }
-        Ok(tree)
+            fs.names().catch_up_with(node, began).await?;
+            let attr = Attr::clone(&*fs.attrs().attr(node).await?);
+            let policy = fs.writes().inode_policy(node).await?;
+
+            let mut tree = tree.borrow_mut();
+            tree.add(above, name, attr, policy);
+            Ok(Some(tree.nodes.len().checked_sub(1)))
+        };
+        fs.trees().walk(Walk::ALL, (top.node(), None), note, |_, _| {}).await?;
+        Ok(tree.take())
     }
 
     fn add(&mut self, parent: Option<usize>, name: Bytes, attr: Attr, policy: InodePolicy) {
@@ -243,6 +253,34 @@ impl Replaced {
         losses
     }
 
+    /// One sentence for each directory that goes with settings, because the source has no directory at its path.
+    pub(super) async fn lost_settings(&self, past: Past<'_>, source: &Attr, cluster: &Cluster) -> Result<Vec<String>> {
+        let registry = past.client.registry().await?;
+        let mut losses = Vec::new();
+        for (index, node) in self.nodes.iter().enumerate() {
+            let is_ruled = cluster.rules.iter().any(|rule| rule.directory.ino == node.attr.ino);
+            let is_promised = registry.intent(node.attr.ino).is_some_and(|intent| !intent.policy.regions.is_empty());
+            let settings = [(is_promised, Setting::Intent), (is_ruled, Setting::Rule)];
+            let names =
+                Vec::from_iter(settings.into_iter().filter_map(|(is_set, setting)| is_set.then_some(setting.name())));
+            if names.is_empty() || node.attr.kind != FileKind::Directory {
+                continue;
+            }
+
+            let way = Vec::from_iter(std::iter::successors(Some(index), |at| self.nodes[*at].parent));
+            let mut heir = Some(source.node()).filter(|dir| dir.kind == FileKind::Directory);
+            for at in way.into_iter().rev().skip(1) {
+                let Some(dir) = heir else { break };
+                heir = past.lookup(dir, &self.nodes[at].name).await?.filter(|dir| dir.kind == FileKind::Directory);
+            }
+            losses.extend(
+                heir.is_none()
+                    .then(|| format!("{} goes, and this ends its {}", self.path_of(node), names.join(" and its "))),
+            );
+        }
+        Ok(losses)
+    }
+
     /// The tops of the trees of `place set --survive`, each with its group.
     pub(super) fn surviving(&self, cluster: &Cluster) -> Vec<(PathBuf, GroupId)> {
         let group = |node: &Node| surviving_group(cluster, &node.attr).map(|group| group.id);
@@ -270,29 +308,4 @@ fn strangers<'a>(access: &'a Access, root: &Attr, source: &Attr) -> Vec<&'a Stri
     let from = source.label();
     let is_stranger = |name: &&String| from.is_subvolume() && !access.tenants[*name].grant.may_read(from);
     tenants_of(access, root.label()).filter(is_stranger).collect()
-}
-
-/// A directory's entries with their policies. Others may go on working in the tree.
-async fn entries_of(client: &Client, dir: &Attr, began: Instant) -> Result<Vec<(Named, InodePolicy)>> {
-    fn unless_gone<T: Default>(found: std::result::Result<T, Errno>) -> Result<T> {
-        match found {
-            Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
-            found => Ok(found?),
-        }
-    }
-    if dir.kind != FileKind::Directory {
-        return Ok(Vec::new());
-    }
-    let fs = client.fs();
-    fs.names().catch_up_with(dir.node(), began).await?;
-    let mut entries = unless_gone(fs.names().all_sorted(dir.node(), PageRequest::default()).await)?;
-    entries.retain(|entry| !entry.name.starts_with(WORKSHOP_PREFIX.as_bytes()));
-    let with_policy = async |entry: Named| {
-        let policy = match entry.attr.xattrs {
-            0 => InodePolicy::default(),
-            _ => unless_gone(fs.writes().inode_policy(entry.attr.node()).await)?,
-        };
-        Ok((entry, policy))
-    };
-    stream::iter(entries).map(with_policy).buffer_unordered(POLICIES_AT_ONCE).try_collect().await
 }

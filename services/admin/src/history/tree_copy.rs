@@ -61,6 +61,18 @@ pub(super) struct Totals {
     pub subvolumes: Vec<(Label, Label)>,
     /// The regions that the source's policies name, and that have been removed since.
     pub removed_regions: BTreeSet<u16>,
+    /// Some inode has a policy with `sync`.
+    pub has_sync: bool,
+    /// All new directories, each after its parent.
+    pub heirs: Vec<Heir>,
+}
+
+/// A new directory, and those whose settings it may take over.
+pub(super) struct Heir {
+    pub copy: NodeRef,
+    pub source: InodeId,
+    /// The directory that has its path now.
+    pub replaced: Option<InodeId>,
 }
 
 /// An inode that the first to need it makes.
@@ -135,8 +147,8 @@ impl<'a> TreeCopy<'a> {
         &self.counter
     }
 
-    pub(super) fn into_totals(self) -> Totals {
-        self.totals.into_inner()
+    pub(super) fn take_totals(&self) -> Totals {
+        self.totals.take()
     }
 
     /// Copies `source` to [`COPY`] in the workshop, with all below it but the directories that stay below `spot`.
@@ -167,6 +179,12 @@ impl<'a> TreeCopy<'a> {
         for (label, limits) in self.quotas.take() {
             quota::replace(self.client, label, limits).await?;
         }
+        let heir = |dir: &Directory<'_>| Heir {
+            copy: dir.copy.dir,
+            source: dir.source.ino,
+            replaced: dir.spot.directory().map(|old| old.ino),
+        };
+        self.totals.borrow_mut().heirs.extend(directories.iter().filter(|dir| !dir.spot.stays()).map(heir));
         // Last, because new entries would change the times and inherit the ACLs.
         let finished =
             futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir, dir.spot));
@@ -390,6 +408,7 @@ impl<'a> TreeCopy<'a> {
         }
         let policy = spot.policy_with(self.without_removed_regions(policy.map_err(|_| Errno::EIO)?));
         if !policy.regions.is_empty() && matches!(node.kind, FileKind::File | FileKind::Directory) {
+            self.totals.borrow_mut().has_sync |= policy.sync > 0;
             self.client.fs().writes().set_inode_policy(node, &policy).await?;
         }
         Ok(())

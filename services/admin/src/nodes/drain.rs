@@ -1,11 +1,12 @@
 //! Moves all replicas off a node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
-use multicast::ids::ReplicaId;
+use fs_client::connect::members::Members;
+use multicast::ids::{GroupId, ReplicaId};
 use multicast::{Member, MemberRole};
 use serde::Serialize;
 
@@ -29,9 +30,30 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     for name in to {
         targets.push(operator.cluster.node(name)?);
     }
+    let command = operator
+        .unfinished(&format!("drain {}", node.id), &["node", "drain", &node.name])
+        .await
+        .option(shrink, &["--shrink"]);
+    let command = to.iter().fold(command, |command, target| command.option(true, &["--to", target]));
+    let before = command.record.borrow().voters.clone();
+    let members = Members::ask(operator.client, operator.cluster).await;
+    for group in &operator.cluster.groups {
+        command.record.borrow_mut().voters.entry(group.id).or_insert(members.voters(group.id).len() as u8);
+    }
+    command.run(drain_groups(operator, node, &targets, shrink, &before)).await
+}
+
+/// `before` has each group's number of voters at the start of an interrupted drain.
+async fn drain_groups(
+    operator: &Operator<'_>,
+    node: &Node,
+    targets: &[&Node],
+    shrink: bool,
+    before: &BTreeMap<GroupId, u8>,
+) -> Result<Vec<Moved>> {
     let mut moved = Vec::new();
     for group in &operator.cluster.groups {
-        let done = drain_group(operator, group, node, &targets, shrink).await;
+        let done = drain_group(operator, group, node, targets, shrink, before.get(&group.id).copied()).await;
         match done {
             Ok(Some(mut what)) => {
                 if let Some(successor) = follow::hand_over(operator, group, node).await {
@@ -57,6 +79,7 @@ async fn drain_group(
     node: &Node,
     targets: &[&Node],
     shrink: bool,
+    voters_before: Option<u8>,
 ) -> Result<Option<String>> {
     let members = operator.members(group).await?;
     let Some(member) = members.member(node.id) else {
@@ -70,10 +93,11 @@ async fn drain_group(
         operator.remove(group, node.id).await?;
         return Ok(Some(format!("{}: {} is no longer a learner", group.name, node.name)));
     }
-    // An interrupted drain leaves one extra voter, current or joining, and so an even number. Two voters may also be
-    // intended.
+    // An interrupted drain leaves one extra voter, current or joining. So does an operator who has added the successor
+    // by hand, which makes their number even. Two voters may also be intended.
     let to_be = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
-    let one_too_many = to_be.is_multiple_of(2);
+    let has_grown = voters_before.is_some_and(|before| to_be > usize::from(before));
+    let one_too_many = has_grown || to_be.is_multiple_of(2);
     // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
     let is_taken = |member: &&Member| member.is_voter() || (!one_too_many && member.role == MemberRole::Joining);
     let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
@@ -85,7 +109,8 @@ async fn drain_group(
     let successor = targets.iter().find(votes).filter(|_| is_spare);
     let staying = Vec::from_iter(operator.voters_of(&members).into_iter().filter(|voter| voter.id != node.id));
     let is_spread = !group.survives.is_empty();
-    let is_enough = (voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
+    let is_enough =
+        (has_grown || voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
     if targets.is_empty() && is_spare && is_enough {
         operator.remove(group, node.id).await?;
         let rest = match voters {

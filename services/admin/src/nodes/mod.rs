@@ -23,7 +23,7 @@ use crate::operator::Operator;
 pub use drain::{Moved, drain};
 
 /// Limit for publishing a new node; `place apply` can do it later.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The entry of a node to add.
 pub struct NewNode<'a> {
@@ -54,7 +54,8 @@ pub struct Added {
 pub fn publish_topology(file: &Cluster, progress: &Progress) -> Result {
     let file = Cluster::load(&file.file)?;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
-    let telling = connect::with_client(&file, &client_options, async |client| {
+    let known = topology::current(file.clone());
+    let telling = connect::with_client(&known, &client_options, async |client| {
         if topology::is_supported(client).await? {
             topology::change(client, &file, |_, _| Ok(())).await?;
         }
@@ -129,6 +130,45 @@ fn entry(new: &NewNode<'_>, number: u32) -> String {
     }
     let _ = writeln!(text, "data = {:?}", data.display().to_string());
     text
+}
+
+/// Publishes a node's new address, and names it in the file. Files that still have the old one need no change.
+pub async fn set_address(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    node: &Node,
+    address: &str,
+    listen: Option<&str>,
+) -> Result {
+    for given in [address].into_iter().chain(listen) {
+        cluster::config::check_address(given)
+            .map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("{given:?}: {problem}")))?;
+    }
+    if let Some(other) = operator.cluster.nodes.iter().find(|other| other.address == address && other.id != node.id) {
+        return Err(Failure::new(ErrorKind::Conflict, format!("{address} is the address of node {}", other.name)));
+    }
+    operator
+        .require_level(multicast::ids::GroupId::GLOBAL, multicast::levels::REGISTRY_LEVEL, "a change of address")
+        .await?;
+
+    let publish = |next: &mut Topology, _| {
+        for entry in next.nodes.iter_mut().filter(|entry| entry.name == node.name) {
+            entry.former_addresses.push(std::mem::replace(&mut entry.address, address.into()));
+            entry.former_addresses.retain(|former| former != address);
+            entry.listen = listen.map(str::to_owned).or(entry.listen.take());
+        }
+        Ok(())
+    };
+    topology::change(operator.client, file, publish).await?;
+
+    let _lock = lock(&file.file)?;
+    let text = config_file::edited(file, |document| {
+        if let Some(entry) = config_file::entry(document, "node", &node.name) {
+            entry.insert("address", toml_edit::value(address));
+            listen.and_then(|listen| entry.insert("listen", toml_edit::value(listen)));
+        }
+    });
+    replace(&file.file, &text?)
 }
 
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.

@@ -9,12 +9,14 @@ use cluster::progress::Progress;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, topology};
 use fs_client::{Client, Errno, Error};
+use health::names::region_names;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use multicast::levels::RULES_LEVEL;
 
 use super::{DIRECTORY_MODE, check_replicas, give_share};
-use crate::names::region_names;
+use crate::promises::Enforcer;
+use crate::spread::surviving_group;
 use crate::{data, rules};
 
 /// The deepest level of units. Each level above the first has every `mkdir` look at one more ancestor.
@@ -53,6 +55,12 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let groups: BTreeMap<_, _> =
         chosen.iter().map(|(region, group)| (region.name.clone(), group.name.clone())).collect();
     let Some(dir) = directory(client, plan).await? else { return Ok(Report { groups, kept_regions: Vec::new() }) };
+    if plan.depth.is_some() && cluster.groups.iter().any(|group| group.id == dir.home && !group.survives.is_empty()) {
+        progress.warn(format!(
+            "{} is to outlive any region, so mounts ignore this rule for as long as it is in its group",
+            cluster::text::plain(plan.path)
+        ));
+    }
     let copied = if chosen.is_empty() { Vec::new() } else { data::group_regions(client, dir.placement).await? };
     let report = Report { groups, kept_regions: region_names(cluster, &copied) };
     for (_, group) in &chosen {
@@ -65,7 +73,11 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         return Ok(report);
     }
     // Before the rule, so that no unit is born without them.
-    data::set::add_to_tree(client, plan.path, &copied, progress).await?;
+    data::set::add_to_tree(&Enforcer { client, cluster, progress }, plan.path, &copied).await?;
+    if surviving_group(cluster, &dir).is_none() {
+        let of_units = chosen.iter().map(|(_, group)| group.id).collect();
+        client.fs().trees().note_groups(dir.node(), &of_units).await.map_err(connect::client_failure)?;
+    }
     for (_, group) in &chosen {
         data::inherit(client, cluster, group).await?;
         give_share(client, &dir, group, progress).await;
@@ -73,8 +85,7 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let mut obsolete = vec![dir.ino.0];
     for rule in &cluster.rules {
         // A rule whose directory cannot be asked for stays.
-        obsolete
-            .extend(matches!(rules::path_of(client, cluster, rule).await, Ok(None)).then_some(rule.directory.ino.0));
+        obsolete.extend(matches!(rules::path_of(client, rule).await, Ok(None)).then_some(rule.directory.ino.0));
     }
     let mut drops_group = false;
     let replace = |next: &mut Topology, _| {

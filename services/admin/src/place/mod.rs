@@ -5,21 +5,25 @@ pub mod auto;
 pub mod estimate;
 pub mod survive;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use client_core::intents;
 use cluster::config::{Cluster, Group, Placement, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
-use fs_client::{Client, Errno, Error, MoveProgress};
-use metadata::wire::types::Attr;
+use fs_client::{Client, Errno, Error, FileKind, InodePolicy, MoveProgress};
+use health::names::region_names;
+use metadata::wire::types::{Attr, InodeId};
 
-use crate::names::region_names;
 use crate::operator::Operator;
+use crate::promises::Enforcer;
 use crate::spread::surviving_group;
 use crate::subvolume::quota;
+use crate::unfinished::Unfinished;
 use crate::{data, follow};
 
 const DIRECTORY_MODE: u16 = 0o755;
@@ -54,30 +58,102 @@ pub async fn set(
     moves: bool,
     progress: &Progress,
 ) -> Result<Report> {
-    let dir = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
-    if group.survives.is_empty() && surviving_group(cluster, &dir).is_some() {
+    let enforcer = Enforcer { client, cluster, progress };
+    let change = enforcer.change(path).await?;
+    let dir = &change.top.attr;
+    if dir.kind != FileKind::Directory {
+        return Err(connect::path_failure(path, Errno::ENOTDIR.into()));
+    }
+    if !client.fs().trees().has_registry() && group.survives.is_empty() && surviving_group(cluster, dir).is_some() {
         progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
     }
-    check_replicas(client, cluster, (path, &dir), group, (!moves).then_some(0), progress).await?;
-    data::inherit(client, cluster, group).await?;
+    check_replicas(client, cluster, (path, dir), group, (!moves).then_some(0), progress).await?;
+
+    let command = Unfinished::new(
+        client,
+        progress,
+        &format!("place {}", dir.ino),
+        &["place", "set", path, "--group", &group.name],
+    )
+    .await;
+    let placing = async {
+        let (report, rewritten) = move_tree(&enforcer, path, group, moves).await?;
+        for top in rewritten {
+            enforcer.settle(top, None).await?;
+        }
+        Ok(report)
+    };
+    command.option(!moves, &["--no-move"]).run(placing).await
+}
+
+/// Creates the directory of a group's name in the root, unless it exists. Any other missing path may be a mistake.
+pub async fn create_own_directory(client: &Client, path: &str, group: &Group) -> Result {
+    if path.trim_matches('/') == group.name && matches!(client.stat(path).await, Err(Error::Posix(Errno::ENOENT))) {
+        client.mkdir(path, DIRECTORY_MODE, Some(group.id)).await.map_err(|error| connect::path_failure(path, error))?;
+    }
+    Ok(())
+}
+
+/// Turns the copies that only a tree's old groups make into the tree's own, and returns their regions.
+async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: bool) -> Result<BTreeSet<u16>> {
+    let Enforcer { client, cluster, progress } = *enforcer;
+    let change = enforcer.change(path).await?;
+    let covered = data::group_regions(client, group.id).await?;
+    let of_group = InodePolicy { regions: data::group_regions(client, change.top.attr.placement).await?, sync: 0 };
+
+    let old = change.intent();
+    let policy = old.policy.union(&of_group.filtered(|region| moves && !covered.contains(&region)));
+    if policy != old.policy {
+        change.rewrite(&old, intents::with_policy(&old, policy.clone())).await.map_err(connect::client_failure)?;
+    }
+
+    if !moves && of_group.regions.iter().any(|region| !covered.contains(region)) {
+        // If this fails, the warning below is all that is left to do.
+        let _ = client
+            .fs()
+            .trees()
+            .note_group_policy(change.top.attr.placement, &of_group.regions, &[group.id].into())
+            .await;
+    }
+
     let kept =
         client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
+    let recorded = client.fs().trees().registry().await.unwrap_or_default().regions_needing(group.id);
+    let unrecorded = Vec::from_iter(
+        kept.iter().copied().filter(|region| !recorded.contains(region) && !policy.regions.contains(region)),
+    );
+    if cluster.backup_key.is_some() && !unrecorded.is_empty() {
+        let regions = region_names(cluster, &unrecorded).join(",");
+        progress.warn(format!("the backup of group {} may not reach {regions}; `globalfs data set {} --tree --add {regions}` sends it there", group.name, plain(path)));
+    }
+    Ok(kept)
+}
+
+/// Also returns the trees whose intents are yet to be settled.
+async fn move_tree(
+    enforcer: &Enforcer<'_>,
+    path: &str,
+    group: &Group,
+    moves: bool,
+) -> Result<(Report, BTreeSet<InodeId>)> {
+    let Enforcer { client, cluster, progress } = *enforcer;
+    data::inherit(client, cluster, group).await?;
+    let kept = keep_copies(enforcer, path, group, moves).await?;
+
+    let change = enforcer.change(path).await?;
     let (counter, has_begun) = (progress.count("entries"), AtomicBool::new(false));
     let show = |moving: MoveProgress| {
         counter.set_total(moving.found);
         counter.set_done(moving.done);
         has_begun.store(moving.done > 0, Ordering::Relaxed);
     };
-    let done = match moves {
-        true => client.move_tree(path, group.id, show).await,
-        false => client.set_placement(path, group.id).await.map(|()| MoveProgress::default()),
-    };
+    let done = change.place(group.id, moves, show).await;
     drop(counter);
     if done.is_err() && has_begun.into_inner() {
         progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
-    give_share(client, &dir, group, progress).await;
+    give_share(client, &change.top.attr, group, progress).await;
     if moves && let Err(failure) = quota::follow_moves(client, cluster, group).await {
         let problem = format!("quotas have not followed the move yet ({}): repeat the command", failure.message());
         // The tree's writers would be down with the old group.
@@ -86,7 +162,7 @@ pub async fn set(
         }
         progress.warn(problem);
     }
-    Ok(Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) })
+    Ok((Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) }, change.rewritten()))
 }
 
 /// Refuses a group that a region of the tree's `sync` policies does not follow, and warns if a move there leaves the
@@ -142,6 +218,7 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
         false => file.clone(),
     };
     let operator = Operator { cluster, client, timeout: client_options.deadline, progress };
+    warn_of_local_addresses(client, cluster, progress).await;
     for placement in &cluster.placements {
         create(&operator, placement).await?;
     }
@@ -161,6 +238,18 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
         completion.problem.map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
     })
     .await
+}
+
+/// A file's address may be one machine's own way to a node, so it is never published.
+async fn warn_of_local_addresses(client: &Client, cluster: &Cluster, progress: &Progress) {
+    for entry in topology::fetch(client).await.unwrap_or_default().nodes {
+        if let Some(own) = cluster.node(&entry.name).ok().filter(|own| own.address != entry.address) {
+            progress.warn(format!(
+                "other machines reach {0} at {1}; if it has moved, run `globalfs node set {0} --address {2}`",
+                own.name, entry.address, own.address
+            ));
+        }
+    }
 }
 
 async fn create(operator: &Operator<'_>, placement: &Placement) -> Result {

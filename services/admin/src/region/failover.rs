@@ -117,16 +117,23 @@ pub async fn run<'a>(
     };
     let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
     let region = marked.region(&region.name)?;
-    for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
-        force(operator, one).await?;
-    }
-    let tree = tree::reconcile(operator, client_options).await;
-    // A forced replica has applied the rest of its log.
-    let mut after = risk::assess(operator, client_options, region).await?;
-    let rescued = rescue(&store, &after.blobs, plan.refuge, operator.progress).await.0.len();
-    if rescued > 0 {
-        after = risk::assess(operator, client_options, region).await?;
-    }
+    let finishing = async {
+        for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
+            force(operator, one).await?;
+        }
+        let tree = tree::reconcile(operator, client_options).await;
+        // A forced replica has applied the rest of its log.
+        let mut after = risk::assess(operator, client_options, region).await?;
+        let rescued = rescue(&store, &after.blobs, plan.refuge, operator.progress).await.0.len();
+        if rescued > 0 {
+            after = risk::assess(operator, client_options, region).await?;
+        }
+        Ok((tree, rescued, after))
+    };
+    let words = ["region", "failover", &region.name, "--yes"];
+    let (tree, rescued, after) =
+        operator.unfinished(&format!("region {}", region.number), &words).await.run(finishing).await?;
+
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
         "risk": after.as_json(region), "tree": tree,

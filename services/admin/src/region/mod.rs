@@ -2,6 +2,7 @@
 
 pub mod add;
 pub mod comeback;
+mod confirm;
 pub mod failover;
 pub mod remove;
 mod rescue;

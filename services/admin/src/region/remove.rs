@@ -67,6 +67,11 @@ pub async fn run<'a>(
                 );
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
+            if let Some(problem) = risk.problems.first().filter(|_| risk.unconfirmed > 0) {
+                let problem =
+                    format!("{} blobs may need region {name}: {problem}; nothing was removed", risk.unconfirmed);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
             usage = Usage { count, paths: risk.paths, ..usage };
             // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
             if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
@@ -103,11 +108,12 @@ pub async fn run<'a>(
         tokio::time::sleep(GRACE).await;
         is_needed().await
     };
-    if let Err(failure) = emptied().await {
-        mark(false, false).await?;
-        return Err(failure);
-    }
-    mark(false, true).await?;
+    let removing = async {
+        let emptied = emptied().await;
+        mark(false, emptied.is_ok()).await.and(emptied)
+    };
+    let command = operator.unfinished(&format!("region {}", region.number), &["region", "remove", name]).await;
+    command.option(gives_up_history, &["--force"]).run(removing).await?;
     let (fate, users) = fate_of(&region.bucket, operator.cluster, &[region]);
     Ok(Removed { fate, users })
 }

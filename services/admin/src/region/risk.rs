@@ -10,6 +10,8 @@ use datastore::{BlobStore, ListedObject};
 use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::{self, ClientOptions};
 use futures::TryStreamExt;
+use health::names::region_name;
+use health::promises;
 use maintenance::spill::Spill;
 use maintenance::{replicator, survey};
 use metadata::check::survey::Survey;
@@ -24,6 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use super::confirm::{Doubts, Reliance, Reliances};
 use crate::group::recover::log_end;
 use crate::operator::Operator;
 
@@ -56,8 +59,12 @@ pub struct Risk<'a> {
     pub blobs: Vec<StoredBlob>,
     /// Those of them that only past versions of files need.
     pub past: PastRisk,
-    /// Why the list may be too long.
+    /// Why the list may be too long or too short.
     pub problems: Vec<String>,
+    /// The pieces of files whose only other copies are in buckets that cannot be listed.
+    pub unconfirmed: u64,
+    /// The promises that are not kept, if they were asked for.
+    pub promises: Vec<promises::Report>,
 }
 
 /// What history would lose.
@@ -166,7 +173,7 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
     cluster.groups.iter().map(standing).collect()
 }
 
-/// Surveys every group where it would survive, and looks into the other buckets for what the rows do not count there.
+/// Surveys every group where it would survive, and compares the rows with the other buckets.
 pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions, region: &Region) -> Result<Risk<'a>> {
     assess_with(operator, client_options, region, false).await
 }
@@ -198,6 +205,7 @@ async fn assess_with<'a>(
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs: BTreeMap<BlobId, (StoredBlob, Holders)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
+    let mut reliances = Reliances::default();
     for Standing { group, outside, inside, .. } in &standings {
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
         let primary = newest_primary(outside, inside).filter(|_| departs);
@@ -209,13 +217,13 @@ async fn assess_with<'a>(
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } => {
-                let span = past.take();
+                let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
+                let reliance = Reliance { blob, file: ino, span: past.take(), regions };
                 // A blob that was lost before does not concern this region.
-                let is_gone = |region: u16| gone.contains(&region);
-                if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_concerned) {
-                    let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
-                    holders.files.extend(span.is_none().then_some(ino));
-                    holders.spans.extend(span);
+                match places.wanted().any(is_concerned) {
+                    true if reliance.regions.is_empty() => hold(&mut blobs, reliance),
+                    true => reliances.add(&reliance)?,
+                    false => {}
                 }
                 Ok(())
             }
@@ -234,6 +242,12 @@ async fn assess_with<'a>(
     }
     endpoint.close().await;
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
+    let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
+    missing.into_iter().for_each(|reliance| hold(&mut blobs, reliance));
+    let unlisted = errors.iter().filter(|_| unconfirmed > 0);
+    problems.extend(unlisted.map(|(other, error)| {
+        format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
+    }));
     // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
     gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
@@ -256,7 +270,22 @@ async fn assess_with<'a>(
     };
     let policies = policies.iter().filter(is_top).cloned().collect();
     let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
-    Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, past, problems })
+    Ok(Risk {
+        standings,
+        paths: paths.into_iter().collect(),
+        policies,
+        blobs,
+        past,
+        problems,
+        unconfirmed,
+        promises: Vec::new(),
+    })
+}
+
+fn hold(blobs: &mut BTreeMap<BlobId, (StoredBlob, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
+    let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
+    holders.files.extend(span.is_none().then_some(file));
+    holders.spans.extend(span);
 }
 
 async fn past_risk(operator: &Operator<'_>, all: impl Iterator<Item = &Holders>) -> PastRisk {
@@ -303,9 +332,19 @@ async fn strike_found<T>(
 }
 
 impl Risk<'_> {
-    /// Whether anything is known to be in the region only.
+    /// Adds the judge's findings.
+    pub async fn with_promises(mut self, operator: &Operator<'_>) -> Self {
+        self.promises =
+            operator.assess().await.reports().into_iter().filter(|report| !report.reasons.is_empty()).collect();
+        self
+    }
+
+    /// Whether anything is in the region only, or may be.
     pub fn is_any(&self) -> bool {
-        !self.paths.is_empty() || self.past.blobs > 0 || self.standings.iter().any(|one| one.outside.is_empty())
+        !self.paths.is_empty()
+            || self.unconfirmed > 0
+            || self.past.blobs > 0
+            || self.standings.iter().any(|one| one.outside.is_empty())
     }
 
     /// Whether the region may have acknowledged updates that the others have not heard of, apart from those under way.
@@ -339,6 +378,7 @@ impl Risk<'_> {
             "schema": 1, "region": region.name, "files": self.paths, "blobs": self.blobs.len(), "bytes": self.bytes(),
             "groups": self.standings.iter().map(group).collect::<Vec<_>>(), "problems": self.problems,
             "complete": is_complete, "survivors": horizons, "history": self.past,
+            "unconfirmed": self.unconfirmed, "promises": self.promises,
         })
     }
 

@@ -12,7 +12,9 @@ use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobStore, Bucket, BucketConfig};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::refill;
 use maintenance::scrub::{Findings, Scrub};
+use maintenance_core::promise::Facts;
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use multicast::levels::REPLACEMENT_LEVEL;
@@ -78,11 +80,7 @@ pub async fn bucket(
     new: &NewBucket<'_>,
 ) -> Result<Switched> {
     let (cluster, client, name) = (operator.cluster, operator.client, &region.name);
-    if client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? < REPLACEMENT_LEVEL {
-        let problem =
-            format!("a change of bucket needs level {REPLACEMENT_LEVEL}: run `globalfs upgrade finish` first");
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
+    operator.require_level(GroupId::GLOBAL, REPLACEMENT_LEVEL, "a change of bucket").await?;
     if !region.is_in_use() {
         return Err(Failure::new(ErrorKind::Conflict, format!("region {name} is given up or being removed")));
     }
@@ -102,6 +100,18 @@ pub async fn bucket(
         other.bucket = bucket.clone();
         planned.recorded_buckets.insert(other.number, bucket.clone());
     }
+    let host = cluster
+        .regions
+        .iter()
+        .find(|other| place_of(&other.bucket) == place_of(&bucket))
+        .map(|other| cluster.host_of_bucket(other).number);
+    let share = |facts: &mut Facts| {
+        moving.iter().for_each(|moved| {
+            _ = facts.regions.entry(moved.number).and_modify(|known| known.bucket_host = host.unwrap_or(region.number))
+        })
+    };
+    operator.progress.confirm(operator.assess().await.breaches(share)).await?;
+
     // This also stamps a new bucket.
     connect::open_bucket(&planned, planned.region(name)?).await?;
     let store = with_old_buckets(&planned, client_options, region)?;
@@ -121,9 +131,6 @@ pub async fn bucket(
         }
         Ok(())
     };
-    topology::change(client, file, switch).await?;
-    operator.progress.step(format!("waiting {} s for nodes and mounts to switch to the new bucket", GRACE.as_secs()));
-    tokio::time::sleep(GRACE).await;
     let finish = async {
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(&Operator { cluster: &planned, ..*operator }, client_options, &moving).await?;
@@ -134,13 +141,27 @@ pub async fn bucket(
         }
         left.map_or(Ok(requested), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
     };
-    let requested = finish.await.map_err(|failure| {
-        let problem = failure.message();
-        Failure::new(
-            ErrorKind::Incomplete,
-            format!("{name} has its new bucket, but {problem}; repeat the command to retry"),
-        )
-    })?;
+    let switching = async {
+        topology::change(client, file, switch).await?;
+        operator
+            .progress
+            .step(format!("waiting {} s for nodes and mounts to switch to the new bucket", GRACE.as_secs()));
+        tokio::time::sleep(GRACE).await;
+        finish.await.map_err(|failure| {
+            let problem = failure.message();
+            Failure::new(
+                ErrorKind::Incomplete,
+                format!("{name} has its new bucket, but {problem}; repeat the command to retry"),
+            )
+        })
+    };
+    let choice = new.bucket_of.map_or(["--bucket", new.bucket.unwrap_or_default()], |other| ["--bucket-of", other]);
+    let command = operator.unfinished(&format!("bucket {}", region.number), &["region", "set", name]).await;
+    let command = command.option(true, &choice).option(new.is_forced, &["--force"]);
+    // What mounts write until they switch is only in the old bucket.
+    command.record.borrow_mut().is_protecting = true;
+    let requested = command.run(switching).await?;
+
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);
     let regions = moving.iter().map(|region| region.name.clone()).collect();
     Ok(Switched { regions, bucket, copied: copied.len(), requested, fate })
@@ -214,7 +235,7 @@ async fn request_copies(operator: &Operator<'_>, client_options: &ClientOptions,
         let scrub =
             Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, counter };
         let mut findings = Findings::default();
-        scrub.run(&mut findings, |_| ()).await?;
+        refill::certifying(client, cluster, region, scrub.run(&mut findings, |_| ())).await?;
         requested += findings.lost + findings.damaged;
     }
     Ok(requested)

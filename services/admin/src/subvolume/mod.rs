@@ -15,10 +15,11 @@ use cluster::progress::{Counter, Progress};
 use cluster::text::{plain, plain_path};
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::{client_failure, path_failure};
-use fs_client::fs::{CreateOutcome, NewEntry};
+use fs_client::fs::{CreateOutcome, NewEntry, Visit, Walk};
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
 use futures::future::join_all;
-use futures::{StreamExt, TryStreamExt};
+use health::names::directory_path;
+
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -29,12 +30,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::access;
-use crate::names::directory_path;
 
 /// A listing goes without a group that takes longer for one answer.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Files of one directory that are removed together.
-const REMOVALS_AT_ONCE: usize = 64;
+
 /// Attempts to draw a free label.
 const DRAWS_MAX: usize = 64;
 
@@ -229,20 +228,21 @@ pub(crate) async fn remove_tree(
         Err(Errno::ENOENT) => return Ok(()),
         found => found?.node(),
     };
-    // Each directory is visited twice: to remove its files, and after its subdirectories to remove itself.
-    let mut stack = vec![(parent, name.clone(), Some(top))];
-    while let Some((parent, name, full)) = stack.pop() {
-        let Some(dir) = full else {
-            names.remove_subvolume(parent, &name).await?;
-            counter.advance(1);
-            continue;
-        };
-        stack.push((parent, name, None));
-        let (directories, files): (Vec<_>, Vec<_>) =
-            names.list(dir).await?.into_iter().partition(|entry| entry.dirent.kind == FileKind::Directory);
-        let removals = futures::stream::iter(&files).map(|file| names.remove(dir, &file.name, false));
-        removals.buffer_unordered(REMOVALS_AT_ONCE).inspect(|_| counter.advance(1)).try_collect::<()>().await?;
-        stack.extend(directories.into_iter().map(|entry| (dir, entry.name, Some(entry.dirent))));
+    let directories = &std::cell::RefCell::new(Vec::new());
+    let remove = |visit: Visit<NodeRef>| async move {
+        if visit.node.kind == FileKind::Directory {
+            directories.borrow_mut().push((visit.above, if visit.depth == 0 { name.clone() } else { visit.name }));
+            return Ok(Some(visit.node));
+        }
+        names.remove(visit.above, &visit.name, false).await?;
+        counter.advance(1);
+        Ok(None)
+    };
+    client.fs().trees().walk(Walk::ALL, (top, parent), remove, |_, _| {}).await.map_err(|error| Errno::from(&error))?;
+
+    for (parent, name) in directories.take().iter().rev() {
+        names.remove_subvolume(*parent, name).await?;
+        counter.advance(1);
     }
     Ok(())
 }
@@ -255,7 +255,7 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Ve
         let root =
             |(&home, account): (_, &Account)| Some(NodeRef { ino: account.root?, kind: FileKind::Directory, home });
         let Some(root) = accounts.iter().find_map(root) else { continue };
-        match timeout(PATIENCE, directory_path(client, cluster, root, &mut names)).await {
+        match timeout(PATIENCE, directory_path(client, root, &mut names)).await {
             Ok(Err(Errno::ESTALE)) => {}
             path => listed.push(Listed::new(label, path.ok().and_then(|path| path.ok()), &accounts)),
         }

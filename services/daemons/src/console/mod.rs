@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use admin::history::{self, snapshots};
 use admin::place::advise;
-use admin::{explain, status, subvolume};
+use admin::{explain, subvolume};
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
@@ -17,6 +17,7 @@ use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::renewal::{CertificateWatcher, Stamps};
 use fs_client::connect::{self, ClientOptions};
+use health::status;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
@@ -58,6 +59,7 @@ struct Console {
 #[derive(Default)]
 struct Documents {
     status: Kept,
+    doctor: Kept,
     placements: Kept,
     traffic: Kept,
     subvolumes: Kept,
@@ -87,6 +89,7 @@ impl Console {
             "/status.json" => {
                 self.kept(&kept.status, STATUS_LASTS, async |client, cluster| self.status(client, cluster).await).await
             }
+            "/doctor.json" => self.kept(&kept.doctor, STATUS_LASTS, doctor).await,
             "/placements.json" => self.kept(&kept.placements, SEARCH_LASTS, placements).await,
             "/traffic.json" => self.kept(&kept.traffic, SEARCH_LASTS, traffic).await,
             "/subvolumes.json" => self.kept(&kept.subvolumes, SEARCH_LASTS, subvolumes).await,
@@ -159,7 +162,7 @@ impl Console {
     }
 
     async fn status(&self, client: &Client, cluster: &Cluster) -> Result<Value> {
-        let mut status = status::document(client, cluster, NODE_TIMEOUT).await;
+        let mut status = health::promises::status_document(client, cluster, NODE_TIMEOUT).await;
         let bucket = |Region { name, number, bucket, .. }: &Region| {
             let (url, endpoint) = (without_secrets(&bucket.url), bucket.endpoint.as_deref().map(without_secrets));
             json!({ "region": name, "number": number, "url": url, "endpoint": endpoint })
@@ -177,6 +180,11 @@ impl Console {
         });
         Ok(json!({ "caches": Vec::from_iter(rows) }))
     }
+}
+
+/// An open page must cause no requests to the buckets, so this rests on the nodes' last probes.
+async fn doctor(client: &Client, cluster: &Cluster) -> Result<Value> {
+    Ok(json!(health::doctor::examine(client, cluster, false).await?))
 }
 
 async fn subvolumes(client: &Client, cluster: &Cluster) -> Result<Value> {

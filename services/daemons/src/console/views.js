@@ -60,6 +60,17 @@ function tiles() {
     caches.length ? tile('mirrors', 'Cache nodes up', share(caches.filter(cache => cache.usage).length, caches.length)) : null);
 }
 
+/** The points of `globalfs doctor`. */
+function safety({ points }) {
+  const kinds = { good: 'good', warning: 'warn', problem: 'bad' };
+  const point = ({ topic, severity, what, remedy }, at) => [
+    topic === points[at - 1]?.topic ? null : html('dt', {}, topic),
+    html('dd', {}, note(what, kinds[severity]), remedy.advice ? note(remedy.advice) : null,
+      remedy.commands.map(line => html('p', {}, html('code', {}, line)))),
+  ];
+  return html('dl', { class: 'safety' }, points.flatMap(point));
+}
+
 function overview(chosen) {
   const rows = status.nodes.filter(node => !chosen || node.region === chosen).map(node => {
     const { uptime_ms, clients, storage } = node.status ?? {};
@@ -74,6 +85,7 @@ function overview(chosen) {
     : html('div', { class: 'charts' }, CHARTS.map(kind => chart(kind, samples, drawn)));
   return [
     tiles(),
+    loaded('Are my data safe?', 'doctor', safety),
     loaded(chosen ? `Activity in ${chosen}` : 'Activity', 'timeline', charts),
     section('Regions', map(regions(), nodesOf, chosen)),
     section(chosen ? `Links from ${chosen}` : 'Links', table(['from', 'to', 'round trip', 'sent', 'loss'], links.slice(0, ROWS_MAX), 'No link has been measured.')),
@@ -210,7 +222,7 @@ const placements = () => [loaded('Traffic', 'traffic', traffic), loaded('Advice'
 
 /** Each page with the documents that it needs beside the status. */
 export const VIEWS = {
-  overview: { draw: overview, needs: ['timeline', 'caches', 'traffic'] },
+  overview: { draw: overview, needs: ['doctor', 'timeline', 'caches', 'traffic'] },
   groups: { draw: groups, needs: [] },
   buckets: { draw: buckets, needs: ['subvolumes'] },
   mirrors: { draw: mirrors, needs: ['caches'] },

@@ -87,6 +87,12 @@ pub struct Location {
     pub is_mirror: bool,
 }
 
+/// The region of a cluster that has no other. The file alone cannot tell that.
+pub fn only_region(file: &Cluster) -> Option<String> {
+    let names = (file.regions.len() == 1).then(|| topology::current(file.clone()).region_names())?;
+    <[String; 1]>::try_from(names).ok().map(|[name]| name)
+}
+
 /// Looks a region up in the file and, if needed, in the topology. `will_serve` is false in a process that only starts
 /// the background process.
 pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location> {

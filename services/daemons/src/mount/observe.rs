@@ -8,12 +8,12 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use admin::metrics::{Sample, put, put_histogram};
 use anyhow::{Context, anyhow};
 use cluster::error::{ErrorKind, OrKind, Result};
 use fs_client::activity::{ATTRIBUTE_BYTES_MAX, BucketReport, MountReport, REPORT_ATTRIBUTE};
 use fs_fuse::Observer;
 use fs_fuse::mounts::{self, MountEntry};
+use health::metrics::{Sample, put, put_histogram};
 use rustix::io::Errno;
 
 /// How often new accesses are fetched.

@@ -10,16 +10,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use admin::status;
 use anyhow::Context;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
-use cluster::config::{self, Cluster, denied};
+use cluster::config::{self, Cluster, contacts, denied};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
 use datastore::BucketConfig;
 use fs_client::connect::{ClientOptions, topology};
+use health::status;
 use maintenance::collect::{self, Deleter, Sweep};
 use net::Role;
 use partition_replica::backup::Seed;
@@ -150,6 +150,15 @@ fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveC
     let known = file.clone().with_topology(&kept);
     let region = known.node(name).and_then(|node| known.region(&node.region));
     let is_described = region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN);
+    // A new disk gets its data from other nodes, and a cluster's first file may name none.
+    let is_alone = plan.first_start == FirstStart::NewDisk && known.nodes.len() == 1 && kept.version == 0;
+    if is_alone && contacts::with_saved(&file).nodes.len() == 1 {
+        tracing::warn!(
+            "{} names no other node from which {name} could get its data; if the cluster has grown, start it with the current file",
+            file.file.display()
+        );
+    }
+    let is_described = is_described && !(is_alone && contacts::with_saved(&file).nodes.len() > 1);
     if !is_unknown && (plan.first_start == FirstStart::Founding || is_described) {
         return Ok((LiveConfig::new(file, kept), None));
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use admin::Steward;
 use anyhow::Context;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
@@ -14,10 +15,12 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::renewal::{self, CertificateWatcher};
 use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::bucket_watch::{Reports, Watch};
 use maintenance::compactor::Compactor;
+use maintenance::registry::{self, Feed};
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
-use maintenance::{backup, bucket_watch, mirror, ownership, retention};
+use maintenance::{backup, mirror, ownership, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
 use tokio::runtime::Runtime;
@@ -32,6 +35,9 @@ use crate::program;
 
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The steward runs the code of commands, which have a main thread's stack.
+const STEWARD_STACK_BYTES: usize = 8 << 20;
 
 /// One step of periodic work. It must not wait for the network, and an error ends the process.
 pub type Task = Box<dyn FnMut(&Node) -> Result>;
@@ -63,19 +69,23 @@ pub fn start(
         (endpoint.clone(), Client::connect(config, endpoint, None).map_err(connect::client_failure)?)
     };
     control_access(setup, node, client.clone())?;
+    let (feed, registry) = watch::channel(None);
+    setup.runtime.spawn(registry::follow(client.clone(), feed));
+    let reports = watch::Sender::default();
     let tasks = [
+        Some(keep_promises(setup, client.clone(), registry.clone())?),
+        Some(scrub(setup, registry.clone(), reports.subscribe())?),
+        Some(probe_buckets(setup, node, client.clone(), registry.clone(), reports)?),
         Some(distribute_retention(setup, client.clone())),
         Some(claim_buckets(setup, client.clone())),
-        Some(back_up(setup, client.clone())),
+        Some(back_up(setup, client.clone(), registry)),
         Some(follow_topology(setup, live, client)),
         Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
         Some(hold_orphans(setup, node, endpoint.clone())),
-        Some(scrub(setup)?),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
         (setup.cluster.limits.compact.0 > 0).then(|| compact(setup)).transpose()?,
-        Some(probe_bucket(setup)?),
-        Some(renew_certificate(setup, endpoint)),
+        Some(renew_certificate(setup, node, endpoint)),
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
     Ok(tasks.into_iter().flatten().collect())
@@ -148,10 +158,10 @@ fn hold_orphans(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task {
 }
 
 /// Runs the scheduled scrubs on a thread, and puts their results into the node's status.
-fn scrub(setup: &Setup<'_>) -> Result<Task> {
+fn scrub(setup: &Setup<'_>, registry: Feed, reports: watch::Receiver<Reports>) -> Result<Task> {
     let (schedule, scrubs) = Schedule::new(setup.me, setup.data, setup.present.subscribe());
     let handle = setup.runtime.handle().clone();
-    let run = move || handle.block_on(schedule.run());
+    let run = move || handle.block_on(schedule.run(registry, reports));
     std::thread::Builder::new().name("scrub".into()).spawn(run).context("starting the scrub")?;
     Ok(Box::new(move |node| {
         node.note_scrubs(scrubs.borrow().clone());
@@ -209,9 +219,9 @@ fn claim_buckets(setup: &Setup<'_>, client: Client) -> Task {
 }
 
 /// Backs up the groups that the node leads, while the backup is on.
-fn back_up(setup: &Setup<'_>, client: Client) -> Task {
+fn back_up(setup: &Setup<'_>, client: Client, registry: Feed) -> Task {
     let ((led, groups), (sender, status)) = (watch::channel(Vec::new()), watch::channel(Default::default()));
-    setup.runtime.spawn(backup::run(client, setup.present.subscribe(), groups, sender));
+    setup.runtime.spawn(backup::run(client, setup.present.subscribe(), groups, registry, sender));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
         node.note_backup(status.borrow().clone());
@@ -219,23 +229,78 @@ fn back_up(setup: &Setup<'_>, client: Client) -> Task {
     })
 }
 
-/// Puts the state of the region's bucket into the node's status.
-fn probe_bucket(setup: &Setup<'_>) -> Result<Task> {
-    let bucket = bucket_watch::watch(setup.present.subscribe(), setup.me, setup.runtime)?;
+/// Probes the buckets on a thread, and puts the results into the node's status.
+fn probe_buckets(
+    setup: &Setup<'_>,
+    node: &Node,
+    client: Client,
+    registry: Feed,
+    reports: watch::Sender<Reports>,
+) -> Result<Task> {
+    let requests = watch::Sender::default();
+    let results = reports.subscribe();
+    let watch = Watch {
+        node: setup.me.clone(),
+        client,
+        present: setup.present.subscribe(),
+        registry,
+        requests: requests.subscribe(),
+        reports,
+    };
+    let own_status = node.reporter();
+    let handle = setup.runtime.handle().clone();
+    std::thread::Builder::new()
+        .name("bucket".into())
+        .spawn(move || handle.block_on(watch.run(own_status)))
+        .context("watching the buckets")?;
+
+    node.observe(|seen| {
+        seen.machine = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().into())
+    });
     Ok(Box::new(move |node| {
-        if let Ok(status) = bucket.try_recv() {
-            node.note_bucket(status);
-        }
+        requests.send_replace(node.probe_requests());
+        node.observe(|seen| seen.buckets = results.borrow().values().cloned().collect());
+        Ok(())
+    }))
+}
+
+/// Judges and repairs the promises on a thread, while this node leads the global group.
+fn keep_promises(setup: &Setup<'_>, client: Client, registry: Feed) -> Result<Task> {
+    let leads = watch::Sender::default();
+    let (verdicts, counts) = watch::channel(Default::default());
+    let steward = Steward {
+        node: setup.me.clone(),
+        client,
+        present: setup.present.subscribe(),
+        registry,
+        leads: leads.subscribe(),
+        verdicts,
+    };
+    let handle = setup.runtime.handle().clone();
+    let thread = std::thread::Builder::new().name("steward".into()).stack_size(STEWARD_STACK_BYTES);
+    thread.spawn(move || handle.block_on(steward.run())).context("starting the steward")?;
+
+    Ok(Box::new(move |node| {
+        leads.send_replace(node.led_groups().iter().any(|group| group.id == fs_client::GroupId::GLOBAL));
+        node.observe(|seen| seen.promises = counts.borrow().clone());
         Ok(())
     }))
 }
 
 /// Switches to a new certificate when its files change.
-fn renew_certificate(setup: &Setup<'_>, endpoint: Endpoint) -> Task {
+fn renew_certificate(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task {
+    let note_expiry = |node: &Node, identity: &net::Identity| {
+        node.observe(|seen| seen.certificate_expires_unix_s = identity.facts().ok().map(|facts| facts.expires_unix_s));
+    };
+    setup.cluster.identity(Role::Node, &setup.me.name).iter().for_each(|identity| note_expiry(node, identity));
     let mut certificates = CertificateWatcher::watch(setup.cluster, Role::Node, &setup.me.name);
     Box::new(move |node| {
         if let Some(identity) = certificates.changed() {
-            renewal::note(node.renew(&identity).and_then(|()| Ok(endpoint.renew(&identity)?)));
+            renewal::note(
+                node.renew(&identity)
+                    .inspect(|()| note_expiry(node, &identity))
+                    .and_then(|()| Ok(endpoint.renew(&identity)?)),
+            );
         }
         Ok(())
     })

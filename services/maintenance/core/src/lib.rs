@@ -7,12 +7,13 @@
 //!
 //! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone,
 //! [`rest`] when none need be written, and [`recovery_point`] what a restore keeps of them.
-//! [`ownership`] says whether a bucket is the cluster's at all.
+//! [`ownership`] says whether a bucket is the cluster's at all, and [`promise`] whether data are safe.
 
 pub mod backup;
 mod decision;
 pub mod fork;
 pub mod ownership;
+pub mod promise;
 pub mod recovery_point;
 pub mod rest;
 

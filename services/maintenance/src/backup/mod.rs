@@ -1,5 +1,6 @@
 //! The continuous backup. The node of each primary writes its group's log, and now and then a checkpoint, into the buckets
-//! of the group's voters and data policy. Each bucket has a writer of its own, so a slow one holds up no other.
+//! of the group's voters, of its data policy, and of the policies of the trees that need it.
+//! Each bucket has a writer of its own, so a slow one holds up no other.
 //!
 //! `metadata::rows::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
 
@@ -18,12 +19,14 @@ use fs_client::Client;
 use fs_client::connect::client_failure;
 use metadata::wire::backup::Backup;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::Subject;
 use multicast::ids::GroupId;
 use partition_replica::LedGroup;
 use partition_replica::status::BackupStatus;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::registry::Feed;
 use activity::News;
 use archive::Archive;
 pub use maintenance_core::{backup as names, recovery_point};
@@ -36,6 +39,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// A writer's task, which ends when this is dropped.
 struct Running {
     settings: (BucketConfig, Keyring, String),
+    /// The last [`loss_of`] its bucket that it knows.
+    loss: Option<u64>,
     state: watch::Receiver<State>,
     task: JoinHandle<()>,
 }
@@ -60,6 +65,7 @@ pub async fn run(
     client: Client,
     present: watch::Receiver<Cluster>,
     led: watch::Receiver<Vec<LedGroup>>,
+    registry: Feed,
     status: watch::Sender<BackupStatus>,
 ) {
     let mut running: BTreeMap<(GroupId, String), Running> = BTreeMap::new();
@@ -92,13 +98,23 @@ pub async fn run(
                         ));
                     }
                     let mut are_current = true;
-                    for region in targets(&cluster, &group).await {
+                    for region in targets(&cluster, &group, &registry).await {
                         let place = (group.id, region.name.clone());
                         let settings = (region.bucket.clone(), keys.clone(), key.clone());
-                        let kept =
-                            previous.remove(&place).filter(|one| one.settings == settings && !one.task.is_finished());
+                        // A new writer first lists what is left of the backup.
+                        let loss = loss_of(region, &registry);
+                        let kept = previous.remove(&place).filter(|one| {
+                            one.settings == settings && (loss.is_none() || one.loss == loss) && !one.task.is_finished()
+                        });
                         let writer = kept.map_or_else(
-                            || start(&client, &present, &group, region, settings, &siblings, news.subscribe()),
+                            || {
+                                start(&client, &present, &group, region, settings, &siblings, news.subscribe()).map(
+                                    |mut new| {
+                                        new.loss = loss;
+                                        new
+                                    },
+                                )
+                            },
                             Ok,
                         );
                         let problem = writer
@@ -136,13 +152,21 @@ pub async fn progress(client: &Client) -> Result<Option<Backup>> {
     }
 }
 
+/// The version of a bucket's record, while that says that the bucket has lost contents.
+fn loss_of(region: &Region, registry: &Feed) -> Option<u64> {
+    let registry = registry.borrow().clone()?;
+    registry.bucket(region.number)?.needs_scrub.then(|| registry.version_of(Subject::Bucket(region.number)))
+}
+
 /// The regions whose buckets get a group's backup, each bucket once.
-async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup) -> Vec<&'c Region> {
+async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup, registry: &Feed) -> Vec<&'c Region> {
     let Some(position) = group.position().await else { return Vec::new() };
     let policy =
         group.read(|store| metadata::rows::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
-    let numbers: BTreeSet<u16> = voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).collect();
+    let named = registry.borrow().clone().unwrap_or_default().regions_needing(group.id);
+    let numbers: BTreeSet<u16> =
+        voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).chain(named).collect();
     let mut places = BTreeSet::new();
     let wanted = cluster.regions.iter().filter(|region| numbers.contains(&region.number) && region.is_in_use());
     wanted.filter(|region| places.insert(config::place_of(&region.bucket))).collect()
@@ -163,5 +187,5 @@ fn start(
     let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
     let (sender, state) = watch::channel(State::default());
     let writer = Writer::new(group.clone(), archive, client.clone(), present.clone(), siblings, news, region.clone());
-    Ok(Running { settings, state, task: tokio::spawn(writer.run(sender)) })
+    Ok(Running { settings, loss: None, state, task: tokio::spawn(writer.run(sender)) })
 }

@@ -31,6 +31,7 @@ use tokio::runtime::Handle;
 
 use self::backup_guard::BackupGuard;
 pub use self::sweep::Sweep;
+pub(crate) use self::sweep::sweepers;
 use crate::ownership::{Claims, Proven};
 
 /// Limit for one request to a group or a bucket.

@@ -222,7 +222,7 @@ impl Sweep {
 
 /// The nodes in the order in which they sweep a region's bucket: its own first, and last those of mirrors, whose
 /// credentials may only read elsewhere.
-fn sweepers<'a>(cluster: &'a Cluster, region: &config::Region) -> Vec<&'a Node> {
+pub(crate) fn sweepers<'a>(cluster: &'a Cluster, region: &config::Region) -> Vec<&'a Node> {
     let is_mirror = |node: &Node| cluster.region(&node.region).is_ok_and(config::Region::is_read_only);
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     nodes.sort_by_key(|node| (node.region != region.name, is_mirror(node)));

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use multicast::levels::REGISTRY_LEVEL;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -14,8 +15,8 @@ use crate::rows::keys::{self, Slot};
 use crate::rows::pieces::pieces_from;
 use crate::rows::{self, BlobRow};
 use crate::wire::copies::{
-    Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue, StoredBlob,
-    TASKS_MAX,
+    BACKFILL, Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue,
+    StoredBlob, TASKS_MAX,
 };
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::Done;
@@ -176,11 +177,12 @@ impl Namespace<'_> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist };
         let (queue, pause_ms) = queue;
+        let reason = if queue == Queue::Old && self.level >= REGISTRY_LEVEL { BACKFILL } else { "" };
         self.enqueue(
             direction,
             queue,
             pause_ms,
-            &PendingCopy { task, since: self.now, failures: 0, reason: String::new() },
+            &PendingCopy { task, since: self.now, failures: 0, reason: reason.into() },
         )
     }
 

@@ -26,6 +26,7 @@ mod placement;
 mod publish;
 mod reconciling;
 mod recording;
+mod registry;
 mod rename;
 mod rewinding;
 mod scope;

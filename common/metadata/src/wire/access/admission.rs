@@ -292,6 +292,7 @@ impl Welcome {
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. }
+            | FsOp::Register(_)
             | FsOp::Access(_) => return require(false, "tenants may not send this update"),
         };
         require(checked.is_ok(), "the tenant may not store this owner, mode, kind of file or extended attribute")

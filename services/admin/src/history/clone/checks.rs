@@ -67,7 +67,8 @@ impl Job<'_> {
             );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
-        progress.confirm(replaced.losses(cluster, &access)).await?;
+        let settings = replaced.lost_settings(past, source, cluster).await.map_err(failed)?;
+        progress.confirm(replaced.losses(cluster, &access).into_iter().chain(settings)).await?;
         Ok(replaced)
     }
 }

@@ -13,6 +13,9 @@ use cluster::text::shell_word;
 use fs_client::Client;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
+use health::names::directory_path;
+use health::promises::{Assessment, Holder, Judged};
+use health::status::{self, NodeReport};
 use metadata::wire::types::{Attr, FileKind, InodeId};
 use metadata::wire::writers::{KEPT_SECONDS, Site, Writers};
 use multicast::ids::GroupId;
@@ -23,9 +26,7 @@ use self::choice::{Counts, Tree, add};
 use super::auto::own_group;
 use super::estimate::{self, Estimate, NODE_TIMEOUT};
 use crate::explain::Distances;
-use crate::names::{directory_path, locate};
 use crate::spread::vital_region;
-use crate::status::{self, NodeReport, survival};
 
 /// `status` and the console point out a move that saves so much waiting in an hour.
 pub const NOTABLE_SAVING: Duration = Duration::from_secs(600);
@@ -131,7 +132,7 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
     let uptime_ms = nodes.iter().flat_map(|node| &node.answer).map(|status| status.uptime_ms).max().unwrap_or(0);
     let seconds = plan.period.as_secs().min(uptime_ms.div_ceil(1000));
     let mut report =
-        Report { seconds, silent_nodes, older_clients: survival::older_clients(cluster, nodes), ..Report::default() };
+        Report { seconds, silent_nodes, older_clients: status::older_clients(cluster, nodes), ..Report::default() };
     let views = status::views(cluster, nodes);
     let answers = |group: GroupId| views.iter().any(|view| view.group.id == group && view.has_primary);
     let rows =
@@ -163,7 +164,8 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
         |region: &str, group| adviser.distances.update(&[group], region).is_some_and(|cost| cost.round_trips > 0);
     let is_fixed = |id| cluster.groups.iter().any(|group| group.id == id && !group.survives.is_empty());
     let mut chosen = Vec::new();
-    for (dir, region) in tree.choose(is_far, is_fixed) {
+    let fixed = adviser.ways_to_surviving_trees(nodes).await;
+    for (dir, region) in tree.choose(is_far, is_fixed).into_iter().filter(|(dir, _)| !fixed.contains(dir)) {
         let Some(to) = own_group(cluster, &adviser.distances.members, region) else { continue };
         let (saves_seconds, costs_seconds) = adviser.savings(&tree.counts[&dir], to.id);
         chosen.extend((saves_seconds >= plan.saving_min.as_secs_f64()).then_some((
@@ -245,23 +247,38 @@ impl Adviser<'_> {
         followed
     }
 
+    /// These directories would stay where they are, so their move would save nothing.
+    async fn ways_to_surviving_trees(&self, nodes: &[NodeReport<'_>]) -> BTreeSet<InodeId> {
+        let mut ways = BTreeSet::new();
+        for Judged { holder, promise, .. } in Assessment::make(self.client, self.cluster, nodes).await.promises {
+            if let Holder::Tree(intent) = holder
+                && !promise.survives.is_empty()
+                && let Ok(found) = self.client.fs().trees().resolve(intent.path.as_bytes()).await
+            {
+                ways.extend(found.above.iter().map(|dir| dir.ino));
+            }
+        }
+        ways
+    }
+
     fn known(&self, dir: InodeId) -> Option<&Attr> {
         self.directories.get(&dir)?.as_deref()
     }
 
     /// Reads the directories of the rows, and all their present ancestors.
     async fn read_directories(&mut self, rows: &[(&Site, u64)]) {
-        let (client, cluster) = (self.client, self.cluster);
+        let client = self.client;
         let named = rows.iter().flat_map(|(site, _)| &site.directories).copied();
         let mut wanted = BTreeSet::from_iter(named.chain([InodeId::ROOT]));
         while !wanted.is_empty() {
             let read = |ino: InodeId| async move {
-                let found = timeout(NODE_TIMEOUT, locate(client, cluster, client.fs().table().directory(ino))).await;
+                let found = timeout(NODE_TIMEOUT, client.fs().trees().follow(client.fs().table().directory(ino))).await;
                 (
                     ino,
                     found
                         .ok()
                         .and_then(|found| found.ok())
+                        .flatten()
                         .filter(|dir| dir.kind == FileKind::Directory && dir.nlink > 0),
                 )
             };
@@ -294,7 +311,7 @@ impl Adviser<'_> {
         names: &mut BTreeMap<InodeId, bytes::Bytes>,
     ) -> Option<Subtree> {
         let dir = self.known(dir)?;
-        let path = directory_path(self.client, self.cluster, dir.node(), names).await.ok()?;
+        let path = directory_path(self.client, dir.node(), names).await.ok()?;
         let (mut updates, mut waiting_seconds) = (BTreeMap::new(), 0.0);
         for ((region, group), &count) in counts {
             add(&mut updates, region.clone(), count);

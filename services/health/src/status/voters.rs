@@ -22,6 +22,14 @@ pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     (!single.is_empty()).then(|| Alarm { is_problem, what: sentence(&single), action: ACTION.into() })
 }
 
+/// A warning about the groups with two voters, which need both.
+pub fn pairs(groups: &[GroupView<'_>]) -> Option<Alarm> {
+    let names =
+        Vec::from_iter(groups.iter().filter(|view| view.voters.len() == 2).map(|view| view.group.name.as_str()));
+    let what = format!("these groups have two voters, and stop if either fails: {}", names.join(", "));
+    (!names.is_empty()).then(|| Alarm { is_problem: false, what, action: ACTION.into() })
+}
+
 fn single<'a>(groups: &[GroupView<'a>]) -> Vec<&'a Group> {
     groups.iter().filter(|view| view.best.is_some() && view.voters.len() == 1).map(|view| view.group).collect()
 }
@@ -49,17 +57,11 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::path::Path;
 
     use super::*;
-    use crate::init;
-    use cluster::config::template;
-    use cluster::config::topology::Lost;
+    use crate::testing::cluster;
 
-    fn cluster(nodes_per_region: u16) -> Cluster {
-        let plan = init::plan_of_one_machine(&["us".into(), "eu".into(), "ap".into()], nodes_per_region).unwrap();
-        Cluster::parse(Path::new("/c/cluster.toml"), &template::render(&plan)).unwrap()
-    }
+    use cluster::config::topology::Lost;
 
     /// Whether each alarm about a single voter in the group `us` is a problem.
     fn verdicts(cluster: &Cluster) -> Vec<bool> {

@@ -1,18 +1,19 @@
 //! Makes a tree outlive any region and its bucket: its group votes in three regions, and each of its blobs is in two
 //! of their buckets before a write names it. Elections do the rest.
 
-mod proof;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use client_core::intents;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
-use metadata::wire::copies::InodePolicy;
+use fs_client::{InodePolicy, TreeChange, Watcher};
+use health::status;
+use metadata::wire::registry::{Intent, IntentState, Survival};
 use multicast::Membership;
 use multicast::ids::GroupId;
 use multicast::levels::SURVIVAL_LEVEL;
@@ -23,12 +24,12 @@ use super::estimate::{self, Estimate, NODE_TIMEOUT};
 use crate::explain::Distances;
 use crate::group::founding;
 use crate::operator::Operator;
+use crate::promises::{Enforcer, shown};
+use crate::rules;
 use crate::spread::vital_region;
-use crate::{rules, status};
+use crate::unfinished::Unfinished;
 
 const REGIONS: usize = 3;
-/// A pass misses what is renamed meanwhile.
-const PASSES_MAX: usize = 3;
 
 /// The tree and its regions.
 pub struct Plan<'a> {
@@ -70,7 +71,7 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     let members = status::members(cluster, &nodes);
     check_tree(operator, &members, plan.path, known).await?;
     let voters = choose_voters(operator, known, &regions).await?;
-    let older = status::survival::older_clients(cluster, &nodes);
+    let older = status::older_clients(cluster, &nodes);
     if !older.is_empty() {
         progress.warn(format!(
             "upgrade these clients, or what they write may not outlive their region: {}",
@@ -91,33 +92,84 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
         // This also stamps a new bucket; replicators write to no other.
         connect::open_bucket(cluster, region).await?;
     }
-    let is_new = known.is_none_or(|group| group.survives.is_empty());
-    let cluster = &spread_group(operator, &report, &voters, plan.regions).await?;
-    let (operator, group, marked_at) =
-        (&Operator { cluster, ..*operator }, cluster.group(&report.group)?, Instant::now());
-    let numbers = BTreeSet::from_iter(regions.iter().map(|region| region.number));
+    let top = estimate::directory(client, plan.path).await?.ino;
+    let words = ["place", "set", plan.path, "--survive", &plan.regions.join(",")];
+    let command = Unfinished::new(client, progress, &format!("place {top}"), &words)
+        .await
+        .option(plan.group.is_some(), &["--group", &report.group]);
+    command.record.borrow_mut().is_protecting = true;
+    command.record.borrow_mut().ends_with = Some(top);
+
+    let protecting = async {
+        let cluster = &spread_group(operator, &report, &voters, plan.regions, command.is_resumed()).await?;
+        let is_new = command.is_resumed() || known.is_none_or(|group| group.survives.is_empty());
+        let borders_known = Instant::now() + if is_new { rules::PROPAGATION } else { Default::default() };
+        let group = cluster.group(&report.group)?;
+        let survival = Survival {
+            regions: regions.iter().map(|region| region.number).collect(),
+            group: group.id,
+            is_inherited: false,
+        };
+        protect(&Enforcer { client, cluster, progress }, options, (plan.path, group), &survival, borders_known).await
+    };
+    report.moved = command.run(protecting).await?;
+    Ok(report)
+}
+
+/// Moves the tree into its group, sets its policy and proves both. Returns the number of inodes that have moved.
+async fn protect(
+    enforcer: &Enforcer<'_>,
+    options: &ClientOptions,
+    (path, group): (&str, &Group),
+    survival: &Survival,
+    borders_known: Instant,
+) -> Result<u64> {
+    let Enforcer { client, progress, .. } = *enforcer;
+    let failed = |error| connect::path_failure(path, error);
+    let widen = |old: &InodePolicy| {
+        intents::surviving_policy(
+            &InodePolicy { sync: old.sync, ..old.filtered(|region| enforcer.is_in_use(region)) },
+            &survival.regions,
+        )
+    };
+    let intent = declare(&enforcer.change(path).await?, survival, widen).await.map_err(failed)?;
+
+    let (report, _) = super::move_tree(enforcer, path, group, true).await?;
+    let change = enforcer.change(path).await?;
+    change.set_policies(&widen, shown(&progress.count("policies"))).await.map_err(failed)?;
+
+    // Until then mounts may rename files in.
+    if Instant::now() < borders_known {
+        progress.step("waiting for mounts to learn of the tree's border");
+        tokio::time::sleep_until(borders_known).await;
+    }
+    let has_registry = client.fs().trees().has_registry();
+    let mut moved = report.progress.moved;
     let mut strays = Vec::new();
-    for _ in 0..PASSES_MAX {
-        report.moved += super::set(client, cluster, plan.path, group, true, progress).await?.progress.moved;
-        set_policy(operator, plan.path, &numbers).await?;
-        // Until then mounts may rename files in.
-        if is_new && marked_at.elapsed() < rules::PROPAGATION {
-            progress.step("waiting for mounts to learn of the tree's border");
-            tokio::time::sleep_until(marked_at + rules::PROPAGATION).await;
+    for top in change.rewritten() {
+        let audit = if has_registry {
+            enforcer.settle(top, Some(options)).await?
+        } else {
+            enforcer.enforce(&change.top, &intent, Some(options)).await?
+        };
+        moved += audit.moved;
+        strays.extend(audit.strays.iter().map(|stray| plain(stray)));
+    }
+
+    if strays.is_empty() {
+        if has_registry {
+            enforcer.await_kept(intent.top.ino, group.id).await?
+        } else {
+            enforcer.await_synced(&change.top).await?
         }
-        let found = proof::survey(operator, options, group, plan.path, &numbers).await?;
-        if found.strays.is_empty() {
-            proof::await_copies(operator, group, found.single_blobs).await?;
-            return Ok(report);
-        }
-        strays = found.strays;
+        return Ok(moved);
     }
     strays.iter().for_each(|path| progress.output(path));
     let problem = format!(
         "{} does not outlive every region yet, because entries such as {} could not move: they have names outside it or \
          locks, or are large and keep being overwritten; remove the other names, end the locks or pause the writers, \
          and repeat the command. Files over 4 GiB also need `globalfs upgrade finish`",
-        plain(plan.path),
+        plain(path),
         strays[0]
     );
     Err(Failure::new(ErrorKind::Incomplete, problem))
@@ -208,12 +260,17 @@ async fn spread_group(
     report: &Report,
     voters: &[&Node],
     regions: &[String],
+    is_resumed: bool,
 ) -> Result<Cluster> {
     let (file, name) = (Cluster::load(&operator.cluster.file)?, &report.group);
     // One that was founded on the first voter may be left from an interrupted run.
-    let is_begun = |group: &Group| group.survives.is_empty() && group.voters == report.voters[..1];
+    let is_begun = |group: &Group| {
+        (is_resumed || !operator.client.fs().trees().has_registry())
+            && group.survives.is_empty()
+            && group.voters == report.voters[..1]
+    };
     let cluster = &match operator.cluster.group(name).map_or(true, is_begun) {
-        true => founding::create(operator, &file, name, &report.voters, true).await?,
+        true => founding::found(operator, &file, name, &report.voters, true).await?,
         false => operator.cluster.clone(),
     };
     Operator { cluster, ..*operator }.set_voters(cluster.group(name)?, voters).await?;
@@ -224,23 +281,27 @@ async fn spread_group(
     Ok(file.clone().with_topology(&topology::change(operator.client, &file, mark).await?))
 }
 
-async fn set_policy(operator: &Operator<'_>, path: &str, regions: &BTreeSet<u16>) -> Result {
-    let counter = operator.progress.count("policies");
-    let show = |done, found| {
-        counter.set_total(found);
-        counter.set_done(done);
+/// Records the survival for the tree, and for the intents in it that have none of their own. Returns the tree's.
+async fn declare(
+    change: &TreeChange<'_>,
+    survival: &Survival,
+    widen: impl Fn(&InodePolicy) -> InodePolicy,
+) -> fs_client::Result<Intent> {
+    let surviving = |old: &Intent, is_inherited| Intent {
+        policy: widen(&old.policy),
+        survival: Some(Survival { is_inherited, ..survival.clone() }),
+        state: IntentState::Applying,
+        ..old.clone()
     };
-    let is_in_use = |number: &u16| operator.cluster.numbered_region(*number).is_some_and(Region::is_in_use);
-    let change = |old: &InodePolicy| {
-        let all: BTreeSet<u16> = old.regions.iter().copied().filter(is_in_use).chain(regions.iter().copied()).collect();
-        // Writers must get by without one of them.
-        let sync_max = u8::try_from(all.len() - 2).unwrap_or(u8::MAX);
-        InodePolicy { sync: old.sync.clamp(1, sync_max), regions: all.into_iter().collect() }
-    };
-    operator
-        .client
-        .change_policy(path, change, show)
-        .await
-        .map(drop)
-        .map_err(|error| connect::path_failure(path, error))
+    let own = change.intent();
+    change.rewrite(&own, surviving(&own, false)).await?;
+
+    let (shielded, others): (Vec<_>, Vec<_>) =
+        change.nested().await?.into_iter().partition(|(intent, _)| intents::is_shielded(intent));
+    for (intent, _) in
+        others.iter().filter(|(_, found)| !shielded.iter().any(|(outer, _)| found.is_below(outer.top.ino)))
+    {
+        change.rewrite(intent, surviving(intent, true)).await?;
+    }
+    Ok(surviving(&own, false))
 }

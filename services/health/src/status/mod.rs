@@ -2,6 +2,7 @@
 
 pub mod alarms;
 pub mod backup;
+pub mod certificates;
 pub mod clocks;
 pub mod clones;
 pub mod copies;
@@ -12,10 +13,10 @@ pub mod links;
 pub mod metrics;
 pub mod outage;
 pub mod space;
-pub mod survival;
+
 pub mod voters;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::config::{Cluster, Group};
@@ -84,12 +85,6 @@ pub struct GroupView<'a> {
     pub digests_agree: bool,
 }
 
-/// The document that `--json` prints.
-pub async fn document(client: &Client, cluster: &Cluster, timeout: Duration) -> serde_json::Value {
-    let nodes = ask(client, cluster, timeout).await;
-    as_json(cluster, &nodes, &views(cluster, &nodes))
-}
-
 /// The metrics that one node can serve alone, including those of the groups that it leads.
 pub fn node_metrics(cluster: &Cluster, status: &NodeStatus) -> String {
     let nodes = [NodeReport {
@@ -133,7 +128,7 @@ pub fn views<'a>(cluster: &'a Cluster, nodes: &'a [NodeReport<'a>]) -> Vec<Group
 }
 
 /// The groups' members as the nodes' answers show them, which saves waiting once more for a node that is down.
-pub(crate) fn members<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>]) -> Members<'a> {
+pub fn members<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>]) -> Members<'a> {
     let member = |member: &MemberStatus| {
         let role = if member.role == MembershipRole::Voter { MemberRole::Voter } else { MemberRole::Learner };
         Member { replica: ReplicaId(member.node), incarnation: Incarnation::GENESIS, role }
@@ -188,10 +183,16 @@ fn digests_agree(replicas: &[&GroupStatus]) -> bool {
         .all(|(index, digest)| *seen.entry(*index).or_insert(digest) == digest)
 }
 
-/// The document that `status --json` prints.
-pub fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
+/// The document of `status --json`, but for the lists of promises and commands.
+pub(crate) fn as_json(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    of_promises: Vec<alarms::Alarm>,
+) -> serde_json::Value {
     let backup = backup::age(groups);
-    let (unreachable, alarms) = (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups));
+    let (unreachable, alarms) =
+        (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups, of_promises));
     let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
     let reports: Vec<_> = nodes
         .iter()
@@ -239,6 +240,14 @@ pub fn broken_buckets<'a>(nodes: &'a [NodeReport<'_>]) -> impl Iterator<Item = (
 pub fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
     let groups = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.halt.is_none());
     groups.filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?))).collect()
+}
+
+/// The labels of the live sessions whose version is older than `place set --survive`.
+pub fn older_clients(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<String> {
+    let sessions = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.sessions);
+    let alive = sessions.filter(|session| u128::from(session.silence_ms) < cluster.timeouts.session.as_millis());
+    let labels = alive.filter(|session| session.is_older).map(|session| cluster::text::plain(&session.label));
+    Vec::from_iter(BTreeSet::from_iter(labels))
 }
 
 /// The name of the group's primary, if it answers.

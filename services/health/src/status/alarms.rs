@@ -1,18 +1,25 @@
 //! A cluster's problems and warnings, each with a remedy.
 
+use std::collections::BTreeMap;
+
 use cluster::config::Cluster;
 use partition_replica::NodeStatus;
+use partition_replica::status::BucketReport;
 use serde::Serialize;
 
 use super::outage::Outage;
 use super::{
-    GroupView, NodeReport, backup, broken_buckets, clocks, clones, copies, halts, lag, links, quarantined, survival,
-    voters,
+    GroupView, NodeReport, backup, broken_buckets, certificates, clocks, clones, copies, halts, lag, links,
+    quarantined, voters,
 };
 use crate::names::region_name;
 
 /// A multi-group command that has waited this long raises a warning.
 const WAIT_MS_MAX: u64 = 10_000;
+
+/// What to do about a node that does not answer.
+pub const DOWN_ACTION: &str = "Start the node, and check that UDP reaches its port. If its disk is lost, start it with \
+                               --initialise; if the server is, run `globalfs node drain` and `globalfs node remove --lost`.";
 
 /// One finding.
 #[derive(Debug, Serialize)]
@@ -26,7 +33,20 @@ pub struct Alarm {
 }
 
 /// All findings, problems first.
-pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
+pub fn all(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    of_promises: Vec<Alarm>,
+) -> Vec<Alarm> {
+    let mut all = of_machines(cluster, nodes, groups);
+    all.extend(of_promises);
+    all.sort_by_key(|alarm| !alarm.is_problem);
+    all
+}
+
+/// The findings that are not about promises.
+pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
     let outage = Outage::of(cluster, nodes, groups);
     let problems = problems(cluster, nodes, groups, &outage).into_iter().map(alarm(true));
@@ -40,9 +60,32 @@ pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .chain(clones::alarms(cluster, nodes))
         .chain(voters::alarms(cluster, groups))
         .chain(missing_keys(nodes))
-        .chain(survival::alarms(cluster, nodes, groups))
+        .chain(unusable_buckets(nodes))
+        .chain(certificates::alarms(cluster, nodes))
         .chain(warnings)
         .collect()
+}
+
+/// The buckets that work, but not for all nodes. It is a problem if one of those is in the bucket's region.
+pub fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
+    let mut failures: BTreeMap<&str, Vec<(&str, &BucketReport)>> = BTreeMap::new();
+    for status in nodes.iter().flat_map(|node| &node.answer) {
+        for report in status.observations.buckets.iter().filter(|report| report.problem.is_some()) {
+            failures.entry(&report.region).or_default().push((&status.name, report));
+        }
+    }
+    failures.retain(|region, _| broken_buckets(nodes).all(|(broken, _)| broken != *region));
+
+    let alarm = |(region, failed): (&str, Vec<(&str, &BucketReport)>)| {
+        let names = Vec::from_iter(failed.iter().map(|(node, _)| *node)).join(", ");
+        let problem = failed[0].1.problem.as_deref().unwrap_or_default();
+        Alarm {
+            is_problem: failed.iter().any(|(_, report)| report.is_own),
+            what: format!("{names} cannot use the bucket of {region}: {problem}"),
+            action: "Give every node and every mount the current credentials of that bucket.".into(),
+        }
+    };
+    failures.into_iter().map(alarm).collect()
 }
 
 /// The nodes whose key files are old. It is a problem if no node has the key.
@@ -69,10 +112,7 @@ fn problems(
     for node in nodes.iter().filter(|node| !outage.has_region(node.region)) {
         let name = node.name;
         match node.answer.as_ref().map(|status| &status.failure) {
-            Err(down) => found.push((
-                format!("node {name} is down: {}", down.brief),
-                "Start the node, and check that UDP reaches its port.",
-            )),
+            Err(down) => found.push((format!("node {name} is down: {}", down.brief), DOWN_ACTION)),
             Ok(Some(failure)) => found
                 .push((format!("node {name} has failed: {failure}"), "Check the node's disk, and restart the node.")),
             Ok(None) => {}

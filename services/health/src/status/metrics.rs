@@ -69,6 +69,7 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
     ] {
         put(&mut text, name, help, [Sample::new(&[], value as f64)]);
     }
+    put_promises(&mut text, &status.observations.promises);
     let mut of_replicas = |name, help, value: fn(&GroupStatus) -> f64| {
         put(&mut text, name, help, status.groups.iter().map(|one| Sample::new(&[("group", &one.name)], value(one))));
     };
@@ -96,6 +97,11 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     });
     put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
     waiting(&mut text, cluster, groups);
+    let expiries = nodes.iter().filter_map(|node| {
+        let expiry = node.answer.as_ref().ok()?.observations.certificate_expires_unix_s?;
+        Some(Sample::new(&[("node", node.name)], expiry as f64))
+    });
+    put(&mut text, "node_certificate_expiry_unix_seconds", "When a node's certificate expires", expiries);
     space::put_metrics(&mut text, nodes, groups);
     super::backup::put_metrics(&mut text, groups);
     connectivity(&mut text, nodes);
@@ -198,4 +204,10 @@ fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
 
 fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
+}
+
+/// Appends the number of promises with each verdict.
+pub fn put_promises(text: &mut String, counts: &BTreeMap<String, u64>) {
+    let samples = counts.iter().map(|(verdict, count)| Sample::new(&[("verdict", verdict)], *count as f64));
+    put(text, "promises", "Promises that are kept, being repaired, unknown or broken", samples);
 }

@@ -1,0 +1,56 @@
+//! The nodes that this machine has last heard of. They lead to the cluster when all nodes of `cluster.toml` are gone.
+
+use net::Trust;
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use super::topology::{NodeEntry, Topology};
+
+/// Beside the certificates.
+const FILE_NAME: &str = "nodes.json";
+
+#[derive(Default, Serialize, Deserialize)]
+struct Saved {
+    /// The fingerprint of the cluster's authority, which a restore replaces.
+    authority: String,
+    rank: (u64, u64),
+    nodes: Vec<NodeEntry>,
+}
+
+fn load(file: &Cluster) -> Saved {
+    let authority =
+        Trust::load(&file.authority_file()).map(|trust| trust.fingerprint().to_string()).unwrap_or_default();
+    let saved = std::fs::read(file.tls.join(FILE_NAME)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    saved.filter(|saved: &Saved| saved.authority == authority).unwrap_or(Saved { authority, ..Saved::default() })
+}
+
+/// Saves the nodes that the file lacks, or has at a former address.
+pub fn save(file: &Cluster, topology: &Topology) {
+    let is_news = |entry: &&NodeEntry| {
+        !entry.removed && !file.node(&entry.name).is_ok_and(|own| !entry.former_addresses.contains(&own.address))
+    };
+    let nodes = Vec::from_iter(topology.nodes.iter().filter(is_news).cloned());
+    let saved = load(file);
+    if nodes == saved.nodes || topology.rank() <= saved.rank {
+        return;
+    }
+
+    let bytes = serde_json::to_vec(&Saved { rank: topology.rank(), nodes, ..saved }).unwrap_or_default();
+    let temporary = file.tls.join(format!("{FILE_NAME}.{}", std::process::id()));
+    if let Err(error) = net::replace_file(&file.tls.join(FILE_NAME), &temporary, &bytes, None) {
+        tracing::info!(%error, folder = %file.tls.display(), "cannot save the cluster's nodes; keep cluster.toml up to date");
+    }
+}
+
+/// The file with the saved nodes, for asking the cluster.
+pub fn with_saved(file: &Cluster) -> Cluster {
+    let mut known = file.clone();
+    for entry in load(file).nodes {
+        let node = entry.as_seen_from(file);
+        match known.nodes.iter_mut().find(|own| own.name == node.name || own.id == node.id) {
+            Some(own) => *own = node,
+            None => known.nodes.push(node),
+        }
+    }
+    known
+}

@@ -1,0 +1,262 @@
+//! The registry in the global group: what users have asked for, the buckets in which copies count, and the commands
+//! that are not finished. Tenants cannot read it, so it may hold paths.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multicast::ids::GroupId;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::copies::InodePolicy;
+use crate::wire::types::{InodeId, NodeRef, TimeNs};
+
+/// Most trees with an intent. Every node keeps them in memory.
+pub const TREES_MAX: u64 = 1 << 16;
+/// Longest encoded entry.
+pub const ENTRY_BYTES_MAX: usize = 16 << 10;
+
+/// What a record is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// The upgrade from a release without a registry.
+    Derivation,
+    /// The bucket of the region with this number.
+    Bucket(u16),
+    /// A command, by [`CommandRecord::id`].
+    Command(u32),
+    /// The tree with this top.
+    Tree(InodeId),
+    /// A group with a policy.
+    Group(GroupId),
+}
+
+/// One row of the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// The intents of the trees that are older than the registry have been recorded.
+    Derivation,
+    /// A region's bucket.
+    Bucket(BucketRecord),
+    /// A command that has begun and not ended.
+    Command(CommandRecord),
+    /// A tree's protection.
+    Tree(Intent),
+    /// A group's policy.
+    Group(GroupIntent),
+}
+
+impl Record {
+    /// Its key.
+    #[must_use]
+    pub fn subject(&self) -> Subject {
+        match self {
+            Record::Derivation => Subject::Derivation,
+            Record::Bucket(bucket) => Subject::Bucket(bucket.region),
+            Record::Command(command) => Subject::Command(command.id),
+            Record::Tree(intent) => Subject::Tree(intent.top.ino),
+            Record::Group(intent) => Subject::Group(intent.group),
+        }
+    }
+}
+
+/// The protection that was asked for a tree. It holds down to the next inode with an intent, so one that asks for
+/// nothing exempts a part of another tree.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Intent {
+    /// The directory or file. It may have moved since.
+    pub top: NodeRef,
+    /// Its last known path.
+    pub path: String,
+    /// Each inode's own policy must cover this one.
+    pub policy: InodePolicy,
+    /// Set by `place set --survive`.
+    pub survival: Option<Survival>,
+    /// The groups that hold its inodes, or get its new ones.
+    pub groups: BTreeSet<GroupId>,
+    /// The groups of the directories above it.
+    pub groups_above: BTreeSet<GroupId>,
+    /// Whether the inodes follow it.
+    pub state: IntentState,
+}
+
+/// What others must know of a group's policy, also while the group is down. The group's own row decides on copies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupIntent {
+    /// The group.
+    pub group: GroupId,
+    /// The numbers of the policy's regions.
+    pub regions: Vec<u16>,
+    /// The other groups that have had inodes below its directories, by a rename, a link or a clone.
+    pub guests: BTreeSet<GroupId>,
+}
+
+/// A tree is to stay usable without any one region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survival {
+    /// The numbers of its regions, the leading one first.
+    pub regions: Vec<u16>,
+    /// The group of all its inodes.
+    pub group: GroupId,
+    /// It was asked for a directory above, and ends with that one's.
+    pub is_inherited: bool,
+}
+
+/// How far an [`Intent`] has reached its inodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IntentState {
+    /// Some may not follow it yet.
+    Applying,
+    /// All were seen to follow it.
+    Applied,
+    /// The entry at this path could not be made to follow it. Nodes keep trying.
+    Blocked(String),
+    /// The entry at this path did not follow it at the upgrade. That may be deliberate, so nodes leave it alone.
+    Disputed(String),
+    /// The top was removed. A restore passes the intent on.
+    Removed,
+}
+
+/// Tells a bucket from its predecessors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketIncarnation {
+    /// How often `region set` has replaced the region's bucket.
+    pub generation: u32,
+    /// The random id in its stamp.
+    pub stamp: String,
+}
+
+/// The bucket to which the groups' rows of copies refer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketRecord {
+    /// The region's number.
+    pub region: u16,
+    /// Copies count in no other.
+    pub incarnation: BucketIncarnation,
+    /// It lacks blobs, and no scrub has found out which.
+    pub needs_scrub: bool,
+}
+
+/// A command of several steps. Its process rewrites the record while it runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandRecord {
+    /// A hash of the thing that it changes, so that a later command on the same thing supersedes it.
+    pub id: u32,
+    /// The arguments with which to repeat it.
+    pub words: Vec<String>,
+    /// Data lack a protection until it has finished.
+    pub is_protecting: bool,
+    /// Nothing is left to do once the intent of this tree is applied.
+    pub ends_with: Option<InodeId>,
+    /// The number of voters with which each of these groups is to end.
+    pub voters: BTreeMap<GroupId, u8>,
+    /// The error with which it has stopped.
+    pub failure: Option<String>,
+}
+
+/// A stored record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The registry's version after its last change.
+    pub version: u64,
+    /// The time of that change.
+    pub changed: TimeNs,
+    /// The record.
+    pub record: Record,
+}
+
+/// Writes or deletes one record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistryChange {
+    /// The record's key.
+    pub subject: Subject,
+    /// If set, the outcome is `Exists` unless the entry has this version. An absent one has zero.
+    pub expected: Option<u64>,
+    /// `None` deletes it.
+    pub next: Option<Record>,
+}
+
+/// Some entries, in the order of their subjects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistryPage {
+    /// Differs after each change.
+    pub version: u64,
+    /// None if the reader knows this version.
+    pub entries: Vec<Entry>,
+    /// Further entries may follow.
+    pub has_more: bool,
+}
+
+/// All entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Registry {
+    /// That of the first page.
+    pub version: u64,
+    /// The entries.
+    pub entries: BTreeMap<Subject, Entry>,
+}
+
+impl Registry {
+    /// An entry's version, for [`RegistryChange::expected`].
+    #[must_use]
+    pub fn version_of(&self, subject: Subject) -> u64 {
+        self.entries.get(&subject).map_or(0, |entry| entry.version)
+    }
+
+    /// When an entry was last written; zero if there is none.
+    #[must_use]
+    pub fn changed(&self, subject: Subject) -> TimeNs {
+        self.entries.get(&subject).map(|entry| entry.changed).unwrap_or_default()
+    }
+
+    /// The intent whose top is this inode.
+    #[must_use]
+    pub fn intent(&self, top: InodeId) -> Option<&Intent> {
+        let Record::Tree(intent) = &self.entries.get(&Subject::Tree(top))?.record else { return None };
+        Some(intent)
+    }
+
+    /// All intents, also those of removed trees.
+    pub fn all_intents(&self) -> impl Iterator<Item = &Intent> {
+        self.entries
+            .values()
+            .filter_map(|entry| if let Record::Tree(intent) = &entry.record { Some(intent) } else { None })
+    }
+
+    /// The intents of the trees that are not known to be removed.
+    pub fn intents(&self) -> impl Iterator<Item = &Intent> {
+        self.all_intents().filter(|intent| intent.state != IntentState::Removed)
+    }
+
+    /// The recorded policy of a group.
+    #[must_use]
+    pub fn group(&self, id: GroupId) -> Option<&GroupIntent> {
+        let Record::Group(intent) = &self.entries.get(&Subject::Group(id))?.record else { return None };
+        Some(intent)
+    }
+
+    /// The regions in which promised files need this group's rows.
+    #[must_use]
+    pub fn regions_needing(&self, id: GroupId) -> BTreeSet<u16> {
+        let regions = self.entries.values().filter_map(|entry| match &entry.record {
+            Record::Tree(tree) if tree.state != IntentState::Removed => {
+                (tree.groups.contains(&id) || tree.groups_above.contains(&id)).then_some(&tree.policy.regions)
+            }
+            Record::Group(host) => host.guests.contains(&id).then_some(&host.regions),
+            _ => None,
+        });
+        regions.flatten().copied().collect()
+    }
+
+    /// The record of a region's bucket.
+    #[must_use]
+    pub fn bucket(&self, region: u16) -> Option<&BucketRecord> {
+        let Record::Bucket(bucket) = &self.entries.get(&Subject::Bucket(region))?.record else { return None };
+        Some(bucket)
+    }
+
+    /// The unfinished commands, each with its last sign of life.
+    pub fn commands(&self) -> impl Iterator<Item = (&CommandRecord, TimeNs)> {
+        self.entries.range(Subject::Command(0)..=Subject::Command(u32::MAX)).filter_map(|(_, entry)| {
+            if let Record::Command(command) = &entry.record { Some((command, entry.changed)) } else { None }
+        })
+    }
+}

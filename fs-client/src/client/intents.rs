@@ -1,0 +1,223 @@
+//! Every change of a tree's policy or group goes through its intents: they are rewritten first, by the rules of
+//! [`client_core::intents`], and each loss is announced before it happens.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client_core::intents;
+use futures::{StreamExt, stream};
+use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
+use metadata::wire::types::InodeId;
+use multicast::ids::{GroupId, ReplicaId};
+use multicast::levels::REGISTRY_LEVEL;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::Client;
+use crate::errno::Errno;
+use crate::error::Result;
+use crate::fs::Located;
+use crate::session::volume::Volume;
+
+/// A primary or a tree that takes longer to answer counts as down.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// A node that is applying an intent notices within this time that it has changed.
+const REPAIR_NOTICE: Duration = Duration::from_secs(2);
+const SEARCHES_AT_ONCE: usize = 256;
+
+/// Hears of each tree that is about to lose some protection, and knows the regions.
+#[doc(hidden)]
+pub trait Watcher: Sync {
+    /// Called before the change.
+    fn weakening(&self, old: &Intent, new: &Intent);
+
+    /// The change leaves this tree as protected as it is.
+    fn sparing(&self, _intent: &Intent) {}
+
+    /// The global group has no quorum, so the change goes on without a record of this tree's new intent.
+    fn unrecorded(&self, path: &str) {
+        tracing::warn!(tree = path, "group global cannot record this change; repeat it when the group has its quorum");
+    }
+
+    /// False if the region is lost or removed.
+    fn is_in_use(&self, _region: u16) -> bool {
+        true
+    }
+}
+
+/// The watcher of the library's callers.
+pub(super) struct Log;
+
+impl Watcher for Log {
+    fn weakening(&self, old: &Intent, _new: &Intent) {
+        tracing::warn!(tree = old.path, "this call weakens a tree's protection; see `globalfs doctor`");
+    }
+}
+
+/// One command's changes of a tree.
+#[doc(hidden)]
+pub struct TreeChange<'a> {
+    pub(super) client: &'a Client,
+    pub(super) watcher: &'a dyn Watcher,
+    /// The tree.
+    pub top: Located,
+    /// The registry before the change.
+    pub registry: Arc<Registry>,
+    /// The global group's primary has answered.
+    has_quorum: bool,
+    rewritten: Mutex<BTreeSet<InodeId>>,
+    pub(super) dropped: Mutex<crate::InodePolicy>,
+}
+
+impl Client {
+    /// The registry, with all that its group has acknowledged unless that has no quorum; empty below its level.
+    #[doc(hidden)]
+    pub async fn registry(&self) -> Result<Arc<Registry>> {
+        Ok(self.registry_and_quorum().await?.0)
+    }
+
+    /// Also returns whether the global group has a quorum.
+    async fn registry_and_quorum(&self) -> Result<(Arc<Registry>, bool)> {
+        let trees = self.fs.trees();
+        if !self.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await? || !trees.has_registry() {
+            return Ok((Arc::default(), true));
+        }
+        match timeout(PATIENCE, trees.registry_by(|op| self.engine.read_newest(GroupId::GLOBAL, op))).await {
+            Ok(Ok(registry)) => Ok((registry, true)),
+            _ => Ok((trees.registry().await?, false)),
+        }
+    }
+
+    /// The registry in one node's replica. Unlike a linearizable read, this logs nothing.
+    #[doc(hidden)]
+    pub async fn registry_at(&self, node: ReplicaId) -> Result<Arc<Registry>> {
+        self.fs.trees().registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op, REGISTRY_LEVEL)).await
+    }
+
+    /// Waits until all that this client has done outlives so many of these regions, as `fsync` in `home` would.
+    #[doc(hidden)]
+    pub async fn await_regions(&self, regions: Vec<String>, losses: usize, home: GroupId) -> Result<()> {
+        self.engine.await_regions(regions, losses, home).await
+    }
+
+    /// Begins a change of a tree. Checks no permissions.
+    #[doc(hidden)]
+    pub async fn change_tree<'a>(&'a self, top: Located, watcher: &'a dyn Watcher) -> Result<TreeChange<'a>> {
+        let (registry, has_quorum) = self.registry_and_quorum().await?;
+        Ok(TreeChange {
+            client: self,
+            watcher,
+            top,
+            registry,
+            has_quorum,
+            rewritten: Mutex::default(),
+            dropped: Mutex::default(),
+        })
+    }
+
+    /// The same for the library's callers, who must own the tree's top.
+    pub(super) async fn change_own_tree(&self, path: &str) -> Result<TreeChange<'_>> {
+        self.user.check_owner(&*self.walk(path).await?)?;
+        self.change_tree(self.fs.trees().resolve(path.as_bytes()).await?, &Log).await
+    }
+}
+
+impl TreeChange<'_> {
+    /// The intent that holds at the top.
+    pub fn intent(&self) -> Intent {
+        let Located { attr, path, .. } = &self.top;
+        let own = self.registry.intent(attr.ino).cloned();
+        let intent = own.unwrap_or_else(|| intents::inherited(attr.node(), path, self.top.outer(&self.registry)));
+        Intent { top: attr.node(), path: path.clone(), groups_above: self.top.groups_above(), ..intent }
+    }
+
+    /// The tops of the intents that this change has written. They are left as [`IntentState::Applying`].
+    pub fn rewritten(&self) -> BTreeSet<InodeId> {
+        self.rewritten.lock().clone()
+    }
+
+    /// The regions that some inode's policy has lost, and the highest `sync` that was lowered.
+    pub fn dropped(&self) -> crate::InodePolicy {
+        self.dropped.lock().clone()
+    }
+
+    /// Runs a write to the registry. A region's own trees stay manageable while the global group has no quorum.
+    pub(super) async fn record_if_possible(
+        &self,
+        intent: &Intent,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        if self.has_quorum || intent.survival.is_some() {
+            return write.await;
+        }
+
+        if !matches!(timeout(PATIENCE, write).await, Ok(Ok(()))) {
+            self.watcher.unrecorded(&intent.path);
+        }
+        Ok(())
+    }
+
+    /// Fails with `EBUSY` if another command has asked for something else since this one began.
+    async fn replace(&self, new: &Intent) -> Result<()> {
+        let trees = self.client.fs.trees();
+        let top = new.top.ino;
+        // An empty intent is only good for exempting a part of another tree.
+        let is_exemption = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
+        let is_needed = !new.policy.regions.is_empty() || is_exemption;
+        let wish = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
+        let harmless = [self.registry.intent(top).map(wish), is_needed.then(|| wish(new))];
+
+        let mut present = self.registry.clone();
+        while harmless.contains(&present.intent(top).map(wish)) {
+            let version = Some(present.version_of(Subject::Tree(top)));
+            let is_written = match is_needed {
+                true => trees.record(Record::Tree(new.clone()), version).await?,
+                false => present.intent(top).is_none() || trees.erase(Subject::Tree(top), version).await?,
+            };
+            if is_written {
+                self.rewritten.lock().extend(is_needed.then_some(top));
+                return Ok(());
+            }
+            present = self.client.registry().await?;
+        }
+        Err(Errno::EBUSY.into())
+    }
+
+    /// Announces and records a change of an intent.
+    pub async fn rewrite(&self, old: &Intent, new: Intent) -> Result<()> {
+        let is_weakened = intents::is_weakened(old, &new);
+        if is_weakened {
+            self.watcher.weakening(old, &new);
+        }
+
+        self.record_if_possible(if new.survival.is_some() { &new } else { old }, self.replace(&new)).await?;
+
+        let applied = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
+        if is_weakened && applied.is_some_and(|intent| intent.state != IntentState::Applied) {
+            tokio::time::sleep(REPAIR_NOTICE).await;
+        }
+        Ok(())
+    }
+
+    /// The trees with an intent below the top. One whose group is down is left out, unless it is to survive.
+    pub async fn nested(&self) -> Result<Vec<(Intent, Located)>> {
+        let search = |intent: Intent| async move {
+            let finding = self.client.fs.trees().find(intent.top, &intent.path);
+            let found = match intent.survival {
+                Some(_) => finding.await?,
+                None => timeout(PATIENCE, finding).await.ok().and_then(Result::ok).flatten(),
+            };
+            let below = found.filter(|found| found.is_below(self.top.attr.ino));
+            Result::<_>::Ok(below.map(|found| (Intent { path: found.path.clone(), ..intent }, found)))
+        };
+
+        let all = Vec::from_iter(self.registry.intents().cloned());
+        let mut searches = stream::iter(all).map(search).buffer_unordered(SEARCHES_AT_ONCE);
+        let mut nested = Vec::new();
+        while let Some(found) = searches.next().await {
+            nested.extend(found?);
+        }
+        Ok(nested)
+    }
+}

@@ -1,0 +1,273 @@
+//! What a rename or a link brings into a tree gets the tree's protection before the call returns.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use datastore::Region;
+use futures::future::BoxFuture;
+use metadata::wire::copies::InodePolicy;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::{GroupIntent, Intent, IntentState, Record, Subject};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
+use multicast::ids::GroupId;
+use multicast::levels::{COPIES_LEVEL, REGISTRY_LEVEL};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::{Trees, Visit, Walk};
+use crate::errno::Errno;
+use crate::error::Result;
+use crate::fs::{FsResult, log_errno};
+
+/// Bytes of the files that are copied at once. A large file counts as half of that.
+const COPIED_BYTES_MAX: u32 = 64 << 20;
+/// A rename does not wait longer for the global group. The next audit makes up for it.
+const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
+
+impl<'a> Trees<'a> {
+    /// Prepares an inode for a name in the directory `to`. `from` is the directory that it leaves, and `replaced`
+    /// the inode that has the name now, if any.
+    pub(in crate::fs) fn admit(
+        self,
+        node: NodeRef,
+        from: Option<NodeRef>,
+        to: NodeRef,
+        replaced: Option<NodeRef>,
+    ) -> BoxFuture<'a, FsResult<()>> {
+        Box::pin(async move {
+            // Tools have no buckets, and protect their results themselves.
+            let is_concerned = self.fs.blobs.is_some() && self.fs.volume.level(to.home) >= REGISTRY_LEVEL;
+            if !is_concerned || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
+                return Ok(());
+            }
+
+            let admitted = async {
+                self.check_surviving_trees(node, to).await?;
+                self.adopt_own_policy(node, from, to, replaced).await
+            };
+            match admitted.await.map_err(|error| log_errno(&error)) {
+                // The update itself finds out what has gone.
+                Err(Errno::ESTALE | Errno::ENOENT) => Ok(()),
+                admitted => admitted,
+            }
+        })
+    }
+
+    /// Refuses to put a surviving tree below a directory that is down with one region.
+    async fn check_surviving_trees(self, node: NodeRef, to: NodeRef) -> Result<()> {
+        let is_spread = |group| self.fs.volume.outlives_any_region(group);
+        if node.kind != FileKind::Directory
+            || !self.fs.names().has_surviving_groups()
+            || !is_spread(node.home)
+            || !self.has_registry()
+        {
+            return Ok(());
+        }
+        let target = self.fs.attrs().attr(to).await?;
+        if is_spread(target.home) && self.ancestors(&target).await?.iter().all(|dir| is_spread(dir.home)) {
+            return Ok(());
+        }
+
+        let registry = self.registry().await?;
+        let surviving = Vec::from_iter(registry.intents().filter(|intent| intent.survival.is_some()));
+        for intent in surviving {
+            let Some(tree) = self.find(intent.top, &intent.path).await? else { continue };
+            if tree.attr.ino == node.ino || tree.is_below(node.ino) {
+                tracing::warn!(
+                    tree = tree.path,
+                    "refused to rename a tree that outlives any region into a directory that does not; end its \
+                     survival first, with `globalfs place set --group`"
+                );
+                return Err(Errno::EPERM.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The contents must not be copied to other regions for a rename that is bound to fail.
+    async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
+        let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else { return Ok(()) };
+        match (node.kind == FileKind::Directory, replaced.kind == FileKind::Directory) {
+            (true, false) => Err(Errno::ENOTDIR),
+            (false, true) => Err(Errno::EISDIR),
+            (true, true) if self.fs.attrs().attr(replaced).await?.size > 0 => Err(Errno::ENOTEMPTY),
+            _ => Ok(()),
+        }
+    }
+
+    async fn adopt_own_policy(
+        self,
+        node: NodeRef,
+        from: Option<NodeRef>,
+        to: NodeRef,
+        replaced: Option<NodeRef>,
+    ) -> Result<()> {
+        let writes = self.fs.writes();
+        let wanted = writes.inode_policy(to).await?;
+        if wanted.regions.is_empty() {
+            return Ok(());
+        }
+        // The inode's own policy may be the work of an attempt that has failed halfway.
+        let is_covered = writes.inode_policy(node).await?.covers(&wanted)
+            && writes.inode_policy(from.unwrap_or(to)).await?.covers(&wanted);
+        let attr = self.fs.attrs().attr(node).await?;
+        if attr.label() != self.fs.attrs().attr(to).await?.label() && !attr.is_subvolume_root() {
+            // The group refuses to cross a subvolume's border.
+            return Ok(());
+        }
+
+        let groups = match (is_covered, &self.fs.tenancy) {
+            (true, _) => BTreeSet::from([attr.home]),
+            (false, None) => {
+                self.check_replaceable(node, replaced).await?;
+                self.extend_policies(node, &wanted).await?
+            }
+            // A tenant may set no policy, so it has to copy.
+            (false, Some(_)) => return Err(Errno::EXDEV.into()),
+        };
+        if groups.iter().any(|group| *group != to.home) {
+            let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(to, &groups)).await;
+        }
+        Ok(())
+    }
+
+    /// Widens the policy of all that is at or below `top`, and makes the copies for which a writer would wait. Returns
+    /// the groups of those inodes.
+    async fn extend_policies(self, top: NodeRef, wanted: &InodePolicy) -> Result<BTreeSet<GroupId>> {
+        let groups = &Mutex::new(BTreeSet::new());
+        let room = &Semaphore::new(COPIED_BYTES_MAX as usize);
+        let registry = &tokio::time::timeout(REGISTRY_PATIENCE, self.registry())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_default();
+        let extend = |Visit { node, .. }| async move {
+            if wanted.sync > 0 && !groups.lock().contains(&node.home) {
+                self.check_replicas(node.home, wanted).await?;
+            }
+            groups.lock().insert(node.home);
+            if registry.intent(node.ino).is_some() {
+                let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.widen_intent(node.ino, wanted)).await;
+            }
+
+            let writes = self.fs.writes();
+            writes.set_inode_policy(node, &writes.inode_policy(node).await?.union(wanted)).await?;
+            if wanted.sync > 0 && node.kind == FileKind::File {
+                let size = self.fs.attrs().attr(node).await?.size;
+                let _room = room.acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32).await;
+                writes.copy_whole_file(node).await?;
+            }
+            Ok(Some(()))
+        };
+        self.walk(Walk::CONTENTS, (top, ()), extend, |_, _| {}).await?;
+        Ok(std::mem::take(&mut groups.lock()))
+    }
+
+    /// An intent that has come along would otherwise exempt its tree from the new one's.
+    async fn widen_intent(self, top: InodeId, wanted: &InodePolicy) -> Result<()> {
+        loop {
+            let registry = self.registry().await?;
+            let Some(old) = registry.intent(top).filter(|old| !old.policy.covers(wanted)) else { return Ok(()) };
+
+            let new = Intent { policy: old.policy.union(wanted), state: IntentState::Applying, ..old.clone() };
+            if self.record(Record::Tree(new), Some(registry.version_of(Subject::Tree(top)))).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Files in a group that a region does not follow could never be synced there, so the program has to copy them.
+    async fn check_replicas(self, group: GroupId, policy: &InodePolicy) -> Result<()> {
+        for number in &policy.regions {
+            if let Some(region) = self.fs.blobs.as_ref().and_then(|blobs| blobs.store.region_name(Region(*number)))
+                && self.fs.volume.lacks_replica(region, group).await?
+            {
+                return Err(Errno::EXDEV.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the tree around a directory reaches into these groups, for the judge and the backup.
+    pub async fn note_groups(self, dir: NodeRef, groups: &BTreeSet<GroupId>) -> Result<()> {
+        if !self.has_registry() {
+            return Ok(());
+        }
+        let attr = self.fs.attrs().attr(dir).await?;
+        let located = super::Located { above: self.ancestors(&attr).await?, attr, path: String::new() };
+        loop {
+            let registry = self.registry().await?;
+            let Some(mut intent) =
+                located.governing(&registry).filter(|intent| !intent.groups.is_superset(groups)).cloned()
+            else {
+                return Ok(());
+            };
+            intent.groups.extend(groups);
+            let version = registry.version_of(Subject::Tree(intent.top.ino));
+            if self.record(Record::Tree(intent), Some(version)).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The regions of a group's policy.
+    pub async fn group_policy(self, group: GroupId) -> Result<Vec<u16>> {
+        if self.fs.volume.level(group) < COPIES_LEVEL {
+            return Ok(Vec::new());
+        }
+        let Ok(ReadAnswer::Copies(status)) = self.fs.volume.read(group, ReadOp::Copies).await? else {
+            return Err(Errno::EIO.into());
+        };
+        Ok(status.policy.unwrap_or_default().regions)
+    }
+
+    /// Records a group's policy and further guests. `ETIMEDOUT` if the global group does not answer at once.
+    pub async fn note_group_policy(self, group: GroupId, regions: &[u16], guests: &BTreeSet<GroupId>) -> Result<()> {
+        let noting = async {
+            loop {
+                let registry = self.registry().await?;
+                let blank = GroupIntent { group, regions: Vec::new(), guests: BTreeSet::new() };
+                let old = registry.group(group).unwrap_or(&blank);
+                let new = GroupIntent { group, regions: regions.to_vec(), guests: &old.guests | guests };
+                if new == *old
+                    || self.record(Record::Group(new), Some(registry.version_of(Subject::Group(group)))).await?
+                {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::time::timeout(REGISTRY_PATIENCE, noting).await.unwrap_or(Err(Errno::ETIMEDOUT.into()))
+    }
+
+    /// A tree that lives in another group than its new directory gets the regions of that directory's group as its own.
+    pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if top.home == group
+                || self.fs.tenancy.is_some()
+                || self.fs.volume.level(group) < REGISTRY_LEVEL
+                || !(Walk::CONTENTS.wants)(top.kind)
+            {
+                return Ok(());
+            }
+            let wanted = InodePolicy { regions: self.group_policy(group).await?, sync: 0 };
+            if !wanted.regions.is_empty()
+                && !(InodePolicy { regions: self.group_policy(top.home).await?, sync: 0 }).covers(&wanted)
+            {
+                let guests = self.extend_policies(top, &wanted).await?;
+                self.note_group_policy(group, &wanted.regions, &guests).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The step after a rename or a link, when it is known whether the inode has moved to its directory's group.
+    pub(in crate::fs) async fn welcome(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) {
+        if self.fs.blobs.is_none() || from.is_some_and(|from| from.home == to.home) {
+            return;
+        }
+        // The name has changed, so the call must not fail any more.
+        if let Err(error) = self.adopt_group_policy(node, to.home).await {
+            tracing::warn!(ino = node.ino.0, %error, "a renamed tree lacks the copies of its new place; run `globalfs data set` on it");
+        }
+    }
+}

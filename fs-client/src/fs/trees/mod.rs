@@ -1,0 +1,76 @@
+//! Whole trees: walking them, their recorded intents, and what hangs on a directory.
+
+mod arrival;
+mod registry;
+mod walk;
+
+use std::sync::Arc;
+
+use metadata::wire::types::Attr;
+
+use super::{Fs, FsResult};
+
+pub use registry::Located;
+pub use walk::{Visit, Walk};
+
+/// The part of the file system that deals with trees.
+#[derive(Clone, Copy)]
+pub struct Trees<'a> {
+    fs: &'a Arc<Fs>,
+}
+
+impl Fs {
+    /// Walks, intents and settings.
+    pub fn trees(self: &Arc<Self>) -> Trees<'_> {
+        Trees { fs: self }
+    }
+}
+
+/// Everything that hangs on a directory's inode, and that a new directory of the same name would lack. Code that
+/// removes or replaces a directory which the user has not named must spare each of these, pass it on, or report it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// It is a subvolume's root, with the quota, the encryption and the tenants' rights.
+    Subvolume,
+    /// Its entries live in another group than its parent's.
+    Placement,
+    /// Its data policy is not its parent's.
+    Policy,
+    /// It has a rule of `place auto`.
+    Rule,
+    /// The registry has an intent for it.
+    Intent,
+}
+
+impl Setting {
+    /// Its name in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Setting::Subvolume => "subvolume",
+            Setting::Placement => "placement",
+            Setting::Policy => "data policy",
+            Setting::Rule => "rule of `place auto`",
+            Setting::Intent => "promise",
+        }
+    }
+}
+
+impl Trees<'_> {
+    /// What hangs on a directory. A tenant knows no rules and no intents.
+    pub async fn settings(self, dir: &Attr, parent: &Attr) -> FsResult<Vec<Setting>> {
+        let writes = self.fs.writes();
+        let policy = writes.inode_policy(dir.node()).await?;
+        let has_intent = !policy.regions.is_empty()
+            && self.registry().await.map_err(|error| super::log_errno(&error))?.intent(dir.ino).is_some();
+
+        let all = [
+            (Setting::Subvolume, dir.is_subvolume_root()),
+            (Setting::Placement, dir.placement != parent.placement),
+            (Setting::Policy, policy != writes.inode_policy(parent.node()).await?),
+            (Setting::Rule, self.fs.names().has_unit_rule(dir.ino)),
+            (Setting::Intent, has_intent),
+        ];
+        Ok(all.into_iter().filter_map(|(setting, is_set)| is_set.then_some(setting)).collect())
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads and writes the [registry](metadata::wire::registry), and finds the trees that it names.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{self, OpError};
+use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::registry::{Intent, Record, Registry, RegistryChange, Subject};
+use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
+use multicast::ids::GroupId;
+use multicast::levels::REGISTRY_LEVEL;
+
+use super::Trees;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+
+/// Forwarding rows that are followed from each group.
+const HOPS_MAX: usize = 16;
+/// Parents that were read at different times may form a loop.
+const DEPTH_MAX: usize = 4096;
+
+/// An inode, and where it is.
+#[derive(Clone, Debug)]
+pub struct Located {
+    /// The inode.
+    pub attr: Arc<Attr>,
+    /// The directories above it, the root first. None for a file that was renamed: a file does not know its directory.
+    pub above: Vec<Arc<Attr>>,
+    /// Its path; of such a file the old one.
+    pub path: String,
+}
+
+impl Located {
+    /// The groups of the directories above it.
+    #[must_use]
+    pub fn groups_above(&self) -> BTreeSet<GroupId> {
+        self.above.iter().map(|dir| dir.home).collect()
+    }
+
+    /// Whether it is somewhere below that directory.
+    #[must_use]
+    pub fn is_below(&self, dir: InodeId) -> bool {
+        self.above.iter().any(|above| above.ino == dir)
+    }
+
+    /// The nearest intent above it.
+    #[must_use]
+    pub fn outer<'r>(&self, registry: &'r Registry) -> Option<&'r Intent> {
+        self.above.iter().rev().find_map(|dir| registry.intent(dir.ino))
+    }
+
+    /// Its own intent, or else the nearest above it.
+    #[must_use]
+    pub fn governing<'r>(&self, registry: &'r Registry) -> Option<&'r Intent> {
+        registry.intent(self.attr.ino).or_else(|| self.outer(registry))
+    }
+}
+
+impl Trees<'_> {
+    /// False for a tenant, and until the cluster is known to have the level.
+    #[must_use]
+    pub fn has_registry(self) -> bool {
+        self.fs.tenancy.is_none() && self.fs.volume.level(GroupId::GLOBAL) >= REGISTRY_LEVEL
+    }
+
+    /// The registry, read causally; empty without [one](Self::has_registry).
+    pub async fn registry(self) -> Result<Arc<Registry>> {
+        if !self.has_registry() {
+            return Ok(Arc::default());
+        }
+        self.registry_by(|op| self.fs.volume.read(GroupId::GLOBAL, op)).await
+    }
+
+    /// The registry, from whichever replica `read` asks.
+    pub(crate) async fn registry_by<F: Future<Output = Result<ReadResult>>>(
+        self,
+        read: impl Fn(ReadOp) -> F,
+    ) -> Result<Arc<Registry>> {
+        let known = self.fs.names.registry.lock().clone();
+        let mut registry = Registry::default();
+        loop {
+            let after = registry.entries.keys().next_back().copied();
+            let op = ReadOp::Registry { known: if after.is_none() { known.version } else { 0 }, after };
+            let Ok(ReadAnswer::Registry(page)) = read(op).await? else { return Err(Errno::EIO.into()) };
+            match after {
+                None if page.version == known.version => return Ok(known),
+                None => registry.version = page.version,
+                Some(_) => {}
+            }
+
+            registry.entries.extend(page.entries.into_iter().map(|entry| (entry.record.subject(), entry)));
+            if !page.has_more {
+                let registry = Arc::new(registry);
+                *self.fs.names.registry.lock() = registry.clone();
+                return Ok(registry);
+            }
+        }
+    }
+
+    /// Writes a record, if there is a registry. False if its entry no longer has the version `expected`.
+    pub async fn record(self, record: Record, expected: Option<u64>) -> Result<bool> {
+        self.register(RegistryChange { subject: record.subject(), expected, next: Some(record) }).await
+    }
+
+    /// Deletes a record, likewise.
+    pub async fn erase(self, subject: Subject, expected: Option<u64>) -> Result<bool> {
+        self.register(RegistryChange { subject, expected, next: None }).await
+    }
+
+    async fn register(self, change: RegistryChange) -> Result<bool> {
+        if !self.has_registry() {
+            return Ok(true);
+        }
+        match self.fs.volume.update(FsOp::Register(Box::new(change))).await? {
+            Ok(_) => Ok(true),
+            Err(OpError::Errno(outcome::Errno::Exists)) => Ok(false),
+            Err(OpError::Errno(outcome::Errno::NoSpace)) => Err(Error::Config(format!(
+                "a cluster can have {} trees with a data policy of their own: set it on a common directory",
+                metadata::wire::registry::TREES_MAX
+            ))),
+            Err(error) => Err(Errno::from(&error).into()),
+        }
+    }
+
+    /// The inode at a path. Checks no permissions.
+    pub async fn resolve(self, path: &[u8]) -> Result<Located> {
+        let mut attr = self.fs.attrs().attr(self.fs.table.directory(InodeId::ROOT)).await?;
+        let mut above = Vec::new();
+        let names = crate::client::names_of(path)?;
+        for name in &names {
+            if attr.kind != FileKind::Directory {
+                return Err(Errno::ENOTDIR.into());
+            }
+            let next = self.fs.names().lookup(attr.node(), name).await?;
+            above.push(std::mem::replace(&mut attr, next));
+        }
+        Ok(Located { attr, above, path: format!("/{}", String::from_utf8_lossy(&names.join(&b'/'))) })
+    }
+
+    /// An inode that was last seen at `path`; `None` if it has been removed.
+    pub async fn find(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
+        match self.resolve(path.as_bytes()).await {
+            Ok(found) if found.attr.ino == node.ino => return Ok(Some(found)),
+            Ok(_) | Err(Error::Posix(Errno::ENOENT | Errno::ENOTDIR | Errno::ESTALE | Errno::ENAMETOOLONG)) => {}
+            Err(error) => return Err(error),
+        }
+
+        let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else { return Ok(None) };
+        let above = self.ancestors(&attr).await?;
+        let mut found = Located { path: if above.is_empty() { path.into() } else { String::new() }, attr, above };
+        for (at, dir) in found.above.iter().enumerate() {
+            let name = self.name_in(dir, found.above.get(at + 1).unwrap_or(&found.attr).ino).await?;
+            found.path = format!("{}/{}", found.path, String::from_utf8_lossy(&name));
+        }
+        Ok(Some(found))
+    }
+
+    /// The directories above a directory, the root first.
+    pub async fn ancestors(self, dir: &Attr) -> Result<Vec<Arc<Attr>>> {
+        let mut above = Vec::new();
+        let mut next = dir.parent.filter(|_| dir.ino != InodeId::ROOT);
+        while let Some(parent) = next {
+            let found = self.follow(self.fs.table.directory(parent)).await?;
+            let found = found.filter(|_| above.len() < DEPTH_MAX).ok_or(Errno::EAGAIN)?;
+            next = found.parent.filter(|_| parent != InodeId::ROOT);
+            above.push(found);
+        }
+        above.reverse();
+        Ok(above)
+    }
+
+    /// Searches a directory for an inode's name.
+    pub async fn name_in(self, dir: &Attr, ino: InodeId) -> Result<Bytes> {
+        let entries = self.fs.names().list(dir.node()).await?;
+        Ok(entries.into_iter().find(|entry| entry.dirent.ino == ino).ok_or(Errno::EAGAIN)?.name)
+    }
+
+    /// An inode that once lived in `node.home`. A deleted group has taken its forwarding rows along, so the others are
+    /// asked in turn.
+    pub async fn follow(self, node: NodeRef) -> Result<Option<Arc<Attr>>> {
+        let groups = self.fs.volume.groups();
+        let mut unasked = groups.clone();
+        let mut next = Some(node.home);
+        let mut is_searching = false;
+
+        // Forwarding rows can form a loop after a group has lost entries.
+        for _ in 0..HOPS_MAX * groups.len() {
+            let Some(group) = next.take().or_else(|| unasked.pop().filter(|_| is_searching)) else { return Ok(None) };
+            if !groups.contains(&group) {
+                is_searching = true;
+                continue;
+            }
+            if let Some(attr) = self.fs.volume.cache().attr(group, node.ino) {
+                return Ok(Some(attr));
+            }
+            match self.fs.volume.read(group, ReadOp::GetAttr { ino: node.ino }).await? {
+                Ok(ReadAnswer::Attr(attr)) => return Ok(Some(attr.into())),
+                Err(OpError::Moved { home, .. }) => next = Some(home),
+                Err(error) if Errno::from(&error) == Errno::ESTALE => {}
+                _ => break,
+            }
+        }
+        Err(Errno::EIO.into())
+    }
+}

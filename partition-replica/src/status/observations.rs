@@ -1,0 +1,69 @@
+//! The part of a node's status that comes from looking outside the node.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::BucketStatus;
+
+/// What a node's services have seen.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Observations {
+    /// The last probe of each bucket.
+    pub buckets: Vec<BucketReport>,
+    /// The number of promises with each verdict, if the node leads the global group.
+    pub promises: BTreeMap<String, u64>,
+    /// When the node's certificate expires.
+    pub certificate_expires_unix_s: Option<u64>,
+    /// Equal for nodes that run on one kernel.
+    pub machine: Option<String>,
+}
+
+/// One node's probe of one bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BucketReport {
+    /// The name of the bucket's region.
+    pub region: String,
+    /// The node is in that region.
+    pub is_own: bool,
+    /// The node is the one that samples, scrubs and refills the bucket.
+    pub is_warden: bool,
+    /// How often `region set` had replaced the bucket.
+    pub generation: u32,
+    /// The id in its stamp, if it has one.
+    pub stamp: Option<String>,
+    /// Why the node cannot use it.
+    pub problem: Option<String>,
+    /// The last sample has missed a blob.
+    pub lacks_blobs: bool,
+    /// The last [request](ProbeRequests) before the probe.
+    pub round: u64,
+}
+
+impl Observations {
+    pub(crate) fn own_bucket(&self) -> Option<BucketStatus> {
+        let own = self.buckets.iter().find(|report| report.is_own && report.is_warden)?;
+        Some(BucketStatus { region: own.region.clone(), problem: own.problem.clone() })
+    }
+}
+
+/// Counts the requests to probe the buckets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProbeRequests {
+    /// The last one.
+    pub round: u64,
+    /// The last one that has asked for a sample.
+    pub sampling_round: u64,
+}
+
+impl ProbeRequests {
+    pub(crate) fn add(&mut self, samples: bool) -> u64 {
+        self.round += 1;
+        if samples {
+            self.sampling_round = self.round;
+        }
+        self.round
+    }
+}

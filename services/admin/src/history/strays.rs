@@ -1,0 +1,102 @@
+//! The part of a purge that looks into the buckets, for blobs that no update has ever named.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::plain;
+use datastore::{ListedObject, Region};
+use fs_client::blob_ids;
+use fs_client::connect::{self, ClientOptions, client_failure};
+use futures::TryStreamExt;
+use maintenance::collect::Deleter;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
+use metadata::wire::validate::BATCH_MAX;
+use multicast::ids::SessionId;
+
+use crate::operator::Operator;
+
+/// A running writer names or deletes its uploads within this time, unless its line is slow.
+const WRITER_TIME: Duration = Duration::from_secs(15);
+
+/// Deletes the strays that were stored before `began`. Those of a running client may be on their way into a file, so
+/// they make the purge fail.
+pub(super) async fn delete(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result {
+    let cluster = operator.cluster;
+    let mut strays = find(operator, options, began).await?;
+    for pause in [WRITER_TIME, cluster.timeouts.session] {
+        if !strays.is_empty() && (pause == WRITER_TIME || !writers(operator, &strays).await.is_empty()) {
+            operator.progress.step(format!("waiting for the writers of {} blobs that no file names", strays.len()));
+            tokio::time::sleep(pause).await;
+            strays = find(operator, options, began).await?;
+        }
+    }
+
+    let unfinished = |why: String| {
+        Err(Failure::new(ErrorKind::Incomplete, format!("the buckets still have blobs that no file names: {why}")))
+    };
+    let writers = Vec::from_iter(writers(operator, &strays).await).join(", ");
+    if !writers.is_empty() {
+        return unfinished(format!("let their writers finish or unmount them, and purge again: {writers}"));
+    }
+    let deleter = Deleter::tool(cluster, options.clone(), tokio::runtime::Handle::current());
+    for batch in Vec::from_iter(strays).chunks(BATCH_MAX) {
+        if let (_, Some(problem)) = deleter.delete_strays(batch).await? {
+            return unfinished(problem);
+        }
+    }
+
+    let replaced = cluster
+        .regions
+        .iter()
+        .flat_map(|region| &region.history.replaced)
+        .chain(cluster.removed_regions.iter().map(|region| &region.bucket));
+    for bucket in replaced.filter(|old| cluster.regions.iter().all(|region| !region.bucket.url.ends_with(&old.url))) {
+        operator
+            .progress
+            .warn(format!("the former bucket {} is not purged: delete it, if it still exists", bucket.url));
+    }
+    Ok(())
+}
+
+/// The labels of the live sessions that have written any of these.
+async fn writers(operator: &Operator<'_>, blobs: &BTreeSet<BlobId>) -> BTreeSet<String> {
+    let ids = BTreeSet::from_iter(blobs.iter().map(|blob| SessionId(blob.writer).to_string()));
+    let sessions = operator.statuses().await.into_iter().flat_map(|(_, status)| status.sessions);
+    let live =
+        sessions.filter(|session| u128::from(session.silence_ms) < operator.cluster.timeouts.session.as_millis());
+    live.filter(|session| ids.contains(&session.session)).map(|session| plain(&session.label)).collect()
+}
+
+async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result<BTreeSet<BlobId>> {
+    let Operator { cluster, client, progress, .. } = *operator;
+    let store = connect::store_unchecked(cluster, options, None)?;
+    let counter = progress.count("blobs");
+    let old = async |object| match object {
+        ListedObject::Blob { id, modified, .. } if modified <= began => Ok(Some(blob_ids::blob_id(id))),
+        _ => Ok(None),
+    };
+
+    let mut strays = BTreeSet::new();
+    for region in cluster.regions.iter().filter(|region| cluster.host_of_bucket(region).number == region.number) {
+        let unlisted =
+            || format!("the nodes are purged, but the bucket of {} cannot be searched from this machine", region.name);
+        let mut batches =
+            std::pin::pin!(store.list(Region(region.number), None).try_filter_map(old).try_chunks(BATCH_MAX));
+        while let Some(batch) = batches.try_next().await.or_kind_with(ErrorKind::Incomplete, unlisted)? {
+            counter.advance(batch.len() as u64);
+            let mut unknown = BTreeSet::from_iter(batch);
+            for group in &cluster.groups {
+                let op = ReadOp::BlobsInUse { blobs: unknown.iter().copied().collect() };
+                if let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) =
+                    client.query(group.id, op).await.map_err(client_failure)?
+                {
+                    used.iter().chain(&garbage).for_each(|blob| _ = unknown.remove(blob));
+                }
+            }
+            strays.extend(unknown);
+        }
+    }
+    Ok(strays)
+}

@@ -1,0 +1,262 @@
+//! Makes trees follow their intents. Commands and the nodes' [`Steward`](crate::Steward) share this code.
+
+mod copies;
+pub(crate) mod derive;
+mod proof;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cluster::config::{Cluster, Region};
+use cluster::error::Result;
+use cluster::progress::{Counter, Progress};
+use cluster::text::plain;
+use fs_client::connect::{ClientOptions, client_failure, path_failure};
+use fs_client::fs::{Located, Visit, Walk};
+use fs_client::{Client, FileKind, GroupId, MoveProgress, TreeChange, Watcher};
+use health::promises::{describe, is_followed_by};
+use maintenance_core::promise::Promise;
+use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
+use metadata::wire::types::{InodeId, TimeNs};
+
+use crate::subvolume::quota;
+
+/// A pass misses what is renamed meanwhile.
+const PASSES_MAX: usize = 3;
+const STRAYS_MAX: usize = 1000;
+
+/// Applies intents, and tells the user what a change does to them.
+#[derive(Clone, Copy)]
+pub(crate) struct Enforcer<'a> {
+    pub client: &'a Client,
+    pub cluster: &'a Cluster,
+    pub progress: &'a Progress,
+}
+
+/// What a walk has seen of a tree.
+#[derive(Default)]
+pub(crate) struct Audit {
+    /// The groups of its inodes, and of new ones.
+    pub groups: BTreeSet<GroupId>,
+    /// The paths of the first entries that do not follow the intent.
+    pub strays: Vec<String>,
+    /// Other intents hold below it.
+    pub has_nested: bool,
+    /// The inodes that were moved to make it follow.
+    pub moved: u64,
+}
+
+/// Shows a walk on a counter.
+pub(crate) fn shown(counter: &Counter) -> impl Fn(u64, u64) {
+    |done, found| {
+        counter.set_total(found);
+        counter.set_done(done);
+    }
+}
+
+impl Watcher for Enforcer<'_> {
+    fn weakening(&self, old: &Intent, new: &Intent) {
+        if new.survival.is_some() && new.policy.sync < old.policy.sync {
+            let path = plain(&old.path);
+            let sync = old.policy.sync;
+            return self.progress.warn(format!(
+                "this ends the promise of --sync {sync} for {path}: to outlive a region, its writers wait for only {}",
+                new.policy.sync
+            ));
+        }
+
+        // A tree that goes on surviving only loses further regions.
+        let promise = |intent: &Intent| {
+            Promise::of_tree(
+                &Intent { survival: intent.survival.clone().filter(|_| new.survival.is_none()), ..intent.clone() },
+                TimeNs(0),
+            )
+        };
+        let [before, after] = [old, new].map(|intent| describe(self.cluster, &promise(intent)));
+        self.progress
+            .warn(format!("{} {before} now, but this ends that promise: afterwards it {after}", plain(&old.path)));
+    }
+
+    fn sparing(&self, intent: &Intent) {
+        self.progress.notice(format!(
+            "{} outlives any region, and keeps what that needs; to change it, name it",
+            plain(&intent.path)
+        ));
+    }
+
+    fn unrecorded(&self, path: &str) {
+        self.progress.warn(format!(
+            "group global has no quorum, so the promise for {} stays as it was recorded: repeat this command when the \
+             group is back",
+            plain(path)
+        ));
+    }
+
+    fn is_in_use(&self, region: u16) -> bool {
+        self.cluster.numbered_region(region).is_some_and(Region::is_in_use)
+    }
+}
+
+impl Enforcer<'_> {
+    /// Begins a change of the tree at a path.
+    pub async fn change(&self, path: &str) -> Result<TreeChange<'_>> {
+        let top = self.client.fs().trees().resolve(path.as_bytes()).await.map_err(|error| path_failure(path, error))?;
+        self.client.change_tree(top, self).await.map_err(client_failure)
+    }
+
+    /// Walks a tree down to the next intents. With `mends`, each inode first gets the policy.
+    pub async fn audit(&self, registry: &Registry, top: &Located, intent: &Intent, mends: bool) -> Result<Audit> {
+        let fs = self.client.fs();
+        let wanted = &intent.policy.filtered(|region| !self.cluster.is_removed(region));
+        let audit = &RefCell::new(Audit::default());
+        let check = |visit: Visit<Arc<str>>| async move {
+            if visit.depth > 0 && registry.intent(visit.node.ino).is_some() {
+                audit.borrow_mut().has_nested = true;
+                return Ok(None);
+            }
+
+            let attr = fs.attrs().attr(visit.node).await?;
+            let mut policy = if (Walk::CONTENTS.wants)(attr.kind) {
+                fs.writes().inode_policy(attr.node()).await?
+            } else {
+                wanted.clone()
+            };
+            // A large file gets its policy in steps, of which an interruption may have left some out.
+            if mends && (!policy.covers(wanted) || copies::lacks_requests(self.client, &attr, wanted).await?) {
+                policy = policy.union(wanted);
+                fs.writes().set_inode_policy(attr.node(), &policy).await?;
+            }
+
+            let path = visit.path_in(&visit.above);
+            let rules =
+                self.cluster.rules.iter().filter(|rule| rule.directory.ino == attr.ino && intent.survival.is_none());
+            let mut audit = audit.borrow_mut();
+            audit
+                .groups
+                .extend(rules.flat_map(|rule| rule.groups.values().copied()).chain([attr.home, attr.placement]));
+            if !is_followed_by(self.cluster, intent, &attr, &policy) && audit.strays.len() < STRAYS_MAX {
+                audit.strays.push(path.clone());
+            }
+            Ok(Some(path.into()))
+        };
+
+        if !wanted.regions.is_empty() {
+            let counter = self.progress.count("entries checked");
+            let walked =
+                fs.trees().walk(Walk::ALL, (top.attr.node(), top.path.as_str().into()), check, shown(&counter)).await;
+            walked.map_err(|error| path_failure(&top.path, error))?;
+        }
+        Ok(audit.take())
+    }
+
+    /// Makes a tree follow an intent, as far as that is possible. With `options`, a surviving tree is also checked on
+    /// one state of its group, in which no rename can hide anything.
+    pub async fn enforce(&self, top: &Located, intent: &Intent, options: Option<&ClientOptions>) -> Result<Audit> {
+        let change = self.client.change_tree(top.clone(), self).await.map_err(client_failure)?;
+        let Some(survival) = &intent.survival else { return self.audit(&change.registry, top, intent, true).await };
+        let group = self.cluster.group(&self.cluster.group_name(survival.group))?;
+
+        let mut moved = 0;
+        let mut passes = 0;
+        loop {
+            let mut audit = self.audit(&change.registry, top, intent, true).await?;
+            if let Some(options) = options.filter(|_| audit.strays.is_empty() && top.attr.kind == FileKind::Directory) {
+                audit.strays = self.strays_in_one_state(options, group, &change, intent).await?;
+            }
+            if audit.strays.is_empty() || passes == PASSES_MAX {
+                if moved > 0 {
+                    quota::follow_moves(self.client, self.cluster, group).await?;
+                }
+                return Ok(Audit { moved, ..audit });
+            }
+
+            let counter = self.progress.count("entries");
+            let gathered =
+                change.gather(group.id, |MoveProgress { done, found, .. }| shown(&counter)(done, found)).await;
+            moved += gathered.map_err(|error| path_failure(&top.path, error))?.moved;
+            passes += 1;
+        }
+    }
+
+    /// Enforces the recorded intent of a tree, and records the result.
+    pub async fn settle(&self, top: InodeId, options: Option<&ClientOptions>) -> Result<Audit> {
+        let registry = self.client.registry().await.map_err(client_failure)?;
+        let Some(intent) = registry.intent(top) else { return Ok(Audit::default()) };
+        let found = self.client.fs().trees().find(intent.top, &intent.path).await.map_err(client_failure)?;
+        let Some(found) = found else { return Ok(Audit::default()) };
+
+        let audit = self.enforce(&found, intent, options).await?;
+        let state = audit.strays.first().map_or(IntentState::Applied, |stray| IntentState::Blocked(stray.clone()));
+        let moved = self.client.fs().trees().find(intent.top, &found.path).await.map_err(client_failure)?;
+        self.revise(
+            intent,
+            Intent { state, groups: audit.groups.clone(), ..relocated(intent, &moved.unwrap_or(found)) },
+        )
+        .await?;
+        Ok(audit)
+    }
+
+    /// Settles all intents that a change has written.
+    pub async fn settle_all(&self, change: &TreeChange<'_>) -> Result {
+        for top in change.rewritten() {
+            self.settle(top, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Records what was seen of a tree, unless a command has asked for something else meanwhile.
+    pub async fn revise(&self, seen: &Intent, next: Intent) -> Result {
+        loop {
+            let registry = self.client.registry().await.map_err(client_failure)?;
+            let Some(next) = registry.intent(seen.top.ino).and_then(|present| merged(seen, present, next.clone()))
+            else {
+                return Ok(());
+            };
+            let version = registry.version_of(Subject::Tree(seen.top.ino));
+            if self.client.fs().trees().record(Record::Tree(next), Some(version)).await.map_err(client_failure)? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// An intent with its tree's present place.
+pub(crate) fn relocated(intent: &Intent, found: &Located) -> Intent {
+    Intent { top: found.attr.node(), path: found.path.clone(), groups_above: found.groups_above(), ..intent.clone() }
+}
+
+/// What to write if the intent `seen` was to become `next`, and is `present` by now.
+fn merged(seen: &Intent, present: &Intent, mut next: Intent) -> Option<Intent> {
+    let is_reopened = present.state == IntentState::Applying && seen.state != IntentState::Applying;
+    if next.state == seen.state {
+        next.state = present.state.clone();
+    }
+    next.groups.extend(present.groups.difference(&seen.groups));
+    ((&present.policy, &present.survival) == (&seen.policy, &seen.survival) && !is_reopened && next != *present)
+        .then_some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use client_core::intents;
+    use fs_client::InodePolicy;
+    use metadata::wire::types::NodeRef;
+
+    use super::*;
+
+    #[test]
+    fn result_of_a_walk_never_overwrites_a_later_wish() {
+        let seen =
+            intents::inherited(NodeRef { ino: InodeId(5), kind: FileKind::Directory, home: GroupId(1) }, "/a", None);
+        let applied = Intent { state: IntentState::Applied, groups: [GroupId(2)].into(), ..seen.clone() };
+        assert_eq!(merged(&seen, &seen, applied.clone()), Some(applied.clone()));
+
+        let widened = intents::with_policy(&seen, InodePolicy { regions: vec![1], sync: 0 });
+        assert_eq!(merged(&seen, &widened, applied.clone()), None);
+        assert_eq!(merged(&applied, &seen, applied.clone()), None, "it was reopened");
+
+        let joined = intents::placed_on(&seen, GroupId(3));
+        assert_eq!(merged(&seen, &joined, applied).map(|next| next.groups), Some([GroupId(2), GroupId(3)].into()));
+    }
+}

@@ -1,0 +1,294 @@
+//! The loop on the primary of `global` that closes the difference between intents and trees. It only ever adds
+//! protection, and gives way to commands.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::{Cluster, Node};
+use cluster::error::Result;
+use cluster::progress::Progress;
+use fs_client::Client;
+use fs_client::connect::{self, ClientOptions, client_failure};
+use futures::{StreamExt, TryStreamExt, stream};
+use health::promises::{Assessment, is_derived, is_followed_by};
+use health::status;
+use maintenance::registry::{Feed, SILENCE_MAX, is_running};
+use maintenance::replicator::age;
+use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
+use metadata::wire::types::InodeId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::promises::{Enforcer, relocated};
+
+const ROUND_PAUSE: Duration = Duration::from_secs(3);
+const JUDGEMENT_PAUSE: Duration = Duration::from_secs(15);
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCH_PAUSE: Duration = Duration::from_millis(200);
+/// The shortest pause after a tree's audit, if that was clean and if it was not.
+const AUDIT_PAUSE: Duration = Duration::from_secs(3600);
+const RETRY_PAUSE: Duration = Duration::from_secs(20);
+/// A large tree's pause is so many times its audit.
+const PAUSE_FACTOR: u32 = 50;
+/// The intents of removed trees that are kept for restores.
+const REMOVED_MAX: usize = 1024;
+const REVISIONS_AT_ONCE: usize = 64;
+
+/// One node's part in keeping the promises.
+pub struct Steward {
+    /// The node.
+    pub node: Node,
+    /// A client for reads.
+    pub client: Client,
+    /// The cluster as it is now.
+    pub present: watch::Receiver<Cluster>,
+    /// The registry.
+    pub registry: Feed,
+    /// Whether the node leads the global group.
+    pub leads: watch::Receiver<bool>,
+    /// The number of promises with each verdict.
+    pub verdicts: watch::Sender<BTreeMap<String, u64>>,
+}
+
+/// What to do about one intent.
+#[derive(Debug, PartialEq)]
+enum Step {
+    /// Record this.
+    Revise(Intent),
+    Erase,
+    /// Walk the tree without a change.
+    Audit,
+    /// Make it follow its intent.
+    Settle,
+}
+
+/// `seen` is the intent at its present place, with whether the top follows it.
+fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) -> Option<Step> {
+    let with_state = |state| Some(Step::Revise(Intent { state, ..intent.clone() }));
+    match (&intent.state, seen) {
+        (IntentState::Removed, None) => None,
+        (_, None) => with_state(IntentState::Removed),
+        (IntentState::Removed, Some(_)) | (IntentState::Applied, Some((_, false))) => with_state(IntentState::Applying),
+        (_, Some((moved, _))) if moved != *intent => Some(Step::Revise(moved)),
+        (IntentState::Applying, _) => Some(Step::Settle),
+        (IntentState::Blocked(_), _) => is_audit_due.then_some(Step::Settle),
+        (IntentState::Applied | IntentState::Disputed(_), _) => is_audit_due.then_some(Step::Audit),
+    }
+}
+
+impl Steward {
+    /// Works until the process ends.
+    pub async fn run(self) {
+        let judging = async {
+            loop {
+                sleep(JUDGEMENT_PAUSE).await;
+                let cluster = self.present.borrow().clone();
+                let mut counts = BTreeMap::new();
+                if self.leading().is_some() {
+                    let nodes = status::ask(&self.client, &cluster, NODE_TIMEOUT).await;
+                    counts = Assessment::make(&self.client, &cluster, &nodes).await.counts();
+                }
+                self.verdicts.send_replace(counts);
+            }
+        };
+        let repairing = async {
+            let mut audits_due = BTreeMap::new();
+            loop {
+                sleep(ROUND_PAUSE).await;
+                if let Some(registry) = self.leading().filter(|registry| !registry.commands().any(is_running)) {
+                    self.round(&registry, &mut audits_due).await;
+                }
+            }
+        };
+        tokio::join!(judging, repairing);
+    }
+
+    fn leading(&self) -> Option<Arc<Registry>> {
+        self.registry.borrow().clone().filter(|_| *self.leads.borrow())
+    }
+
+    /// Whether users still ask for what they did in `known`.
+    fn is_current(&self, known: &Registry) -> bool {
+        let wishes = |registry: &Registry| {
+            Vec::from_iter(
+                registry.all_intents().map(|intent| (intent.top.ino, intent.policy.clone(), intent.survival.clone())),
+            )
+        };
+        self.leading().is_some_and(|now| now.version == known.version || wishes(&now) == wishes(known))
+    }
+
+    /// `audits_due` has the time of each tree's next walk.
+    async fn round(&self, registry: &Registry, audits_due: &mut BTreeMap<InodeId, Instant>) {
+        let cluster = &self.present.borrow().clone();
+        if !is_derived(cluster, registry) {
+            return self.attempt(cluster, async |enforcer, _| enforcer.derive().await).await;
+        }
+
+        audits_due.retain(|top, _| registry.intent(*top).is_some());
+        let mut removed = Vec::from_iter(
+            registry
+                .all_intents()
+                .filter(|intent| intent.state == IntentState::Removed)
+                .map(|intent| Subject::Tree(intent.top.ino)),
+        );
+        removed.sort_by_key(|subject| std::cmp::Reverse(registry.version_of(*subject)));
+        let surplus = removed.get(REMOVED_MAX..).unwrap_or_default();
+
+        let mut revisions = Vec::new();
+        let mut walks = Vec::new();
+        for intent in registry.all_intents() {
+            let subject = Subject::Tree(intent.top.ino);
+            let idle = age(registry.changed(subject)).unwrap_or(Duration::MAX);
+            let pause = if intent.state == IntentState::Applied && cluster.volume.restored.is_none() {
+                AUDIT_PAUSE
+            } else {
+                RETRY_PAUSE
+            };
+            let due = audits_due.entry(intent.top.ino).or_insert_with(|| Instant::now() + pause.saturating_sub(idle));
+
+            let step = match self.look(cluster, intent).await {
+                _ if surplus.contains(&subject) => Some(Step::Erase),
+                Ok(seen) => next_step(intent, seen, Instant::now() >= *due),
+                Err(_) => None,
+            };
+            match step {
+                Some(Step::Erase) => revisions.push((subject, None)),
+                Some(Step::Revise(next)) => revisions.push((subject, Some(next))),
+                // A program that calls the library has no record of its command.
+                Some(Step::Settle) if idle < SILENCE_MAX => {}
+                step => walks.extend(step.map(|step| (intent, step))),
+            }
+        }
+
+        if !revisions.is_empty() {
+            self.attempt(cluster, async |enforcer, _| revise_all(enforcer.client, registry, revisions).await).await;
+        }
+        for (intent, step) in walks {
+            if !self.is_current(registry) {
+                return;
+            }
+
+            let began = Instant::now();
+            let mut is_clean = false;
+            self.attempt(cluster, async |enforcer, options| {
+                tokio::select! {
+                    done = take(enforcer, options, registry, intent, &step) => is_clean = done?,
+                    () = async { while self.is_current(registry) { sleep(WATCH_PAUSE).await } } => {}
+                }
+                Ok(())
+            })
+            .await;
+            let pause = (began.elapsed() * PAUSE_FACTOR).max(if is_clean { AUDIT_PAUSE } else { RETRY_PAUSE });
+            audits_due.insert(intent.top.ino, Instant::now() + pause);
+        }
+    }
+
+    async fn look(&self, cluster: &Cluster, intent: &Intent) -> fs_client::Result<Option<(Intent, bool)>> {
+        let fs = self.client.fs();
+        let Some(found) = fs.trees().find(intent.top, &intent.path).await? else { return Ok(None) };
+        let policy = fs.writes().inode_policy(found.attr.node()).await?;
+        Ok(Some((relocated(intent, &found), is_followed_by(cluster, intent, &found.attr, &policy))))
+    }
+
+    /// Uses a client of its own, because every open session delays the end of unlinked files.
+    async fn attempt(&self, cluster: &Cluster, work: impl AsyncFnOnce(&Enforcer<'_>, &ClientOptions) -> Result) {
+        let options = ClientOptions::of_node(&self.node, "steward", cluster.timeouts.deadline);
+        let progress = &Progress::default();
+        let done = connect::with_client(cluster, &options, async |client| {
+            work(&Enforcer { client, cluster, progress }, &options).await
+        });
+        if let Err(failure) = done.await {
+            tracing::warn!(problem = failure.message(), "the repair of a promise is postponed; see `globalfs doctor`");
+        }
+    }
+}
+
+/// One rename may have moved thousands of trees. An intent that has changed since `known` is left to the next round.
+async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, Option<Intent>)>) -> Result {
+    // A new client learns the group's level by this read.
+    client.registry().await.map_err(client_failure)?;
+
+    let trees = client.fs().trees();
+    let write = async |(subject, next)| {
+        let version = Some(known.version_of(subject));
+        match next {
+            Some(intent) => trees.record(Record::Tree(intent), version).await.map(drop),
+            None => trees.erase(subject, version).await.map(drop),
+        }
+    };
+    stream::iter(revisions).map(write).buffer_unordered(REVISIONS_AT_ONCE).try_collect().await.map_err(client_failure)
+}
+
+/// Returns whether the tree was seen to follow its intent.
+async fn take(
+    enforcer: &Enforcer<'_>,
+    options: &ClientOptions,
+    known: &Registry,
+    intent: &Intent,
+    step: &Step,
+) -> Result<bool> {
+    let trees = enforcer.client.fs().trees();
+    let registry = enforcer.client.registry().await.map_err(client_failure)?;
+    let erase = async |subject| trees.erase(subject, Some(known.version_of(subject))).await.map_err(client_failure);
+    match step {
+        Step::Erase | Step::Revise(_) => Ok(true),
+        Step::Audit => {
+            let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
+                return Ok(true);
+            };
+            let audit = enforcer.audit(&registry, &top, intent, false).await?;
+            let state = match (audit.strays.first(), &intent.state) {
+                (None, _) => IntentState::Applied,
+                (Some(stray), IntentState::Disputed(_)) => IntentState::Disputed(stray.clone()),
+                (Some(_), _) => IntentState::Applying,
+            };
+            enforcer.revise(intent, Intent { state, groups: audit.groups, ..intent.clone() }).await?;
+            Ok(audit.strays.is_empty())
+        }
+        Step::Settle => {
+            tracing::info!(tree = intent.path, "applying a promise");
+            let audit = enforcer.settle(intent.top.ino, Some(options)).await?;
+            let finished = known.commands().filter(|(command, _)| command.ends_with == Some(intent.top.ino));
+            for (command, _) in finished.filter(|_| audit.strays.is_empty() && !audit.has_nested) {
+                erase(Subject::Command(command.id)).await?;
+            }
+            Ok(audit.strays.is_empty())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fs_client::{FileKind, GroupId};
+    use metadata::wire::types::NodeRef;
+
+    use super::*;
+
+    fn intent(state: IntentState) -> Intent {
+        let top = NodeRef { ino: InodeId(5), kind: FileKind::Directory, home: GroupId(1) };
+        Intent { state, ..client_core::intents::inherited(top, "/a", None) }
+    }
+
+    fn step(state: IntentState, is_followed: bool, is_audit_due: bool) -> Option<Step> {
+        next_step(&intent(state.clone()), Some((intent(state), is_followed)), is_audit_due)
+    }
+
+    #[test]
+    fn weakened_tree_is_repaired_unless_it_was_so_at_the_upgrade() {
+        assert_eq!(step(IntentState::Applied, true, false), None);
+        assert_eq!(step(IntentState::Applied, false, false), Some(Step::Revise(intent(IntentState::Applying))));
+        assert_eq!(step(IntentState::Applying, true, false), Some(Step::Settle));
+        assert_eq!(step(IntentState::Disputed("/a/b".into()), false, true), Some(Step::Audit));
+    }
+
+    #[test]
+    fn removed_directory_keeps_its_intent_for_a_restore() {
+        assert_eq!(
+            next_step(&intent(IntentState::Applied), None, false),
+            Some(Step::Revise(intent(IntentState::Removed)))
+        );
+        assert_eq!(next_step(&intent(IntentState::Removed), None, true), None);
+        assert_eq!(step(IntentState::Removed, true, false), Some(Step::Revise(intent(IntentState::Applying))));
+    }
+}

@@ -1,0 +1,221 @@
+//! Takes each server, disk, bucket and region away on paper.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::config::{Cluster, Node};
+use maintenance_core::promise::{BucketHealth, Facts, Fate, GroupFacts, Promise, judge};
+use metadata::wire::copies::BlobSample;
+use multicast::ids::GroupId;
+
+use super::Point;
+use crate::names::{region_name, region_names};
+use crate::promises::{Remedy, some_of};
+
+/// The fewest voters that outlive one of them.
+const REDUNDANT: usize = 3;
+
+pub(super) struct Losses<'a> {
+    pub cluster: &'a Cluster,
+    pub facts: &'a Facts,
+    /// The nodes that answer.
+    pub live: Vec<&'a Node>,
+    /// The top directories of each group.
+    pub places: BTreeMap<GroupId, Vec<String>>,
+    /// Each group's blobs by their origin, if it has answered.
+    pub samples: BTreeMap<GroupId, Vec<(u16, BlobSample)>>,
+    pub has_promises: bool,
+}
+
+impl Losses<'_> {
+    pub(super) fn points(&self) -> Vec<Point> {
+        let by_node =
+            self.fates(|group| group.members.iter().map(|lost| group.fate(|member| member.node == lost.node)).max());
+        let by_region = self
+            .fates(|group| group.members.iter().map(|lost| group.fate(|member| member.region == lost.region)).max());
+        let buckets = self.of_buckets();
+        let regions = self.of_regions(&by_region, buckets.severity != super::Severity::Good);
+        self.of_past()
+            .into_iter()
+            .chain([self.of_servers(&by_node), self.of_disks(&by_node), buckets, regions])
+            .collect()
+    }
+
+    /// The contents of which a scrub has found no copy.
+    fn of_past(&self) -> Option<Point> {
+        let has_lost = |id: &&GroupId| {
+            self.samples[id].iter().flat_map(|(_, sample)| &sample.blobs).any(|(_, places)| places.stored.is_empty())
+        };
+        let places = self.name(self.samples.keys().filter(has_lost));
+        let what = format!("some contents in {places} are in no bucket");
+        let remedy = Remedy::advice("`globalfs data status` names the files: write them again, or remove them.");
+        (!places.is_empty()).then(|| Point::concern("Already lost", (true, what, remedy)))
+    }
+
+    /// The groups that would not continue, each with its worst fate.
+    fn fates(&self, worst: impl Fn(&GroupFacts) -> Option<Fate>) -> BTreeMap<GroupId, Fate> {
+        let all = self.facts.groups.iter().map(|(id, group)| (*id, worst(group).unwrap_or(Fate::Lost)));
+        all.filter(|(_, fate)| *fate != Fate::Continues).collect()
+    }
+
+    fn name<'g>(&self, groups: impl IntoIterator<Item = &'g GroupId>) -> String {
+        let of_group = |id: &GroupId| {
+            self.places.get(id).cloned().unwrap_or_else(|| vec![format!("group {}", self.cluster.group_name(*id))])
+        };
+        some_of(groups.into_iter().flat_map(of_group))
+    }
+
+    /// What these fates lose for good.
+    fn lost(&self, fates: &BTreeMap<GroupId, Fate>) -> Vec<String> {
+        let clause = |(fate, what): (Fate, &str)| {
+            let names = self.name(fates.keys().filter(|id| fates[id] == fate));
+            (!names.is_empty()).then(|| format!("{what} {names}"))
+        };
+        let all = if self.cluster.backup_key.is_some() {
+            "only the backup may be left of"
+        } else {
+            "all files can be lost in"
+        };
+        [(Fate::Lost, all), (Fate::LosesNewest, "the newest changes without --sync can be lost in")]
+            .into_iter()
+            .filter_map(clause)
+            .collect()
+    }
+
+    fn of_servers(&self, fates: &BTreeMap<GroupId, Fate>) -> Point {
+        const TOPIC: &str = "If a server dies";
+        if fates.is_empty() {
+            return Point::good(TOPIC, "work continues");
+        }
+
+        let mut remedy = Remedy::default();
+        for id in fates.keys() {
+            match self.new_voters(&self.facts.groups[id]) {
+                Ok(nodes) => {
+                    remedy = nodes.iter().fold(remedy, |remedy, node| {
+                        remedy.then(&["group", "add-voter", &self.cluster.group_name(*id), &node.name])
+                    })
+                }
+                Err(advice) => remedy.advice = advice.into(),
+            }
+        }
+        Point::warning(TOPIC, format!("work can stop in {} until it is back", self.name(fates.keys())), remedy)
+    }
+
+    /// The nodes of its own regions that would give a group three voters, or else advice.
+    fn new_voters(&self, group: &GroupFacts) -> Result<Vec<&Node>, &'static str> {
+        let voters = Vec::from_iter(group.members.iter().filter(|member| member.is_voter));
+        if voters.is_empty() || voters.iter().any(|voter| !voter.is_up) {
+            return Err("Start or replace the nodes that are down.");
+        }
+
+        let is_near =
+            |node: &&Node| voters.iter().any(|voter| voter.region == self.cluster.region_number(&node.region));
+        let free =
+            self.live.iter().copied().filter(is_near).filter(|node| voters.iter().all(|voter| voter.node != node.id));
+        let new = Vec::from_iter(free.take(REDUNDANT.saturating_sub(voters.len())));
+        if voters.len() + new.len() < REDUNDANT {
+            Err("Give each region three servers with `globalfs node add`.")
+        } else {
+            Ok(new)
+        }
+    }
+
+    fn of_disks(&self, fates: &BTreeMap<GroupId, Fate>) -> Point {
+        const TOPIC: &str = "If its disk dies";
+        match self.lost(fates).join("; ") {
+            lost if lost.is_empty() => Point::good(TOPIC, "nothing is lost"),
+            lost => Point::warning(TOPIC, lost, Remedy::default()),
+        }
+    }
+
+    /// Whether a group may have contents in no other sound bucket than that of `host`.
+    fn depends_on_bucket(&self, id: GroupId, host: u16) -> bool {
+        let policy =
+            self.facts.groups[&id].obligations.iter().flat_map(|obligations| obligations.policy.iter().copied());
+        let kept =
+            Vec::from_iter(policy.filter(|region| judge(&Promise::of_group(id, &[*region]), self.facts).is_empty()));
+        if self.facts.outlives_bucket(&kept, host) {
+            return false;
+        }
+
+        let is_there = |region: &u16| self.facts.regions.get(region).is_some_and(|region| region.bucket_host == host);
+        let is_at_risk = |(origin, sample): &(u16, BlobSample)| {
+            let mut stored = sample.blobs.iter().map(|(_, places)| &places.stored);
+            (is_there(origin) && !sample.is_complete)
+                || stored.any(|stored| stored.iter().any(is_there) && !self.facts.outlives_bucket(stored, host))
+        };
+        self.samples.get(&id).is_none_or(|samples| samples.iter().any(is_at_risk))
+    }
+
+    fn of_buckets(&self) -> Point {
+        const TOPIC: &str = "If a bucket dies";
+        let hosts = BTreeSet::from_iter(self.facts.regions.values().map(|region| region.bucket_host));
+        let pairs = self.facts.groups.keys().flat_map(|id| hosts.iter().map(|host| (*id, *host)));
+        let (groups, vital): (BTreeSet<GroupId>, BTreeSet<u16>) =
+            pairs.filter(|(id, host)| self.depends_on_bucket(*id, *host)).unzip();
+
+        let is_copied = |group: &GroupFacts| {
+            let policy = group.obligations.iter().flat_map(|obligations| &obligations.policy);
+            BTreeSet::from_iter(policy.filter_map(|region| Some(self.facts.regions.get(region)?.bucket_host))).len() > 1
+        };
+        let are_all_copied = self.facts.groups.values().all(is_copied);
+        let usable = hosts
+            .iter()
+            .copied()
+            .filter(|host| self.facts.regions.get(host).is_some_and(|region| region.bucket != BucketHealth::Failing));
+        let remedy = match region_names(self.cluster, &Vec::from_iter(usable.take(2))) {
+            _ if are_all_copied => Remedy::default(),
+            names if names.len() == 2 => {
+                Remedy::command(&["data", "set", "/", "--add", &names.join(",")]).then(&["data", "status", "--wait"])
+            }
+            _ => Remedy::advice("Add a second bucket with `globalfs region add`."),
+        };
+
+        match (groups.is_empty(), are_all_copied) {
+            (true, true) => Point::good(TOPIC, "only contents whose copies are still under way are lost"),
+            (true, false) => Point::warning(
+                TOPIC,
+                "every stored blob has a copy, but new contents without a data policy get one copy",
+                remedy,
+            ),
+            (false, _) => {
+                let which = if self.has_promises { "contents that no kept promise covers" } else { "contents" };
+                let buckets = some_of(vital.iter().map(|host| region_name(self.cluster, *host)));
+                Point::warning(
+                    TOPIC,
+                    format!("{which} can be lost in {}: their only copy is in {buckets}", self.name(&groups)),
+                    remedy,
+                )
+            }
+        }
+    }
+
+    fn of_regions(&self, fates: &BTreeMap<GroupId, Fate>, has_single_copies: bool) -> Point {
+        const TOPIC: &str = "If a region dies";
+        let mut clauses = self.lost(fates);
+        clauses.extend(
+            has_single_copies
+                .then(|| "so can contents that are only in its bucket".to_owned())
+                .filter(|_| !clauses.is_empty()),
+        );
+        let stopped = self.name(fates.keys().filter(|id| fates[id] != Fate::Lost));
+        clauses.extend((!stopped.is_empty()).then(|| format!("work can stop in {stopped} until a failover")));
+        if clauses.is_empty() {
+            return Point::good(TOPIC, "work continues, and no more is lost than with its bucket");
+        }
+
+        let regions = BTreeSet::from_iter(self.live.iter().map(|node| node.region.as_str()));
+        let remedy = match (regions.len(), fates.values().any(|fate| *fate == Fate::Lost)) {
+            _ if self.live.len() < self.cluster.nodes.len() => Remedy::default(),
+            (2.., true) => regions
+                .iter()
+                .take(2)
+                .fold(Remedy::default(), |remedy, region| remedy.then(&["region", "follow", region])),
+            (REDUNDANT.., _) => {
+                Remedy::advice("Protect the directories that must go on with `globalfs place set --survive`.")
+            }
+            _ => Remedy::advice("Add a region with `globalfs region add`: two keep the files, and three keep working."),
+        };
+        Point::warning(TOPIC, clauses.join("; "), remedy)
+    }
+}

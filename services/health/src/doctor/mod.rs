@@ -1,0 +1,296 @@
+//! Answers whether the data are safe: the promises, what each kind of loss would cost, and what is wrong now.
+
+mod losses;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
+use cluster::units::TimeSpan;
+use fs_client::Client;
+use futures::future::join_all;
+use maintenance::bucket_watch::sample;
+use maintenance_core::promise::BucketHealth;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use multicast::ids::GroupId;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use self::losses::Losses;
+use crate::names::region_name;
+use crate::promises::{self, Assessment, Remedy, UnfinishedCommand, Verdict, some_of};
+use crate::status::{self, GroupView, NodeReport, alarms, backup, certificates, clocks, links};
+
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// A shorter window of history is gone before anybody has noticed the mistake.
+const WINDOW_MIN_S: u32 = 3600;
+/// A line that loses more of its packets slows everything down.
+const LOSS_MAX: f64 = 0.05;
+
+/// How bad a point is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Nothing is to be done.
+    Good,
+    /// A risk that no promise covers, or something that will pass.
+    Warning,
+    /// Something is wrong now.
+    Problem,
+}
+
+/// One line of the answer.
+#[derive(Debug, Serialize)]
+pub struct Point {
+    /// What it is about, such as `If a disk dies`.
+    pub topic: String,
+    /// How bad it is.
+    pub severity: Severity,
+    /// The finding.
+    pub what: String,
+    /// What mends it.
+    pub remedy: Remedy,
+}
+
+impl Point {
+    fn good(topic: &str, what: impl Into<String>) -> Point {
+        Point { topic: topic.into(), severity: Severity::Good, what: what.into(), remedy: Remedy::default() }
+    }
+
+    fn warning(topic: &str, what: impl Into<String>, remedy: Remedy) -> Point {
+        Point { severity: Severity::Warning, remedy, ..Point::good(topic, what) }
+    }
+
+    fn concern(topic: &str, (is_problem, what, remedy): (bool, String, Remedy)) -> Point {
+        Point {
+            severity: if is_problem { Severity::Problem } else { Severity::Warning },
+            ..Point::warning(topic, what, remedy)
+        }
+    }
+}
+
+/// The answer, as `doctor --json` prints it.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    schema: u32,
+    /// The worst [verdict](Verdict::name); `kept` if nothing is promised.
+    pub verdict: &'static str,
+    /// The lines of the screen.
+    pub points: Vec<Point>,
+    promises: Vec<promises::Report>,
+    unfinished_commands: Vec<UnfinishedCommand>,
+}
+
+/// Examines the cluster. With `probes`, the nodes first probe and sample the buckets anew.
+pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result<Report> {
+    let asking = async {
+        match probes {
+            true => promises::probe_buckets(client, cluster, true).await,
+            false => status::ask(client, cluster, READ_TIMEOUT).await,
+        }
+    };
+    let drawing = join_all(
+        cluster.groups.iter().map(async |group| Some((group.id, sample::draw(client, cluster, group.id).await?))),
+    );
+    let (nodes, samples, places, removal) = tokio::join!(asking, drawing, places(client), removal(client));
+    if nodes.iter().all(|node| node.answer.is_err()) {
+        let problem = "no node answers: check that the nodes run, and that UDP reaches their ports from this machine";
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+
+    let assessment = Assessment::make(client, cluster, &nodes).await;
+    let groups = status::views(cluster, &nodes);
+    let live = Vec::from_iter(
+        cluster.nodes.iter().zip(&nodes).filter(|(_, report)| report.answer.is_ok()).map(|(node, _)| node),
+    );
+    let losses = Losses {
+        cluster,
+        facts: &assessment.facts,
+        live,
+        places,
+        samples: samples.into_iter().flatten().collect(),
+        has_promises: !assessment.promises.is_empty(),
+    };
+
+    let mut points = of_promises(cluster, &assessment);
+    points.extend(losses.points());
+    points.extend([of_backup(cluster, &groups), removal]);
+    points.extend(of_machines(cluster, &nodes, &groups, &assessment));
+    Ok(Report {
+        schema: 1,
+        verdict: assessment.verdict().name(),
+        points,
+        promises: assessment.reports(),
+        unfinished_commands: assessment.commands(),
+    })
+}
+
+/// The top directories of each group, by which users know it.
+async fn places(client: &Client) -> BTreeMap<GroupId, Vec<String>> {
+    let mut places: BTreeMap<GroupId, Vec<String>> = BTreeMap::new();
+    for placed in timeout(READ_TIMEOUT, client.placements(1)).await.into_iter().flatten().flatten() {
+        places.entry(placed.home).or_default().push(plain(&placed.path));
+    }
+    places
+}
+
+fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
+    const TOPIC: &str = "Promises";
+    let mut points = Vec::from_iter(assessment.concerns().into_iter().map(|concern| Point::concern(TOPIC, concern)));
+    match &assessment.registry {
+        None => points.push(Point::warning(
+            TOPIC,
+            "they cannot be read from group global",
+            Remedy::advice("Start the nodes that are down."),
+        )),
+        Some(registry) if !promises::is_derived(cluster, registry) => {
+            points.push(Point::warning(
+                TOPIC,
+                "those made to directories before the upgrade are not recorded yet",
+                Remedy::command(&["upgrade", "finish"]),
+            ));
+        }
+        Some(_) => {}
+    }
+
+    points.extend(assessment.reminders().into_iter().map(|what| Point::warning(TOPIC, what, Remedy::default())));
+
+    let mut kept: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for report in assessment.reports().into_iter().filter(|report| report.verdict == Verdict::Kept.name()) {
+        kept.entry(report.promise).or_default().push(report.subject);
+    }
+    points.extend(
+        kept.into_iter()
+            .map(|(promise, subjects)| Point::good(TOPIC, format!("kept for {}: {promise}", some_of(subjects)))),
+    );
+    if points.is_empty() {
+        points.push(Point::good(TOPIC, "none were made with `data set` or `place set --survive`"));
+    }
+    points
+}
+
+fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>]) -> Point {
+    const TOPIC: &str = "If all servers die";
+    match backup::age(groups) {
+        Some(age) if age.is_restorable && backup::delay(cluster, groups).is_none() => Point::good(
+            TOPIC,
+            format!("the buckets and your copy of content.keys restore the files; {}", backup::describe(age)),
+        ),
+        None if cluster.backup_key.is_none() && !cluster.is_topology_unknown => {
+            let remedy = Remedy::advice("Keep a copy of content.keys away from the servers and buckets, then run");
+            Point::warning(
+                TOPIC,
+                "all files are lost, because the backup is off",
+                remedy.then(&["backup", "on", "--key-saved"]),
+            )
+        }
+        age => {
+            let what = age.map_or("the age of the backup is unknown".into(), backup::describe);
+            Point::warning(TOPIC, what, Remedy::advice("`globalfs backup status` says what holds it up."))
+        }
+    }
+}
+
+async fn removal(client: &Client) -> Point {
+    const TOPIC: &str = "After an rm -r";
+    let asking = async {
+        client
+            .has_reached(GroupId::GLOBAL, multicast::levels::HISTORY_LEVEL)
+            .await
+            .ok()
+            .filter(|has_reached| *has_reached)?;
+        client.query(GroupId::GLOBAL, ReadOp::History).await.ok()?.ok()
+    };
+    let Ok(Some(ReadAnswer::History(history))) = timeout(READ_TIMEOUT, asking).await else {
+        return Point::warning(TOPIC, "unknown, because group global does not report on history", Remedy::default());
+    };
+
+    let remedy = Remedy::command(&["history", "on", "--window", "1d"]);
+    let span = |seconds: u32| TimeSpan(Duration::from_secs(seconds.into()));
+    match history.catalog.window_s {
+        Some(window @ WINDOW_MIN_S..) => {
+            Point::good(TOPIC, format!("`globalfs restore` brings the files back for {}", span(window)))
+        }
+        Some(window) => {
+            Point::warning(TOPIC, format!("files that no snapshot has are lost after {}", span(window)), remedy)
+        }
+        None => Point::warning(TOPIC, "the files are lost, because history is off", remedy),
+    }
+}
+
+fn of_machines(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    assessment: &Assessment<'_>,
+) -> Vec<Point> {
+    const TOPIC: &str = "Right now";
+    let alarms = alarms::of_machines(cluster, nodes, groups).into_iter();
+    let mut points = Vec::from_iter(
+        alarms.map(|alarm| Point::concern(TOPIC, (alarm.is_problem, alarm.what, Remedy::advice(alarm.action)))),
+    );
+
+    let damaged = assessment
+        .facts
+        .regions
+        .iter()
+        .filter(|(_, region)| matches!(region.bucket, BucketHealth::Suspect | BucketHealth::Unstamped));
+    let damaged = some_of(damaged.map(|(number, _)| region_name(cluster, *number)));
+    let lossy = some_of(
+        links::lines(nodes)
+            .into_iter()
+            .filter(|(_, line)| line.loss > LOSS_MAX)
+            .map(|((from, to), _)| format!("{from} to {to}")),
+    );
+    for (subjects, what, advice) in [
+        (
+            &damaged,
+            "these regions' buckets are new or have lost contents",
+            "`globalfs data status --wait` names the files that cannot be refilled.",
+        ),
+        (&lossy, "these links lose more than 5 % of their packets", "Check the network between those regions."),
+        (
+            &sharing_machines(nodes),
+            "these nodes share a machine, and would die together",
+            "Give each node a server of its own.",
+        ),
+    ] {
+        points.extend(
+            (!subjects.is_empty())
+                .then(|| Point::warning(TOPIC, format!("{what}: {subjects}"), Remedy::advice(advice))),
+        );
+    }
+
+    let probes = nodes.iter().flat_map(|node| &node.answer).map(|status| &status.observations.buckets);
+    let are_buckets_usable = probes.into_iter().all(|reports| {
+        reports.iter().filter(|report| report.problem.is_none()).count() >= assessment.facts.regions.len()
+    });
+    let checks = [
+        (
+            "network",
+            nodes.iter().all(|node| node.answer.is_ok()) && links::broken(nodes).is_empty() && lossy.is_empty(),
+        ),
+        ("clocks", clocks::problems(nodes).is_empty() && clocks::warnings(nodes, groups).is_empty()),
+        (
+            "buckets and their keys",
+            are_buckets_usable && damaged.is_empty() && nodes.iter().all(|node| node.answer.is_ok()),
+        ),
+        ("master keys", alarms::missing_keys(nodes).is_empty()),
+        ("certificates", certificates::alarms(cluster, nodes).is_empty()),
+    ];
+    let sound = Vec::from_iter(checks.into_iter().filter_map(|(name, is_sound)| is_sound.then_some(name)));
+    points.extend((!sound.is_empty()).then(|| Point::good("Sound", sound.join(", "))));
+    points
+}
+
+fn sharing_machines(nodes: &[NodeReport<'_>]) -> String {
+    let mut by_machine: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+    for status in nodes.iter().flat_map(|node| &node.answer) {
+        if let Some(machine) = &status.observations.machine {
+            by_machine.entry(machine).or_default().push(status.name.clone());
+        }
+    }
+    some_of(by_machine.into_values().filter(|names| names.len() > 1).flatten())
+}

@@ -1,0 +1,9 @@
+//! Observes a cluster: the status of its nodes and groups, and whether its promises are kept. Nothing here changes it.
+
+pub mod doctor;
+pub mod metrics;
+pub mod names;
+pub mod promises;
+pub mod status;
+#[cfg(test)]
+mod testing;

@@ -1,0 +1,149 @@
+//! The judge's facts, from the nodes' statuses.
+
+use std::time::{Duration, SystemTime};
+
+use cluster::config::{Cluster, Node, Region};
+use fs_client::Client;
+use fs_client::connect::members::Members;
+use futures::future::join_all;
+use maintenance::bucket_watch::probe_of;
+use maintenance_core::promise::{BucketHealth, Facts, Fate, GroupFacts, Member, Promise, RegionFacts, bucket};
+use metadata::wire::operate::{Operated, Operation};
+use metadata::wire::protocol::Reply;
+use metadata::wire::registry::Registry;
+use metadata::wire::types::TimeNs;
+use multicast::ids::{GroupId, ReplicaId};
+use multicast::levels::REGISTRY_LEVEL;
+use partition_replica::status::{MemberStatus, MembershipRole, NodeStatus};
+use tokio::time::{sleep, timeout};
+
+use super::Holder;
+use crate::status::{self, GroupView, NodeReport};
+
+const NODE_TIMEOUT: Duration = Duration::from_millis(1500);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Option<&Registry>) -> Facts {
+    let nanoseconds = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
+    let region = |region: &Region| {
+        let bucket = registry.map_or(BucketHealth::Unseen, |registry| of_bucket(region, nodes, registry));
+        (region.number, RegionFacts { bucket_host: cluster.host_of_bucket(region).number, bucket })
+    };
+    Facts {
+        now: TimeNs(nanoseconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())),
+        lag_max_ns: nanoseconds(cluster.timeouts.lag),
+        regions: cluster.regions.iter().filter(|region| region.is_in_use()).map(region).collect(),
+        groups: status::views(cluster, nodes)
+            .iter()
+            .map(|view| (view.group.id, of_group(cluster, nodes, view)))
+            .collect(),
+        has_older_writers: !status::older_clients(cluster, nodes).is_empty(),
+    }
+}
+
+fn of_bucket(region: &Region, nodes: &[NodeReport<'_>], registry: &Registry) -> BucketHealth {
+    let reports = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.buckets);
+    let current = reports
+        .filter(|report| report.region == region.name && report.generation as usize == region.history.replaced.len());
+    let report = current.filter(|report| report.is_warden).max_by_key(|report| report.is_own);
+    bucket::health(registry.bucket(region.number), report.map(probe_of).as_ref())
+}
+
+fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -> GroupFacts {
+    let Some(best) = view.best else { return GroupFacts::default() };
+    let member = |member: &MemberStatus| {
+        let node = cluster.nodes.iter().chain(&cluster.removed).find(|node| node.id.0 == member.node);
+        let hosted = nodes
+            .iter()
+            .flat_map(|node| &node.answer)
+            .filter(|status| status.node == member.node)
+            .flat_map(|status| &status.groups);
+        let mut sound = hosted
+            .filter(|replica| replica.quarantine.is_none() && replica.halt.is_none() && replica.applied_index > 0);
+        let is_current =
+            best.lag_ms.get(&member.node).is_none_or(|lag| u128::from(*lag) <= cluster.timeouts.lag.as_millis());
+        let is_up = sound.any(|replica| {
+            replica.group == best.group
+                && replica.incarnation == member.incarnation
+                && (is_current || replica.applied_index >= best.committed_index)
+        });
+        let region = node.map_or(u16::MAX, |node| cluster.region_number(&node.region));
+        Member { node: ReplicaId(member.node), region, is_voter: member.role == MembershipRole::Voter, is_up }
+    };
+    GroupFacts {
+        members: best.members.iter().map(member).collect(),
+        obligations: best.obligations.clone().filter(|_| view.has_primary),
+    }
+}
+
+/// A group's fate without a region, if all its other members run.
+pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
+    let voters = members.voters(group);
+    let member = |node: &Node| Member {
+        node: node.id,
+        region: 0,
+        is_voter: voters.iter().any(|voter| voter.id == node.id),
+        is_up: node.region != lost,
+    };
+    GroupFacts { members: members.readable(group).into_iter().map(member).collect(), obligations: None }.fate(|_| false)
+}
+
+/// The groups' policies. Until the intents are derived, a group's mark stands for its surviving trees.
+pub(super) fn group_promises(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    registry: &Registry,
+) -> Vec<(Holder, Promise)> {
+    let views = status::views(cluster, nodes);
+    let policy_of = |view: &GroupView<'_>| Some(view.best?.obligations.as_ref()?.policy.clone());
+
+    let mut all = Vec::new();
+    for view in &views {
+        let id = view.group.id;
+        let recorded = registry.group(id);
+        let policy = policy_of(view).or_else(|| Some(recorded?.regions.clone())).unwrap_or_default();
+        let mut promise = Promise::of_group(id, &policy);
+        promise.groups.extend(recorded.iter().flat_map(|intent| &intent.guests));
+        all.push((Holder::Group(id), promise));
+
+        if !super::is_derived(cluster, registry) {
+            let survives = Vec::from_iter(view.group.survives.iter().map(|name| cluster.region_number(name)));
+            let mut promise =
+                Promise { state: None, groups_above: [GroupId::GLOBAL].into(), ..Promise::of_group(id, &survives) };
+            promise.policy.sync = 1;
+            all.push((Holder::Group(id), Promise { survives, ..promise }));
+        }
+    }
+    all
+}
+
+/// The nodes' statuses after each has probed all buckets anew. Probes that take too long are left out.
+pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: bool) -> Vec<NodeReport<'a>> {
+    let refresh = async |status: &mut NodeStatus| {
+        let node = ReplicaId(status.node);
+        let mut round = u64::MAX;
+        let asking = async {
+            let answer = client.operate(node, Operation::ProbeBuckets { samples }).await;
+            let Ok(Reply::Operated(Operated::Probing(asked))) = answer else { return None };
+            round = asked;
+
+            let is_probed = |status: &NodeStatus, region: &Region| {
+                status.observations.buckets.iter().any(|report| report.region == region.name && report.round >= asked)
+            };
+            while cluster.regions.iter().any(|region| region.is_in_use() && !is_probed(status, region)) {
+                sleep(PROBE_PAUSE).await;
+                *status = serde_json::from_slice(&client.node_status(node).await.ok()?).ok()?;
+            }
+            Some(())
+        };
+        let _ = timeout(PROBE_TIMEOUT, asking).await;
+        status.observations.buckets.retain(|report| report.round >= round || report.problem.is_some());
+    };
+
+    let mut nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
+    let capable =
+        nodes.iter_mut().flat_map(|node| &mut node.answer).filter(|status| status.newest_level >= REGISTRY_LEVEL.0);
+    join_all(capable.map(refresh)).await;
+    nodes
+}

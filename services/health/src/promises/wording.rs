@@ -1,0 +1,265 @@
+//! Promises, findings and their remedies in a user's words.
+
+use std::fmt;
+
+use cluster::config::{Cluster, Region};
+use cluster::text::{plain, shell_word};
+use maintenance_core::promise::{Finding, Promise};
+use metadata::wire::registry::Intent;
+use metadata::wire::types::TimeNs;
+use multicast::ids::GroupId;
+use serde::Serialize;
+
+use super::{Holder, Report, UnfinishedCommand};
+use crate::names::{region_name, region_names};
+
+/// A list names so many, and counts the rest.
+const NAMED_MAX: usize = 4;
+
+/// What mends a finding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Remedy {
+    /// What only a person can do or decide.
+    pub advice: String,
+    /// Lines for a shell, to be run as they are and in this order.
+    pub commands: Vec<String>,
+}
+
+impl Remedy {
+    pub(crate) fn advice(advice: impl Into<String>) -> Remedy {
+        Remedy { advice: advice.into(), commands: Vec::new() }
+    }
+
+    pub(crate) fn command(words: &[&str]) -> Remedy {
+        Remedy::default().then(words)
+    }
+
+    pub(crate) fn then(mut self, words: &[&str]) -> Remedy {
+        self.commands.push(command_line(words));
+        self
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.advice.as_str(), self.commands.join(" && ").as_str()) {
+            (advice, "") => f.write_str(advice),
+            ("", commands) => write!(f, "Run `{commands}`."),
+            (advice, commands) => write!(f, "{advice} `{commands}`."),
+        }
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = match self.verdict {
+            "repairing" => "is being repaired",
+            "unknown" => "cannot be confirmed",
+            "broken" => "is broken",
+            _ => "is kept",
+        };
+        write!(f, "the promise for {} ({}) {verdict}", self.subject, self.promise)?;
+        self.reasons.first().map_or(Ok(()), |reason| write!(f, ": {reason}"))
+    }
+}
+
+/// The line that runs the program with these arguments.
+pub fn command_line(words: &[impl AsRef<str>]) -> String {
+    words.iter().fold("globalfs".into(), |line, word| format!("{line} {}", shell_word(word.as_ref())))
+}
+
+/// The first few items, and the number of the others.
+pub fn some_of(items: impl IntoIterator<Item = String>) -> String {
+    let all = Vec::from_iter(items);
+    match all.split_at_checked(NAMED_MAX).filter(|(_, rest)| !rest.is_empty()) {
+        Some((first, rest)) => format!("{} and {} more", first.join(", "), rest.len()),
+        None => all.join(", "),
+    }
+}
+
+/// What is promised, as the predicate of a sentence.
+pub fn describe(cluster: &Cluster, promise: &Promise) -> String {
+    let regions = region_names(cluster, &promise.policy.regions).join(", ");
+    match promise.policy.sync {
+        _ if !promise.survives.is_empty() => "outlives any region".into(),
+        _ if regions.is_empty() => "has no data policy of its own".into(),
+        0 => format!("has copies in {regions}"),
+        sync if usize::from(sync) >= promise.policy.regions.len() => format!(
+            "has copies in {regions} with --sync {sync}, but writers there wait for only {} other regions",
+            promise.policy.regions.len() - 1
+        ),
+        sync => format!("has copies in {regions} with --sync {sync}"),
+    }
+}
+
+pub(super) fn subject(cluster: &Cluster, holder: &Holder) -> String {
+    match holder {
+        Holder::Tree(intent) => plain(&intent.path),
+        Holder::Group(id) => format!("group {}", cluster.group_name(*id)),
+    }
+}
+
+pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
+    let region = |number: &u16| region_name(cluster, *number);
+    let group = |id: &GroupId| cluster.group_name(*id);
+    match finding {
+        Finding::RegionGone(lost) => format!("region {} was given up", region(lost)),
+        Finding::BucketFails(of) => format!("the bucket of {} does not work", region(of)),
+        Finding::BucketUnstamped(of) => format!("the bucket of {} was emptied or replaced", region(of)),
+        Finding::BucketsShared => "its regions have too few buckets of their own".into(),
+        Finding::VitalRegion(id, vital) => {
+            format!("it needs group {}, which would stop without {}", group(id), region(vital))
+        }
+        Finding::VotersDown(id) => {
+            format!("too few voters of group {} answer for it to outlive a further loss", group(id))
+        }
+        Finding::NoReplica(id, of) => format!("{} has no replica of group {}", region(of), group(id)),
+        Finding::ReplicaDown(id, of) => {
+            format!("the replica of group {} in {} is down or far behind", group(id), region(of))
+        }
+        Finding::Uncovered(path) => format!("entries such as {} lack the protection", plain(path)),
+        Finding::CopiesFail(to) => format!("copies to {} fail in its group, perhaps only of other files", region(to)),
+        Finding::GroupUnseen(id) => format!("no primary of group {} reports on its copies", group(id)),
+        Finding::BucketUnseen(of) => format!("no node has confirmed the bucket of {}", region(of)),
+        Finding::TreeUnseen => "its directory could not be examined".into(),
+        Finding::OlderWriters => "what older clients write may not outlive their region".into(),
+        Finding::Applying => "the protection has not reached all files".into(),
+        Finding::BucketSuspect(of) => {
+            format!("the bucket of {} is new or has lost contents, and a scrub is finding out which", region(of))
+        }
+        Finding::CopiesOwed(to) => format!("copies to {} are still being made", region(to)),
+    }
+}
+
+pub(super) fn remedy(cluster: &Cluster, holder: &Holder, finding: &Finding) -> Remedy {
+    let region = |number: &u16| region_name(cluster, *number);
+    let is_own_group =
+        |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
+    match (finding, holder) {
+        (Finding::RegionGone(lost), _) => {
+            let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
+            match holder {
+                Holder::Tree(intent) => {
+                    let lost = region(lost);
+                    let mut words = vec!["data", "set", &intent.path, "--tree", "--remove", &lost];
+                    words.extend(
+                        substitute(cluster, &intent.policy.regions).into_iter().flat_map(|name| ["--add", name]),
+                    );
+                    remedy.then(&words)
+                }
+                Holder::Group(_) => remedy.then(&["data", "set", "/", "--remove", &region(lost)]),
+            }
+        }
+        (Finding::BucketFails(_), _) => Remedy::advice("Check the store and its credentials."),
+        (Finding::BucketUnstamped(of), _) => match cluster.numbered_region(*of).filter(|of| of.bucket.is_folder()) {
+            Some(of) => Remedy::advice("Mount its disk. If its contents are lost, fill it anew:").then(&[
+                "region",
+                "set",
+                &of.name,
+                "--bucket",
+                &of.bucket.url,
+            ]),
+            None => {
+                Remedy::advice("Its region's nodes begin to refill it within a minute. Find out who has emptied it.")
+            }
+        },
+        (Finding::BucketsShared, _) => Remedy::advice("Give each region its own with `globalfs region set --bucket`."),
+        (Finding::VitalRegion(id, _), Holder::Tree(intent)) if is_own_group(intent, id) => {
+            renewal(cluster, intent, Remedy::default())
+        }
+        (Finding::VitalRegion(id, _), Holder::Tree(_)) if *id != GroupId::GLOBAL => {
+            Remedy::advice("Rename the tree into the root directory.")
+        }
+        (Finding::VitalRegion(..), _) => {
+            Remedy::advice("Give the group voters in three regions with `globalfs group add-voter`.")
+        }
+        (Finding::NoReplica(_, of), _) => Remedy::command(&["region", "follow", &region(of)]),
+        (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => renewal(
+            cluster,
+            intent,
+            Remedy::advice("End any locks on them, remove their names outside the tree, and run"),
+        ),
+        (Finding::Uncovered(_), Holder::Tree(intent)) => {
+            Remedy::advice("If you meant that, repeat their own `data set`. Otherwise run").then(&[
+                "data",
+                "set",
+                &intent.path,
+                "--tree",
+                "--add",
+                &region_names(cluster, &intent.policy.regions).join(","),
+            ])
+        }
+        (Finding::CopiesFail(_), _) => Remedy::advice("`globalfs data status` names the files and the reasons."),
+        (Finding::OlderWriters, _) => Remedy::advice("Upgrade them; `globalfs reload` does that for a running mount."),
+        (Finding::Uncovered(_) | Finding::TreeUnseen, Holder::Group(_)) => Remedy::command(&["upgrade", "finish"]),
+        (Finding::BucketUnseen(_), _) => Remedy::advice("If that lasts for minutes, check the nodes of its region."),
+        (Finding::VotersDown(_) | Finding::ReplicaDown(..) | Finding::GroupUnseen(_) | Finding::TreeUnseen, _) => {
+            Remedy::advice("Start the nodes that are down, and upgrade those of an earlier release.")
+        }
+        (Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_), _) => {
+            Remedy::advice("The nodes finish that by themselves. To wait for them, run")
+                .then(&["data", "status", "--wait"])
+        }
+    }
+}
+
+/// A region that can take the place of a lost one in a policy.
+fn substitute<'a>(cluster: &'a Cluster, regions: &[u16]) -> Option<&'a str> {
+    let is_fit = |region: &&Region| {
+        region.is_in_use()
+            && cluster.nodes.iter().any(|node| node.region == region.name)
+            && cluster.sharing_bucket(region).iter().all(|number| !regions.contains(number))
+    };
+    cluster.regions.iter().find(is_fit).map(|region| region.name.as_str())
+}
+
+/// Adds the command that asks for an intent anew.
+fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
+    let names = |regions: &[u16]| region_names(cluster, regions).join(",");
+    match &intent.survival {
+        Some(survival) => remedy.then(&[
+            "place",
+            "set",
+            &intent.path,
+            "--survive",
+            &names(&survival.regions),
+            "--group",
+            &cluster.group_name(survival.group),
+        ]),
+        None => remedy.then(&[
+            "data",
+            "set",
+            &intent.path,
+            "--tree",
+            "--regions",
+            &names(&intent.policy.regions),
+            "--sync",
+            &intent.policy.sync.to_string(),
+        ]),
+    }
+}
+
+pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) {
+    let UnfinishedCommand { id, line, .. } = command;
+    let (state, advice) = match &command.failure {
+        None if command.is_running => {
+            ("was at work a moment ago".to_owned(), "If it has been interrupted, repeat".to_owned())
+        }
+        failure => (
+            failure.as_ref().map_or("was interrupted".into(), |why| format!("has stopped: {}", plain(why))),
+            format!("Give it up with `globalfs doctor --forget {id}`, or repeat"),
+        ),
+    };
+    let what = format!("`{line}` is unfinished, and {state}");
+    (command.is_protecting && !command.is_running, what, Remedy { advice, commands: vec![line.clone()] })
+}
+
+pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, Remedy) {
+    let promise = describe(cluster, &Promise::of_tree(intent, TimeNs(0)));
+    let what = format!(
+        "{} was removed with its promise ({promise}), and what has that name now lacks it",
+        plain(&intent.path)
+    );
+    let forget = command_line(&["doctor", "--forget", &intent.path]);
+    (false, what, renewal(cluster, intent, Remedy::advice(format!("Accept that with `{forget}`, or run"))))
+}

@@ -1,0 +1,53 @@
+//! Looks for a few of the blobs that a bucket should have.
+
+use std::time::Duration;
+
+use cluster::config::{Cluster, Region};
+use cluster::error::Result;
+use datastore::Bucket;
+use fs_client::{Client, blob_ids};
+use futures::future::{join_all, try_join_all};
+use metadata::wire::copies::BlobSample;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobId;
+use multicast::ids::GroupId;
+use multicast::levels::REGISTRY_LEVEL;
+use rand::seq::SliceRandom;
+use tokio::time::timeout;
+
+/// Blobs of a sample that nobody has asked for: enough to notice an emptied bucket.
+pub(super) const ROUTINE: usize = 4;
+/// Blobs of any other.
+pub(super) const THOROUGH: usize = 64;
+const GROUP_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Some of a group's blobs of each origin; `None` if the group does not answer.
+pub async fn draw(client: &Client, cluster: &Cluster, group: GroupId) -> Option<Vec<(u16, BlobSample)>> {
+    let of_origin = async |region: &Region| {
+        let op = ReadOp::BlobSample { origin: region.number, seed: rand::random() };
+        let Ok(Ok(ReadAnswer::BlobSample(sample))) = client.query(group, op).await else { return None };
+        Some((region.number, sample))
+    };
+    let drawing = async {
+        client.has_reached(group, REGISTRY_LEVEL).await.ok().filter(|has_reached| *has_reached)?;
+        join_all(cluster.regions.iter().chain(&cluster.removed_regions).map(of_origin)).await.into_iter().collect()
+    };
+    timeout(GROUP_TIMEOUT, drawing).await.ok()?
+}
+
+/// Whether the bucket lacks any of so many blobs that the groups count there.
+pub(super) async fn lacks_any(
+    client: &Client,
+    cluster: &Cluster,
+    (region, bucket): (&Region, &Bucket),
+    count: usize,
+) -> Result<bool> {
+    let drawn = join_all(cluster.groups.iter().map(|group| draw(client, cluster, group.id))).await;
+    let blobs = drawn.into_iter().flatten().flatten().flat_map(|(_, sample)| sample.blobs);
+    let mut expected =
+        Vec::from_iter(blobs.filter(|(_, places)| places.stored.contains(&region.number)).map(|(blob, _)| blob));
+    expected.shuffle(&mut rand::rng());
+
+    let exists = async |blob: BlobId| bucket.has_object(&blob_ids::object_id(blob).object_path()).await;
+    Ok(try_join_all(expected.into_iter().take(count).map(exists)).await?.contains(&false))
+}

@@ -1,0 +1,39 @@
+//! A node's copy of the registry, for its services.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_client::Client;
+use metadata::wire::registry::{CommandRecord, Registry};
+use metadata::wire::types::TimeNs;
+use multicast::ids::GroupId;
+use multicast::levels::REGISTRY_LEVEL;
+use tokio::sync::watch;
+
+use crate::replicator::age;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A running command rewrites its record so often.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// One that has not for so long counts as interrupted.
+pub const SILENCE_MAX: Duration = Duration::from_secs(8);
+
+/// The newest registry; `None` until it has been read, and below its level.
+pub type Feed = watch::Receiver<Option<Arc<Registry>>>;
+
+/// Polls the registry for ever.
+pub async fn follow(client: Client, feed: watch::Sender<Option<Arc<Registry>>>) {
+    loop {
+        if let Ok(true) = client.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await
+            && let Ok(registry) = client.fs().trees().registry().await
+        {
+            feed.send_replace(Some(registry));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether a command's process still works on it.
+pub fn is_running((command, heard): (&CommandRecord, TimeNs)) -> bool {
+    command.failure.is_none() && age(heard).is_none_or(|silence| silence < SILENCE_MAX)
+}
