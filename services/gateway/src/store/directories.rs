@@ -63,6 +63,14 @@ impl View {
         }
         Ok(())
     }
+
+    /// Whether an operator has set anything on a directory. No deletion of an object may take that along.
+    pub(super) async fn has_settings(&self, dir: &Attr, parent: &Attr) -> Result<bool> {
+        match self.client().fs().trees().settings(dir, parent).await {
+            Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
+            settings => Ok(!settings?.is_empty()),
+        }
+    }
 }
 
 impl Bucket {
@@ -84,9 +92,10 @@ impl Bucket {
         }
         for (parent, name) in chain.iter().zip(&names[..chain.len() - 1]).rev() {
             let Some(dir) = self.view.inode(parent, name).await? else { continue };
-            // An operator's placement must not get lost.
-            let is_placed = dir.attr.placement != parent.placement;
-            if !dir.is_needless() || is_placed || !self.view.remove_if_empty(parent, name).await? {
+            if !dir.is_needless()
+                || self.view.has_settings(&dir.attr, parent).await?
+                || !self.view.remove_if_empty(parent, name).await?
+            {
                 break;
             }
         }

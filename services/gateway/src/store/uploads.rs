@@ -112,6 +112,17 @@ impl View {
             // By an earlier attempt of this request.
             CreateOutcome::Taken(node) => Attr::clone(&*self.client().fs().attrs().attr(node).await?),
         };
+        if let Some(near) = near {
+            // An acknowledged part is as safe as its object will be. A tenant may set no policy.
+            let writes = self.client().fs().writes();
+            let policy = writes.inode_policy(near.node()).await?;
+            if !writes.inode_policy(dir.node()).await?.covers(&policy) {
+                match writes.set_inode_policy(dir.node(), &policy).await {
+                    Ok(()) | Err(Errno::EPERM | Errno::EACCES) => {}
+                    Err(errno) => return Err(errno.into()),
+                }
+            }
+        }
         self.set_record(&dir, record, XattrCondition::Any).await
     }
 

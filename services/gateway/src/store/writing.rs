@@ -235,7 +235,8 @@ impl Bucket {
                 removed => Ok(removed?),
             };
         }
-        if !self.view.remove_if_empty(parent, key.name()).await? {
+        if self.view.has_settings(&object.attr, parent).await? || !self.view.remove_if_empty(parent, key.name()).await?
+        {
             self.view
                 .set_record(&object.attr, &Record { implicit: true, ..Record::default() }, XattrCondition::Any)
                 .await?;
