@@ -3,7 +3,8 @@
 //! lags, failovers to it, and snapshots and backups that hold blobs.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
-//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
+//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`, and puts the judge
+//! of promises to the test.
 
 mod checks;
 mod collector;
@@ -12,6 +13,7 @@ mod failover;
 mod groups;
 mod history;
 mod overwrites;
+mod promises;
 mod services;
 mod workload;
 
@@ -85,6 +87,14 @@ pub enum BucketBug {
     CountHomeRegion,
     /// It folds its tails into a blob in the only region of the policy.
     FoldIgnoresSync,
+    /// The judge counts the copies in a bucket that was replaced or emptied.
+    TrustRecordedCopies,
+    /// It takes the copies of old contents for those of new ones, which may lag.
+    IgnoreBackfill,
+    /// It overlooks the groups above a tree.
+    IgnoreGroupsAbove,
+    /// It counts replicas that are down.
+    CountDeadReplicas,
 }
 
 /// What runs have covered.
@@ -118,6 +128,10 @@ pub struct Coverage {
     pub flushes_held: u64,
     /// Calls of `fsync` that have succeeded while a region was dead.
     pub synced_after_loss: u64,
+    /// Verdicts of "kept" that were tried out.
+    pub promises_kept: u64,
+    /// Buckets that were replaced or emptied, and scrubbed.
+    pub buckets_refilled: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -136,6 +150,8 @@ impl std::ops::AddAssign for Coverage {
         self.regions_lost += other.regions_lost;
         self.flushes_held += other.flushes_held;
         self.synced_after_loss += other.synced_after_loss;
+        self.promises_kept += other.promises_kept;
+        self.buckets_refilled += other.buckets_refilled;
     }
 }
 
@@ -202,7 +218,8 @@ struct World {
 
 /// Plays one seed.
 pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
-    let coverage = overwrites::run(seed, bug)?;
+    let mut coverage = overwrites::run(seed, bug)?;
+    coverage += promises::run(seed, bug)?;
     let mut rnd = Rnd::new(seed, 0);
     let groups = Groups::new(*rnd.pick(&[8, 64, 1024]))?;
     let mut world = World {
