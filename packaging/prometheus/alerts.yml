@@ -72,3 +72,17 @@ groups:
         expr: max(globalfs_backup_age_seconds) > 60
         annotations:
           summary: "The backup is {{ $value | humanizeDuration }} old. `globalfs backup status` shows what holds it up."
+      - alert: GlobalfsPromiseBroken
+        expr: max(globalfs_promises{verdict="broken"}) > 0
+        for: 1m
+        annotations:
+          summary: "Data lack a protection that was asked for. `globalfs doctor` names them, and the remedy."
+      - alert: GlobalfsPromiseInDoubt
+        expr: max(globalfs_promises{verdict=~"repairing|unknown"}) > 0
+        for: 1h
+        annotations:
+          summary: "A promise has been under repair or unconfirmed for an hour. See `globalfs doctor`."
+      - alert: GlobalfsCertificateExpires
+        expr: globalfs_node_certificate_expiry_unix_seconds - time() < 30 * 86400
+        annotations:
+          summary: "The certificate of {{ $labels.node }} expires within 30 days. Run `globalfs identity renew`."

@@ -58,3 +58,16 @@ tests:
         exp_alerts:
           - exp_annotations:
               summary: "The backup is 2m 5s old. `globalfs backup status` shows what holds it up."
+
+  - name: a promise breaks, while another is repaired in time
+    interval: 1m
+    input_series:
+      - { series: 'globalfs_promises{verdict="broken"}', values: 0 0 1 1 1 }
+      - { series: 'globalfs_promises{verdict="repairing"}', values: 1 1 1 1 1 }
+    alert_rule_test:
+      - { alertname: GlobalfsPromiseInDoubt, eval_time: 4m }
+      - alertname: GlobalfsPromiseBroken
+        eval_time: 4m
+        exp_alerts:
+          - exp_annotations:
+              summary: "Data lack a protection that was asked for. `globalfs doctor` names them, and the remedy."
