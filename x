@@ -38,6 +38,7 @@ usage() {
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
 ./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants, encryption and reloads (arguments: pytest's)
+./x promises [ARGS]  only the table of promises and the tests of doctor; all of it takes hours (arguments: pytest's)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x systemd [ARGS]   as root: boot a container with the package, and test its units (arguments: pytest's)
 ./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and run pods on the manifests (the same)
@@ -193,7 +194,9 @@ setup_clients() {
   cp $wanted "$tools/clients"
 }
 
-test_clients() {
+test_clients() { run_pytest cli/tests/clients "$@"; }
+
+run_pytest() {
   setup_clients
   # `pip install ./python` would compile the client a second time, with other features.
   local site=$CARGO_TARGET_DIR/python
@@ -204,7 +207,7 @@ test_clients() {
   { echo '[fsspec.specs]'; grep '^globalfs = ' python/pyproject.toml | tr -d '"'; } >"$site/globalfs.dist-info/entry_points.txt"
   GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary} GLOBALFS_DELAYED_S3=$CARGO_TARGET_DIR/debug/examples/delayed_s3 \
     GLOBALFS_NODE_MODULES=$tools/clients-js \
-    PYTHONPATH=$site PATH=$tools/clients/bin:$PATH .config/own-mounts python -B -m pytest cli/tests/clients --durations 10 "$@"
+    PYTHONPATH=$site:cli/tests PATH=$tools/clients/bin:$PATH .config/own-mounts python -B -m pytest --durations 10 "$@"
 }
 
 play_lives() {
@@ -366,20 +369,23 @@ test_long() {
   prepare_parts
   alone=$(tests_marked alone) long=$(tests_marked long)
   part timed-tests "${nextest[@]}" "($long) and ($alone)" || true
-  part clients ./x pytest -k "$long_clients" >/dev/null &
+  {
+    part clients ./x pytest -k "$long_clients" || true
+    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k 'not test_table'
+  } >/dev/null &
   part tests "${nextest[@]}" "($long) and not ($alone)" || true
   wait
-  totals timed-tests clients tests
+  totals timed-tests clients promises tests
 }
 
 test_all() { # quick or full
   cargo fmt --all --check
-  local nextest alone computing lints=lint wanted='all()' clients=
+  local nextest alone computing lints=lint wanted='all()' promises='' clients=
   if [ "$1" = full ]; then
     prepare_parts --ignore-default-filter
   else
     prepare_parts
-    lints=lint-quickly wanted="not ($(tests_marked long))" clients="not ($long_clients)"
+    lints=lint-quickly wanted="not ($(tests_marked long))" clients="not ($long_clients)" promises=sample
   fi
   alone=$(tests_marked alone) computing=$(tests_marked computing)
   say "lints, simulations and searches, in the idle time of the other tests"
@@ -395,11 +401,12 @@ test_all() { # quick or full
   say "all other tests"
   {
     part clients ./x pytest -k "$clients" || true
+    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k "$promises" || true
     part life ./x short-life
   } >/dev/null &
   part tests "${nextest[@]}" "not ($alone) and not ($computing) and $wanted" || true
   wait
-  totals alerts examples lints simulations timed-tests clients life tests
+  totals alerts examples lints simulations timed-tests clients promises life tests
 }
 
 is_crate() { cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1 | grep -Fx -- "$1" >/dev/null; }
@@ -519,6 +526,10 @@ case $command in
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
   lifetime) lifetime "$@" ;;
+  promises)
+    [ -n "${GLOBALFS_BINARY:-}" ] || { setup_build; build_dev; }
+    run_pytest cli/tests/promises "$@"
+    ;;
   conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test) run_tests "$@" ;;
   sim) setup_build; dev build --locked --workspace --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;
