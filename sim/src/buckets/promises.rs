@@ -333,10 +333,12 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    /// This part of a run is short, so it can have far more seeds than the rest.
+    /// This part of a run is short, so it can have more seeds than the rest.
     #[test]
     fn kept_promises_survive_under_many_seeds() {
-        let failures = Vec::from_iter((0..2000).filter_map(|seed| Some((seed, super::run(seed, None).err()?))));
+        let failures = Vec::from_iter(
+            (0..test_tier::pick(50, 2000)).filter_map(|seed| Some((seed, super::run(seed, None).err()?))),
+        );
         assert_eq!(failures, []);
     }
 }
