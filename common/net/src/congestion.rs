@@ -169,7 +169,9 @@ impl Floor {
     }
 
     fn window(&self, of_cubic: u64) -> u64 {
-        let window = of_cubic.min(self.cap).max(self.overflows.limit(self.bytes));
+        // A window below one datagram would never open again: nothing is sent, so nothing is acknowledged.
+        let cap = self.cap.max(ALLOWANCE_BYTES as u64);
+        let window = of_cubic.min(cap).max(self.overflows.limit(self.bytes));
         let Some(share) = self.base_rtt.drain_share() else { return window };
 
         let drained = share * window as f64;
@@ -203,6 +205,8 @@ impl Floor {
         if is_persistent {
             (self.bytes, self.cap, self.startup) = (0, u64::MAX, Some((0.0, 0)));
             self.rates.clear();
+            // What the outage has swallowed says nothing about a queue.
+            self.round = Round::new(self.round.began);
         }
     }
 

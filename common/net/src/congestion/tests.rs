@@ -144,3 +144,17 @@ fn idle_time_keeps_the_floor_and_an_outage_clears_it() {
     floor.on_loss(PACKET, true);
     assert_eq!(floor.bytes, 0);
 }
+
+#[test]
+fn window_stays_open_after_an_outage_amid_a_transfer() {
+    let rtt = Duration::from_millis(10);
+    let start = std::time::Instant::now();
+
+    for later_loss in [None, Some(1 << 20)] {
+        let mut floor = super::Floor::new(start, 1 << 20);
+        floor.on_loss(1 << 20, true);
+        later_loss.inspect(|bytes| floor.on_loss(*bytes, false));
+        floor.on_ack(start + 2 * rtt, start + rtt, PACKET, false);
+        assert!(floor.window(2 * PACKET) >= 2 * PACKET);
+    }
+}
