@@ -86,7 +86,18 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
     };
     // A thread, because opening a folder blocks for as long as its server is away.
     let runtime = tokio::runtime::Handle::current();
-    let spawned = std::thread::Builder::new().name("bucket".into()).spawn(move || runtime.block_on(watch()));
+    // A timer panics after its runtime's end. That end cancels this task first.
+    let mut sentinel = tokio::task::JoinSet::new();
+    sentinel.spawn(std::future::pending::<()>());
+    let until_the_end = async move || {
+        tokio::select! {
+            biased;
+            _ = sentinel.join_next() => {}
+            () = watch() => {}
+        }
+    };
+
+    let spawned = std::thread::Builder::new().name("bucket".into()).spawn(move || runtime.block_on(until_the_end()));
     Ok(spawned.map(drop).context("watching the region's bucket")?)
 }
 
