@@ -40,6 +40,9 @@ pub struct PurgeArgs {
     /// How long to wait for the window, the collector and the nodes
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: TimeSpan,
+    /// Also delete what silent writers have uploaded within timeouts.stray; one that was only paused loses those writes
+    #[arg(long)]
+    discard_uploads: bool,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -52,7 +55,8 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     let work = async |client: &Client| {
         let progress = &on_terminal(!args.json);
         let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, progress };
-        let Report { snapshots, open_inodes } = purge::run(&operator, &client_options, args.before).await?;
+        let Report { snapshots, open_inodes } =
+            purge::run(&operator, &client_options, args.before, args.discard_uploads).await?;
         let open: Vec<String> = open_inodes.iter().map(|ino| ino.0.to_string()).collect();
         if args.json {
             say!("{}", json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open }));

@@ -88,4 +88,4 @@ def delete_everything_and_switch_off(life: Life) -> None:
     life.operator.run("backup off", "--yes")
     life.operator.run("history off", "/")
     await_room(life, PATIENCE)
-    life.operator.run("purge")
+    life.operator.run("purge", "--discard-uploads")

@@ -207,5 +207,7 @@ def purge(cell):
         os.closerange(descriptor, descriptor + 1)
     bench.mount.local(f"{tree}/secret").unlink()
 
-    bench.operator.run("purge")
+    assert "--discard-uploads" in bench.operator.run("purge", codes=(6,)).stderr
+    assert secrets[1] in bench.stored("us"), "a writer that is only paused needs its uploads"
+    bench.operator.run("purge", "--discard-uploads")
     assert not set(secrets) & bench.stored("us", "eu", "ap"), "purge has left a secret"

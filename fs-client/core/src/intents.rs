@@ -22,6 +22,21 @@ pub fn inherited(top: NodeRef, path: &str, outer: Option<&Intent>) -> Intent {
     }
 }
 
+/// The intent of a tree that comes back from the past. It gains what was asked for while it was gone: `last` for its
+/// path, and `outer` for the tree around it.
+#[must_use]
+pub fn revived(mut intent: Intent, last: Option<&Intent>, outer: Option<&Intent>) -> Intent {
+    let around = inherited(intent.top, &intent.path, outer);
+    for other in last.into_iter().chain([&around]) {
+        intent.policy = intent.policy.union(&other.policy);
+        intent.survival = intent.survival.or_else(|| other.survival.clone());
+    }
+    if let Some(survival) = &intent.survival {
+        intent.policy = surviving_policy(&intent.policy, &survival.regions);
+    }
+    intent
+}
+
 /// Whether commands on the directories above must leave the tree protected.
 #[must_use]
 pub fn is_shielded(intent: &Intent) -> bool {

@@ -97,11 +97,14 @@ impl TreeChange<'_> {
             }
 
             let present = fs.writes().inode_policy(node).await?;
-            let policy = next(&present);
-            self.note_dropped(&present, &policy);
+            let mut policy = next(&present);
             if node.kind == FileKind::File && !policy.covers(&present) && fs.attrs().attr(node).await?.nlink > 1 {
                 has_weakened_links.store(true, Ordering::Relaxed);
+                // Another name may be under a group's policy, which no audit would bring back.
+                let hosts = self.registry.regions_of_hosts(node.home);
+                policy = policy.union(&InodePolicy { sync: 0, ..present.filtered(|region| hosts.contains(&region)) });
             }
+            self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;
             Ok(Some((path.into(), is_shielded)))
         };

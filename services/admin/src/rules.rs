@@ -14,6 +14,9 @@ use serde::Serialize;
 /// Clients that reach a current replica of `global` learn of a change within this time.
 pub const PROPAGATION: Duration = Duration::from_secs(7);
 
+/// The search for a path fails if a directory on it is renamed meanwhile.
+const ATTEMPTS_MAX: usize = 4;
+
 /// A rule, by names.
 #[derive(Serialize)]
 pub struct Shown {
@@ -38,7 +41,14 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Shown>> {
 
 /// The path of a rule's directory; `None` if that has been removed.
 pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<String>> {
-    match directory_path(client, rule.directory, &mut BTreeMap::new()).await {
+    let mut found = Err(Errno::ENOENT);
+    for _ in 0..ATTEMPTS_MAX {
+        if found == Err(Errno::ENOENT) {
+            found = directory_path(client, rule.directory, &mut BTreeMap::new()).await;
+        }
+    }
+
+    match found {
         Ok(path) => Ok(Some(if path.is_empty() { "/".into() } else { path })),
         Err(Errno::ESTALE) => Ok(None),
         Err(errno) => Err(connect::path_failure("the directory of a rule of `place auto`", errno.into())),

@@ -11,7 +11,7 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt, stream};
-use health::promises::{Assessment, is_derived, is_followed_by};
+use health::promises::{Assessment, heir_of, is_derived, is_followed_by};
 use health::status;
 use maintenance::registry::{Feed, SILENCE_MAX, is_running};
 use maintenance::replicator::age;
@@ -61,6 +61,8 @@ enum Step {
     Audit,
     /// Make it follow its intent.
     Settle,
+    /// Pass it on to what has taken its path.
+    Bequeath,
 }
 
 /// `seen` is the intent at its present place, with whether the top follows it.
@@ -149,6 +151,9 @@ impl Steward {
 
             let step = match self.look(cluster, intent).await {
                 _ if surplus.contains(&subject) => Some(Step::Erase),
+                Ok(None) if matches!(heir_of(&self.client, cluster, registry, intent).await, Ok(Some(_))) => {
+                    Some(Step::Bequeath)
+                }
                 Ok(seen) => next_step(intent, seen, Instant::now() >= *due),
                 Err(_) => None,
             };
@@ -188,7 +193,10 @@ impl Steward {
         let fs = self.client.fs();
         let Some(found) = fs.trees().find(intent.top, &intent.path).await? else { return Ok(None) };
         let policy = fs.writes().inode_policy(found.attr.node()).await?;
-        Ok(Some((relocated(intent, &found), is_followed_by(cluster, intent, &found.attr, &policy))))
+        Ok(Some((
+            relocated(intent, &found),
+            is_followed_by(cluster, intent, &found.attr, &policy) && !found.is_misplaced(),
+        )))
     }
 
     /// Uses a client of its own, because every open session delays the end of unlinked files.
@@ -233,6 +241,7 @@ async fn take(
     let erase = async |subject| trees.erase(subject, Some(known.version_of(subject))).await.map_err(client_failure);
     match step {
         Step::Erase | Step::Revise(_) => Ok(true),
+        Step::Bequeath => enforcer.bequeath(intent).await.map(|()| true),
         Step::Audit => {
             let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
                 return Ok(true);

@@ -9,6 +9,7 @@ use crate::rows::history::AsOf;
 use crate::rows::store::Store;
 use crate::rows::{self, keys};
 use crate::wire::access::{Grant, PathStep};
+use crate::wire::copies::CopyStatus;
 use crate::wire::history::Touched;
 use crate::wire::outcome::{Errno, OpError};
 use crate::wire::publish::SortedEntry;
@@ -84,6 +85,13 @@ impl TenantReader<'_> {
             }
             ReadOp::Touched { .. } | ReadOp::Names { .. } | ReadOp::Places { .. } => self.filter(op, unfiltered()?),
             ReadOp::Subvolume(label) if self.grant.may_read(*label) => unfiltered(),
+            // A rename must know which copies its target's group makes.
+            ReadOp::Copies => Ok(unfiltered()?.map(|answer| match answer {
+                ReadAnswer::Copies(status) => {
+                    ReadAnswer::Copies(CopyStatus { policy: status.policy, ..CopyStatus::default() })
+                }
+                other => other,
+            })),
             // The move of a directory names its ancestors up to the volume's root.
             ReadOp::Ancestors { .. }
             | ReadOp::Usage
@@ -95,7 +103,6 @@ impl TenantReader<'_> {
             | ReadOp::At { .. }
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
-            | ReadOp::Copies
             | ReadOp::PendingCopies { .. }
             | ReadOp::Layout { .. }
             | ReadOp::Accounts { .. }

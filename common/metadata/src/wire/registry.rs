@@ -87,6 +87,8 @@ pub struct GroupIntent {
     pub regions: Vec<u16>,
     /// The other groups that have had inodes below its directories, by a rename, a link or a clone.
     pub guests: BTreeSet<GroupId>,
+    /// The groups of the directories above those that `data set` has named.
+    pub groups_above: BTreeSet<GroupId>,
 }
 
 /// A tree is to stay usable without any one region.
@@ -233,6 +235,17 @@ impl Registry {
         Some(intent)
     }
 
+    /// The regions of the groups below whose directories this group has had inodes.
+    #[must_use]
+    pub fn regions_of_hosts(&self, guest: GroupId) -> BTreeSet<u16> {
+        let hosts =
+            self.entries.range(Subject::Group(GroupId::GLOBAL)..).filter_map(|(_, entry)| match &entry.record {
+                Record::Group(host) if host.group != guest && host.guests.contains(&guest) => Some(&host.regions),
+                _ => None,
+            });
+        hosts.flatten().copied().collect()
+    }
+
     /// The regions in which promised files need this group's rows.
     #[must_use]
     pub fn regions_needing(&self, id: GroupId) -> BTreeSet<u16> {
@@ -240,7 +253,9 @@ impl Registry {
             Record::Tree(tree) if tree.state != IntentState::Removed => {
                 (tree.groups.contains(&id) || tree.groups_above.contains(&id)).then_some(&tree.policy.regions)
             }
-            Record::Group(host) => host.guests.contains(&id).then_some(&host.regions),
+            Record::Group(host) => {
+                (host.guests.contains(&id) || host.groups_above.contains(&id)).then_some(&host.regions)
+            }
             _ => None,
         });
         regions.flatten().copied().collect()

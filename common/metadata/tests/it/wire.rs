@@ -714,8 +714,12 @@ fn registry_formats() -> Vec<Bytes> {
         voters: [(GroupId(1), 3)].into(),
         failure: Some("f".into()),
     };
-    let group =
-        metadata::wire::registry::GroupIntent { group: GroupId(2), regions: vec![1], guests: [GroupId(3)].into() };
+    let group = metadata::wire::registry::GroupIntent {
+        group: GroupId(2),
+        regions: vec![1],
+        guests: [GroupId(3)].into(),
+        groups_above: [GroupId(0)].into(),
+    };
     let records = [
         Record::Derivation,
         Record::Bucket(bucket),

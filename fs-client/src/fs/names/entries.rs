@@ -212,7 +212,6 @@ impl<'a> Names<'a> {
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
                 Some(Done::Node { attr, .. }) => {
                     self.fs.table.adopt(attr.ino);
-                    self.fs.trees().welcome(attr.node(), None, parent).await;
                     return Ok(*attr);
                 }
                 Some(_) => return Err(Errno::EIO),
@@ -319,10 +318,10 @@ impl<'a> Names<'a> {
                         self.fs.table.moved(target.ino, target.home);
                         self.track_orphan(&target, keep_open);
                         if mode == RenameMode::Exchange {
-                            self.fs.trees().welcome(target.node(), Some(to_parent), from_parent).await;
+                            self.fs.trees().welcome(target.node(), to_parent, from_parent).await;
                         }
                     }
-                    self.fs.trees().welcome(attr.node(), Some(from_parent), to_parent).await;
+                    self.fs.trees().welcome(attr.node(), from_parent, to_parent).await;
                     return Ok(());
                 }
                 Some(_) => return Ok(()),

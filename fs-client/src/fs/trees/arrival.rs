@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use datastore::Region;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -21,6 +22,8 @@ use crate::fs::{FsResult, log_errno};
 
 /// Bytes of the files that are copied at once. A large file counts as half of that.
 const COPIED_BYTES_MAX: u32 = 64 << 20;
+/// The inodes whose policies a failed rename restores, at about 60 bytes each.
+const UNDONE_MAX: usize = 1 << 18;
 /// A rename does not wait longer for the global group. The next audit makes up for it.
 const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -43,7 +46,12 @@ impl<'a> Trees<'a> {
 
             let admitted = async {
                 self.check_surviving_trees(node, to).await?;
-                self.adopt_own_policy(node, from, to, replaced).await
+                self.adopt_own_policy(node, from, to, replaced).await?;
+                if self.becomes_guest(node, from, to).await? {
+                    self.check_replaceable(node, replaced).await?;
+                    self.adopt_group_policy(node, to.home).await?;
+                }
+                Ok(())
             };
             match admitted.await.map_err(|error| log_errno(&error)) {
                 // The update itself finds out what has gone.
@@ -51,6 +59,36 @@ impl<'a> Trees<'a> {
                 admitted => admitted,
             }
         })
+    }
+
+    /// Whether an inode is sure to stay outside the group of its new directory. A file may also do so for its size.
+    async fn becomes_guest(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) -> Result<bool> {
+        if node.home == to.home || from.is_some_and(|from| from.home == to.home) {
+            return Ok(false);
+        }
+
+        let attr = self.fs.attrs().attr(node).await?;
+        let may_enter = attr.label() == self.fs.attrs().attr(to).await?.label() || attr.is_subvolume_root();
+        Ok(may_enter && (node.kind == FileKind::Directory || from.is_none() || attr.nlink > 1))
+    }
+
+    /// Whether two directories are known to be under different intents.
+    async fn are_in_two_trees(self, dirs: [NodeRef; 2]) -> bool {
+        let compare = async {
+            let registry = self.registry().await?;
+            let mut tops = BTreeSet::new();
+            for dir in dirs {
+                tops.insert(self.locate(dir).await?.governing(&registry).map(|intent| intent.top.ino));
+            }
+            Result::<_>::Ok(tops.len() > 1)
+        };
+        self.has_registry() && matches!(tokio::time::timeout(REGISTRY_PATIENCE, compare).await, Ok(Ok(true)))
+    }
+
+    /// A directory with those above it, and without its path.
+    async fn locate(self, dir: NodeRef) -> Result<super::Located> {
+        let attr = self.fs.attrs().attr(dir).await?;
+        Ok(super::Located { above: self.ancestors(&attr).await?, attr, path: String::new() })
     }
 
     /// Refuses to put a surviving tree below a directory that is down with one region.
@@ -116,6 +154,9 @@ impl<'a> Trees<'a> {
             return Ok(());
         }
 
+        // A part of another tree may have exemptions, and reach into further groups.
+        let is_covered =
+            is_covered && !(node.kind == FileKind::Directory && self.are_in_two_trees([from.unwrap_or(to), to]).await);
         let groups = match (is_covered, &self.fs.tenancy) {
             (true, _) => BTreeSet::from([attr.home]),
             (false, None) => {
@@ -135,6 +176,8 @@ impl<'a> Trees<'a> {
     /// the groups of those inodes.
     async fn extend_policies(self, top: NodeRef, wanted: &InodePolicy) -> Result<BTreeSet<GroupId>> {
         let groups = &Mutex::new(BTreeSet::new());
+        let widened = &Mutex::new(Vec::new());
+        let nested = &Mutex::new(Vec::new());
         let room = &Semaphore::new(COPIED_BYTES_MAX as usize);
         let registry = &tokio::time::timeout(REGISTRY_PATIENCE, self.registry())
             .await
@@ -146,12 +189,14 @@ impl<'a> Trees<'a> {
                 self.check_replicas(node.home, wanted).await?;
             }
             groups.lock().insert(node.home);
-            if registry.intent(node.ino).is_some() {
-                let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.widen_intent(node.ino, wanted)).await;
-            }
+            nested.lock().extend(registry.intent(node.ino).map(|intent| intent.top.ino));
 
             let writes = self.fs.writes();
-            writes.set_inode_policy(node, &writes.inode_policy(node).await?.union(wanted)).await?;
+            let old = writes.inode_policy(node).await?;
+            writes.set_inode_policy(node, &old.union(wanted)).await?;
+            if !old.covers(wanted) && widened.lock().len() < UNDONE_MAX {
+                widened.lock().push((node, old));
+            }
             if wanted.sync > 0 && node.kind == FileKind::File {
                 let size = self.fs.attrs().attr(node).await?.size;
                 let _room = room.acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32).await;
@@ -159,8 +204,39 @@ impl<'a> Trees<'a> {
             }
             Ok(Some(()))
         };
-        self.walk(Walk::CONTENTS, (top, ()), extend, |_, _| {}).await?;
+
+        if let Err(error) = self.walk(Walk::CONTENTS, (top, ()), extend, |_, _| {}).await {
+            let widened = std::mem::take(&mut *widened.lock());
+            if let Err(errno) = self.undo(widened, wanted).await {
+                tracing::warn!(
+                    ino = top.ino.0,
+                    ?errno,
+                    "a failed rename leaves its target's data policy on its source; change it with `globalfs data set`"
+                );
+            }
+            return Err(error);
+        }
+
+        let nested = std::mem::take(&mut *nested.lock());
+        for top in nested {
+            let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.widen_intent(top, wanted)).await;
+        }
         Ok(std::mem::take(&mut groups.lock()))
+    }
+
+    /// Gives inodes their old policies back, unless somebody else has changed them since.
+    async fn undo(self, widened: Vec<(NodeRef, InodePolicy)>, added: &InodePolicy) -> FsResult<()> {
+        let writes = self.fs.writes();
+        let restore = |(node, old): (NodeRef, InodePolicy)| async move {
+            crate::waiting::note_progress();
+            if writes.inode_policy(node).await? == old.union(added) {
+                writes.set_inode_policy(node, &old).await?;
+            }
+            Ok(())
+        };
+        futures::stream::iter(widened.into_iter().map(Ok))
+            .try_for_each_concurrent(Walk::CONTENTS.at_once, restore)
+            .await
     }
 
     /// An intent that has come along would otherwise exempt its tree from the new one's.
@@ -193,8 +269,7 @@ impl<'a> Trees<'a> {
         if !self.has_registry() {
             return Ok(());
         }
-        let attr = self.fs.attrs().attr(dir).await?;
-        let located = super::Located { above: self.ancestors(&attr).await?, attr, path: String::new() };
+        let located = self.locate(dir).await?;
         loop {
             let registry = self.registry().await?;
             let Some(mut intent) =
@@ -223,12 +298,23 @@ impl<'a> Trees<'a> {
 
     /// Records a group's policy and further guests. `ETIMEDOUT` if the global group does not answer at once.
     pub async fn note_group_policy(self, group: GroupId, regions: &[u16], guests: &BTreeSet<GroupId>) -> Result<()> {
+        self.note_group(group, |old| GroupIntent {
+            regions: regions.to_vec(),
+            guests: &old.guests | guests,
+            ..old.clone()
+        })
+        .await
+    }
+
+    /// Changes the record of a group, likewise.
+    pub async fn note_group(self, group: GroupId, change: impl Fn(&GroupIntent) -> GroupIntent) -> Result<()> {
         let noting = async {
             loop {
                 let registry = self.registry().await?;
-                let blank = GroupIntent { group, regions: Vec::new(), guests: BTreeSet::new() };
+                let blank =
+                    GroupIntent { group, regions: Vec::new(), guests: BTreeSet::new(), groups_above: BTreeSet::new() };
                 let old = registry.group(group).unwrap_or(&blank);
-                let new = GroupIntent { group, regions: regions.to_vec(), guests: &old.guests | guests };
+                let new = change(old);
                 if new == *old
                     || self.record(Record::Group(new), Some(registry.version_of(Subject::Group(group)))).await?
                 {
@@ -242,32 +328,36 @@ impl<'a> Trees<'a> {
     /// A tree that lives in another group than its new directory gets the regions of that directory's group as its own.
     pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if top.home == group
-                || self.fs.tenancy.is_some()
-                || self.fs.volume.level(group) < REGISTRY_LEVEL
-                || !(Walk::CONTENTS.wants)(top.kind)
-            {
+            if top.home == group || self.fs.volume.level(group) < REGISTRY_LEVEL || !(Walk::CONTENTS.wants)(top.kind) {
                 return Ok(());
             }
             let wanted = InodePolicy { regions: self.group_policy(group).await?, sync: 0 };
             if !wanted.regions.is_empty()
                 && !(InodePolicy { regions: self.group_policy(top.home).await?, sync: 0 }).covers(&wanted)
             {
+                // A tenant may set no policy, so it has to copy.
+                if self.fs.tenancy.is_some() {
+                    let is_covered = self.fs.writes().inode_policy(top).await?.covers(&wanted);
+                    return if is_covered { Ok(()) } else { Err(Errno::EXDEV.into()) };
+                }
+
                 let guests = self.extend_policies(top, &wanted).await?;
-                self.note_group_policy(group, &wanted.regions, &guests).await?;
+                if let Err(error) = self.note_group_policy(group, &wanted.regions, &guests).await {
+                    tracing::warn!(%group, %error, "the backup may not follow a tree that has entered this group's directory; repeat `globalfs data set` there");
+                }
             }
             Ok(())
         })
     }
 
-    /// The step after a rename or a link, when it is known whether the inode has moved to its directory's group.
-    pub(in crate::fs) async fn welcome(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) {
-        if self.fs.blobs.is_none() || from.is_some_and(|from| from.home == to.home) {
+    /// The step after a rename, when it is known whether a file has moved to its directory's group.
+    pub(in crate::fs) async fn welcome(self, node: NodeRef, from: NodeRef, to: NodeRef) {
+        if self.fs.blobs.is_none() || from.home == to.home || node.kind != FileKind::File {
             return;
         }
         // The name has changed, so the call must not fail any more.
         if let Err(error) = self.adopt_group_policy(node, to.home).await {
-            tracing::warn!(ino = node.ino.0, %error, "a renamed tree lacks the copies of its new place; run `globalfs data set` on it");
+            tracing::warn!(ino = node.ino.0, %error, "a renamed file lacks the copies of its new place; run `globalfs data set` on it");
         }
     }
 }

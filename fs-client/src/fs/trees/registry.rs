@@ -39,6 +39,12 @@ impl Located {
         self.above.iter().map(|dir| dir.home).collect()
     }
 
+    /// True for a file that no longer has its path. One whose path is not UTF-8 is never found by it.
+    #[must_use]
+    pub fn is_misplaced(&self) -> bool {
+        self.above.is_empty() && self.attr.kind == FileKind::File && !self.path.contains(char::REPLACEMENT_CHARACTER)
+    }
+
     /// Whether it is somewhere below that directory.
     #[must_use]
     pub fn is_below(&self, dir: InodeId) -> bool {

@@ -18,15 +18,15 @@ use datastore::{Bucket, BucketConfig};
 use fs_client::bookmark::format_time;
 use fs_client::connect::{self, client_failure, topology};
 use fs_client::{Client, GroupId};
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use health::status;
 use maintenance::backup::archive::bucket_failure;
-use maintenance::backup::{names, records};
+use maintenance::backup::{archive, names, records};
 use maintenance::ownership;
 use metadata::wire::backup::Backup;
 use metadata::wire::history::CatalogChange;
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 pub use rebuild::{Findings, GroupFindings, Plan};
 pub use restore::{Restored, restore, verify};
@@ -63,7 +63,7 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
     let (views, key) = (status::views(cluster, &nodes), topology::fetch(client).await?.backup_key);
     let lacks = |group: &&config::Group| progress.as_ref().is_some_and(|backup| !backup.groups.contains_key(&group.id));
     let problems = status::backup::delay(cluster, &views).into_iter().chain(status::backup::failures(&nodes));
-    let problems = problems.chain(lost_checkpoints(cluster, progress.as_ref()).await);
+    let problems = problems.chain(status::backup::lost_checkpoints(cluster, progress.as_ref()).await);
     Ok(Report {
         on: progress.is_some() && key.is_some(),
         key,
@@ -72,31 +72,6 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
         waiting_for: cluster.groups.iter().filter(lacks).map(|group| group.name.clone()).collect(),
         restorable_to: progress.and_then(|backup| backup.time).map(|time| format_time(time.0)),
     })
-}
-
-/// The groups that have reported a backup, and have no checkpoint in any bucket. None unless all buckets answer soon.
-async fn lost_checkpoints(cluster: &Cluster, progress: Option<&Backup>) -> Vec<String> {
-    let Some(progress) = progress else { return Vec::new() };
-    let listings = cluster.regions.iter().filter(|region| region.is_in_use());
-    let listings = join_all(listings.map(|region| sources::list_objects(&region.bucket)));
-    let Ok(Ok(listings)) = timeout(STATUS_TIMEOUT, listings).await.map(Result::<Vec<_>>::from_iter) else {
-        return Vec::new();
-    };
-    let restore = cluster.volume.restored.unwrap_or_default();
-    let checkpoints = listings.iter().flatten().filter(|name| name.checkpoint().is_some());
-    let found: BTreeSet<_> =
-        checkpoints.filter(|name| name.lineage.restore == restore).map(|name| name.group).collect();
-    let lost =
-        cluster.groups.iter().filter(|group| progress.groups.contains_key(&group.id) && !found.contains(&group.id));
-    let describe = |group: &config::Group| {
-        format!(
-            "no bucket has a checkpoint of group {}; its primary writes a new one within minutes. Find out who deletes \
-             objects below `{}/`",
-            group.name,
-            names::FOLDER
-        )
-    };
-    lost.map(describe).collect()
 }
 
 /// After a region has moved: leaves the record that leads a restore from its old bucket to the new one, and waits until
@@ -118,7 +93,7 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
     progress.step("waiting for the backup to reach the new bucket".to_owned());
     let (mut known, mut changed) = (0, Instant::now());
     loop {
-        let objects = sources::list_objects(bucket).await?;
+        let objects = archive::list_objects(bucket).await?;
         let whole: BTreeSet<_> =
             objects.iter().filter(|name| name.checkpoint().is_some()).map(|name| name.group).collect();
         if objects.iter().all(|name| whole.contains(&name.group)) {

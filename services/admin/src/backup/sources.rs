@@ -6,9 +6,9 @@ use std::time::Duration;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Place, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
-use datastore::{Bucket, BucketConfig, Keyring};
+use datastore::{BucketConfig, Keyring};
 use futures::future::join_all;
-use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure};
+use maintenance::backup::archive::{Archive, BucketRecord, list, list_objects};
 use maintenance::backup::names::{self, Name};
 use maintenance::backup::{REST_MAX, SEGMENT_INTERVAL};
 use multicast::ids::GroupId;
@@ -39,18 +39,6 @@ pub(super) struct Sources {
     pub restore: u64,
     /// The latest one that was begun.
     pub restore_begun: u64,
-}
-
-/// Opens a bucket and lists its backup. A directory that is missing may be a disk that is not mounted.
-pub(super) async fn list(config: &BucketConfig) -> Result<(Bucket, Vec<String>)> {
-    let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() }).map_err(bucket_failure)?;
-    let listing = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?;
-    Ok((bucket, listing.into_iter().map(|(name, _)| name).collect()))
-}
-
-/// The objects of groups in a bucket.
-pub(super) async fn list_objects(config: &BucketConfig) -> Result<BTreeSet<Name>> {
-    Ok(list(config).await?.1.iter().filter_map(|name| Name::parse(name)).collect())
 }
 
 impl Source {

@@ -278,6 +278,9 @@ async fn set_groups(
             cover_units(enforcer, path, group, &new, &lost).await?;
         }
         set_policy(client, group, &new).await?;
+        if groups.len() < cluster.groups.len() && !change.targets().is_empty() {
+            enforcer.cover_guests(path, group.id, &old, &new).await?;
+        }
         dropped.note(change, &old);
         policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
     }

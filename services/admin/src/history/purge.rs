@@ -41,7 +41,12 @@ pub struct Report {
 }
 
 /// Purges what was deleted before a Unix second, or before now. It can be repeated after an interruption.
-pub async fn run(operator: &Operator<'_>, options: &ClientOptions, before: Option<u32>) -> Result<Report> {
+pub async fn run(
+    operator: &Operator<'_>,
+    options: &ClientOptions,
+    before: Option<u32>,
+    discards_uploads: bool,
+) -> Result<Report> {
     let purge = Purge { operator, until: Instant::now() + operator.timeout };
     purge.check_nodes().await?;
     purge.check_window(before).await?;
@@ -49,10 +54,15 @@ pub async fn run(operator: &Operator<'_>, options: &ClientOptions, before: Optio
     let time =
         before.map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000)).unwrap_or_default();
     let command = operator.unfinished("purge", &["purge"]).await.option(before.is_some(), &["--before", &time]);
-    command.run(run_stages(&purge, options, before)).await
+    command.run(run_stages(&purge, options, before, discards_uploads)).await
 }
 
-async fn run_stages(purge: &Purge<'_>, options: &ClientOptions, before: Option<u32>) -> Result<Report> {
+async fn run_stages(
+    purge: &Purge<'_>,
+    options: &ClientOptions,
+    before: Option<u32>,
+    discards_uploads: bool,
+) -> Result<Report> {
     let operator = purge.operator;
     let began = SystemTime::now();
     let open_inodes = purge.await_closing().await?;
@@ -74,7 +84,7 @@ async fn run_stages(purge: &Purge<'_>, options: &ClientOptions, before: Option<u
     for node in &operator.cluster.nodes {
         purge.rewrite_files(node, &through).await?;
     }
-    super::strays::delete(operator, options, began).await?;
+    super::strays::delete(operator, options, began, discards_uploads).await?;
     Ok(Report { snapshots, open_inodes })
 }
 

@@ -1,6 +1,6 @@
 //! The part of a purge that looks into the buckets, for blobs that no update has ever named.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
@@ -20,9 +20,17 @@ use crate::operator::Operator;
 /// A running writer names or deletes its uploads within this time, unless its line is slow.
 const WRITER_TIME: Duration = Duration::from_secs(15);
 
+/// Each with the time at which it was stored.
+type Strays = BTreeMap<BlobId, SystemTime>;
+
 /// Deletes the strays that were stored before `began`. Those of a running client may be on their way into a file, so
-/// they make the purge fail.
-pub(super) async fn delete(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result {
+/// they make the purge fail. So do those that a silent one may still commit, unless it `discards` them.
+pub(super) async fn delete(
+    operator: &Operator<'_>,
+    options: &ClientOptions,
+    began: SystemTime,
+    discards: bool,
+) -> Result {
     let cluster = operator.cluster;
     let mut strays = find(operator, options, began).await?;
     for pause in [WRITER_TIME, cluster.timeouts.session] {
@@ -40,8 +48,16 @@ pub(super) async fn delete(operator: &Operator<'_>, options: &ClientOptions, beg
     if !writers.is_empty() {
         return unfinished(format!("let their writers finish or unmount them, and purge again: {writers}"));
     }
+    let is_young = |stored: &&SystemTime| stored.elapsed().unwrap_or_default() < cluster.timeouts.stray;
+    let young = strays.values().filter(is_young).count();
+    if young > 0 && !discards {
+        return unfinished(format!(
+            "{young} are from writers that were killed, or are only paused or cut off. Purge again with --discard-uploads, after which such a writer gets an error"
+        ));
+    }
+
     let deleter = Deleter::tool(cluster, options.clone(), tokio::runtime::Handle::current());
-    for batch in Vec::from_iter(strays).chunks(BATCH_MAX) {
+    for batch in Vec::from_iter(strays.into_keys()).chunks(BATCH_MAX) {
         if let (_, Some(problem)) = deleter.delete_strays(batch).await? {
             return unfinished(problem);
         }
@@ -61,24 +77,24 @@ pub(super) async fn delete(operator: &Operator<'_>, options: &ClientOptions, beg
 }
 
 /// The labels of the live sessions that have written any of these.
-async fn writers(operator: &Operator<'_>, blobs: &BTreeSet<BlobId>) -> BTreeSet<String> {
-    let ids = BTreeSet::from_iter(blobs.iter().map(|blob| SessionId(blob.writer).to_string()));
+async fn writers(operator: &Operator<'_>, blobs: &Strays) -> BTreeSet<String> {
+    let ids = BTreeSet::from_iter(blobs.keys().map(|blob| SessionId(blob.writer).to_string()));
     let sessions = operator.statuses().await.into_iter().flat_map(|(_, status)| status.sessions);
     let live =
         sessions.filter(|session| u128::from(session.silence_ms) < operator.cluster.timeouts.session.as_millis());
     live.filter(|session| ids.contains(&session.session)).map(|session| plain(&session.label)).collect()
 }
 
-async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result<BTreeSet<BlobId>> {
+async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result<Strays> {
     let Operator { cluster, client, progress, .. } = *operator;
     let store = connect::store_unchecked(cluster, options, None)?;
     let counter = progress.count("blobs");
     let old = async |object| match object {
-        ListedObject::Blob { id, modified, .. } if modified <= began => Ok(Some(blob_ids::blob_id(id))),
+        ListedObject::Blob { id, modified, .. } if modified <= began => Ok(Some((blob_ids::blob_id(id), modified))),
         _ => Ok(None),
     };
 
-    let mut strays = BTreeSet::new();
+    let mut strays = Strays::new();
     for region in cluster.regions.iter().filter(|region| cluster.host_of_bucket(region).number == region.number) {
         let unlisted =
             || format!("the nodes are purged, but the bucket of {} cannot be searched from this machine", region.name);
@@ -86,9 +102,9 @@ async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTim
             std::pin::pin!(store.list(Region(region.number), None).try_filter_map(old).try_chunks(BATCH_MAX));
         while let Some(batch) = batches.try_next().await.or_kind_with(ErrorKind::Incomplete, unlisted)? {
             counter.advance(batch.len() as u64);
-            let mut unknown = BTreeSet::from_iter(batch);
+            let mut unknown = Strays::from_iter(batch);
             for group in &cluster.groups {
-                let op = ReadOp::BlobsInUse { blobs: unknown.iter().copied().collect() };
+                let op = ReadOp::BlobsInUse { blobs: unknown.keys().copied().collect() };
                 if let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) =
                     client.query(group.id, op).await.map_err(client_failure)?
                 {

@@ -2,10 +2,13 @@
 
 mod copies;
 pub(crate) mod derive;
+mod guests;
 mod proof;
+mod succession;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use cluster::config::{Cluster, Region};
@@ -111,7 +114,13 @@ impl Enforcer<'_> {
         let wanted = &intent.policy.filtered(|region| !self.cluster.is_removed(region));
         let audit = &RefCell::new(Audit::default());
         let check = |visit: Visit<Arc<str>>| async move {
-            if visit.depth > 0 && registry.intent(visit.node.ino).is_some() {
+            // The intent of a hard-linked file exempts it only from the tree in which it was named.
+            let is_inside = |nested: &Intent| {
+                nested.top.kind == FileKind::Directory || Path::new(&nested.path).starts_with(&top.path)
+            };
+            if let Some(nested) = registry.intent(visit.node.ino).filter(|_| visit.depth > 0)
+                && (is_inside(nested) || fs.attrs().attr(visit.node).await?.nlink == 1)
+            {
                 audit.borrow_mut().has_nested = true;
                 return Ok(None);
             }
@@ -185,6 +194,7 @@ impl Enforcer<'_> {
         let Some(intent) = registry.intent(top) else { return Ok(Audit::default()) };
         let found = self.client.fs().trees().find(intent.top, &intent.path).await.map_err(client_failure)?;
         let Some(found) = found else { return Ok(Audit::default()) };
+        let found = self.search(found).await.map_err(client_failure)?;
 
         let audit = self.enforce(&found, intent, options).await?;
         let state = audit.strays.first().map_or(IntentState::Applied, |stray| IntentState::Blocked(stray.clone()));
@@ -223,7 +233,8 @@ impl Enforcer<'_> {
 
 /// An intent with its tree's present place.
 pub(crate) fn relocated(intent: &Intent, found: &Located) -> Intent {
-    Intent { top: found.attr.node(), path: found.path.clone(), groups_above: found.groups_above(), ..intent.clone() }
+    let groups_above = if found.is_misplaced() { intent.groups_above.clone() } else { found.groups_above() };
+    Intent { top: found.attr.node(), path: found.path.clone(), groups_above, ..intent.clone() }
 }
 
 /// What to write if the intent `seen` was to become `next`, and is `present` by now.

@@ -94,7 +94,13 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
     let drawing = join_all(
         cluster.groups.iter().map(async |group| Some((group.id, sample::draw(client, cluster, group.id).await?))),
     );
-    let (nodes, samples, places, removal) = tokio::join!(asking, drawing, places(client), removal(client));
+    let listing = async {
+        let progress = timeout(READ_TIMEOUT, maintenance::backup::progress(client));
+        let progress = if probes && cluster.backup_key.is_some() { progress.await.ok()?.ok()? } else { None };
+        backup::lost_checkpoints(cluster, progress.as_ref()).await.into_iter().next()
+    };
+    let (nodes, samples, places, removal, gap) =
+        tokio::join!(asking, drawing, places(client), removal(client), listing);
     if nodes.iter().all(|node| node.answer.is_err()) {
         let problem = "no node answers: check that the nodes run, and that UDP reaches their ports from this machine";
         return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -116,7 +122,7 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 
     let mut points = of_promises(cluster, &assessment);
     points.extend(losses.points());
-    points.extend([of_backup(cluster, &groups), removal]);
+    points.extend([of_backup(cluster, &groups, gap), removal]);
     points.extend(of_machines(cluster, &nodes, &groups, &assessment));
     Ok(Report {
         schema: 1,
@@ -171,8 +177,13 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
     points
 }
 
-fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>]) -> Point {
+/// `gap` names a checkpoint that the buckets lack.
+fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -> Point {
     const TOPIC: &str = "If all servers die";
+    if let Some(gap) = gap {
+        return Point::concern(TOPIC, (true, gap, Remedy::default()));
+    }
+
     match backup::age(groups) {
         Some(age) if age.is_restorable && backup::delay(cluster, groups).is_none() => Point::good(
             TOPIC,

@@ -26,6 +26,17 @@ pub fn is_followed_by(cluster: &Cluster, intent: &Intent, attr: &Attr, policy: &
     is_placed && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
 }
 
+/// What has taken the path of a removed tree together with its policy, as a clone does, and lacks only the intent.
+pub async fn heir_of(
+    client: &Client,
+    cluster: &Cluster,
+    registry: &Registry,
+    intent: &Intent,
+) -> Result<Option<Located>> {
+    let Sight::Inherited(heir) = look(client, cluster, registry, intent).await? else { return Ok(None) };
+    Ok(Some(heir))
+}
+
 enum Sight {
     /// With whether the top follows the intent.
     Found(Located, bool),
@@ -33,7 +44,9 @@ enum Sight {
     Removed,
     /// Something without the protection has its path.
     Replaced,
-    /// Something with the protection, or with an intent of its own, has its path.
+    /// Its [heir](heir_of) has its path.
+    Inherited(Located),
+    /// Something under another intent has its path.
     Succeeded,
 }
 
@@ -80,6 +93,9 @@ pub(super) async fn observe(client: &Client, cluster: &Cluster, registry: &Regis
                 intent.path = found.path;
                 seen.promises.push((Holder::Tree(intent), promise));
             }
+            Some(Sight::Inherited(_)) => {
+                seen.promises.push((Holder::Tree(intent), Promise { state: Some(IntentState::Applying), ..promise }))
+            }
             Some(Sight::Replaced) => seen.replaced.push(intent),
             Some(Sight::Removed) if is_news(&intent, promise.since) => _ = seen.removed.insert(intent.path),
             None if intent.state != IntentState::Removed => {
@@ -123,17 +139,20 @@ async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &
         Result::<_>::Ok(is_followed_by(cluster, intent, attr, &client.fs().writes().inode_policy(attr.node()).await?))
     };
     if let Some(found) = trees.find(intent.top, &intent.path).await? {
-        let is_followed = follows(&found.attr).await?;
+        let is_followed = follows(&found.attr).await? && !found.is_misplaced();
         return Ok(Sight::Found(found, is_followed));
     }
 
-    Ok(match trees.resolve(intent.path.as_bytes()).await {
-        Ok(Located { attr, .. })
-            if attr.kind == intent.top.kind && registry.intent(attr.ino).is_none() && !follows(&attr).await? =>
-        {
-            Sight::Replaced
-        }
-        Ok(Located { attr, .. }) if attr.kind == intent.top.kind => Sight::Succeeded,
-        _ => Sight::Removed,
-    })
+    let successor = trees.resolve(intent.path.as_bytes()).await.ok().filter(|found| found.attr.kind == intent.top.kind);
+    let Some(successor) = successor else { return Ok(Sight::Removed) };
+    if registry.intent(successor.attr.ino).is_some() || intent.policy.regions.is_empty() {
+        return Ok(Sight::Succeeded);
+    }
+    if !follows(&successor.attr).await? {
+        return Ok(Sight::Replaced);
+    }
+
+    let gives_all =
+        |outer: &Intent| outer.policy.covers(&intent.policy) && (outer.survival.is_some() || intent.survival.is_none());
+    Ok(if successor.outer(registry).is_some_and(gives_all) { Sight::Succeeded } else { Sight::Inherited(successor) })
 }

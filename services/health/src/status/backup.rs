@@ -1,14 +1,49 @@
 //! The age of the backup, and what holds it up.
 
-use cluster::config::Cluster;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cluster::config::{Cluster, Group};
+use cluster::error::Result;
+use futures::future::join_all;
+use maintenance::backup::{archive, names};
+use metadata::wire::backup::Backup;
 use partition_replica::status::BackupAge;
+use tokio::time::timeout;
 
 use super::{GroupView, NodeReport};
 use crate::metrics::{Sample, put};
 
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// `None` if the backup is off, or the global group does not answer.
 pub fn age(groups: &[GroupView<'_>]) -> Option<BackupAge> {
     groups.iter().find_map(|view| view.best?.backup)
+}
+
+/// The groups that have reported a backup, and have no checkpoint in any bucket. None unless all buckets answer soon.
+pub async fn lost_checkpoints(cluster: &Cluster, progress: Option<&Backup>) -> Vec<String> {
+    let Some(progress) = progress else { return Vec::new() };
+    let listings = cluster.regions.iter().filter(|region| region.is_in_use());
+    let listings = join_all(listings.map(|region| archive::list_objects(&region.bucket)));
+    let Ok(Ok(listings)) = timeout(LISTING_TIMEOUT, listings).await.map(Result::<Vec<_>>::from_iter) else {
+        return Vec::new();
+    };
+    let restore = cluster.volume.restored.unwrap_or_default();
+    let checkpoints = listings.iter().flatten().filter(|name| name.checkpoint().is_some());
+    let found: BTreeSet<_> =
+        checkpoints.filter(|name| name.lineage.restore == restore).map(|name| name.group).collect();
+    let lost =
+        cluster.groups.iter().filter(|group| progress.groups.contains_key(&group.id) && !found.contains(&group.id));
+    let describe = |group: &Group| {
+        format!(
+            "no bucket has a checkpoint of group {}; its primary writes a new one within minutes. Find out who deletes \
+             objects below `{}/`",
+            group.name,
+            names::FOLDER
+        )
+    };
+    lost.map(describe).collect()
 }
 
 /// The age in words.

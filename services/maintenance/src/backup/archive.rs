@@ -1,5 +1,6 @@
 //! The backup's objects in one bucket. Each is a version byte and a value in postcard, deflated and then encrypted.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use cluster::config::Place;
 use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, Result};
-use datastore::{Bucket, ErrorClass, KeyId, Keyring, OpenError};
+use datastore::{Bucket, BucketConfig, ErrorClass, KeyId, Keyring, OpenError};
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
@@ -84,6 +85,18 @@ pub struct Archive {
     keys: Arc<Keyring>,
     /// The key for new objects.
     key: Option<KeyId>,
+}
+
+/// Opens a bucket and lists its backup. A directory that is missing may be a disk that is not mounted.
+pub async fn list(config: &BucketConfig) -> Result<(Bucket, Vec<String>)> {
+    let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() }).map_err(bucket_failure)?;
+    let listing = bucket.list_named(backup::FOLDER).await.map_err(bucket_failure)?;
+    Ok((bucket, listing.into_iter().map(|(name, _)| name).collect()))
+}
+
+/// The objects of groups in a bucket.
+pub async fn list_objects(config: &BucketConfig) -> Result<BTreeSet<Name>> {
+    Ok(list(config).await?.1.iter().filter_map(|name| Name::parse(name)).collect())
 }
 
 impl Archive {

@@ -1,6 +1,9 @@
 //! A copy is born in the groups of its source, and shares its blobs. It gets the protection of its new place while it
 //! is still in its workshop.
 
+use std::path::Path;
+
+use client_core::intents;
 use cluster::config::Cluster;
 use cluster::config::topology::{RuleEntry, Topology};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -9,8 +12,8 @@ use fs_client::GroupId;
 use fs_client::connect::members::Members;
 use fs_client::connect::{client_failure, topology};
 use fs_client::fs::Located;
-use metadata::wire::registry::{Intent, IntentState, Record};
-use metadata::wire::types::{InodeId, NodeRef};
+use metadata::wire::registry::{Intent, IntentState, Record, Subject};
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use super::Job;
 use crate::history::tree_copy::{COPY, Heir, Totals};
@@ -22,9 +25,9 @@ impl Job<'_> {
         Enforcer { client: self.client, cluster: self.cluster, progress: self.progress }
     }
 
-    /// The directory whose settings a new one takes: the one that it replaces, or else the one that it restores.
-    fn predecessor(&self, heir: &Heir) -> Option<InodeId> {
-        heir.replaced.or((self.plan.source == self.plan.target).then_some(heir.source))
+    /// The directories whose settings a new one takes: the one that it replaces, or else the one that it restores.
+    fn predecessors(&self, heir: &Heir) -> impl Iterator<Item = InodeId> {
+        heir.replaced.into_iter().chain((self.plan.source == self.plan.target).then_some(heir.source))
     }
 
     /// Protects the copy in each workshop. Its group is the one whose policy the copy is to have, if any.
@@ -78,8 +81,15 @@ impl Job<'_> {
         let trees = self.client.fs().trees();
         let registry = self.client.registry().await.map_err(client_failure)?;
         for heir in heirs.iter().rev() {
-            let Some(old) = self.predecessor(heir).and_then(|old| registry.intent(old)) else { continue };
+            let Some(old) = self.predecessors(heir).find_map(|old| registry.intent(old)) else { continue };
             let mut intent = Intent { top: heir.copy, state: IntentState::Applying, ..old.clone() };
+            if heir.replaced != Some(old.top.ino) {
+                let copy = trees.find(heir.copy, "/").await.map_err(client_failure)?;
+                let later =
+                    registry.all_intents().filter(|other| other.path == old.path && other.top.kind == old.top.kind);
+                let last = later.max_by_key(|other| registry.version_of(Subject::Tree(other.top.ino)));
+                intent = intents::revived(intent, last, copy.and_then(|copy| copy.outer(&registry)));
+            }
             intent.survival.take_if(|survival| self.cluster.deleted_groups.contains(&survival.group));
             if intent.survival.is_some() {
                 self.secure_way(&intent, heirs).await.map_err(|error| self.failure(error))?;
@@ -109,7 +119,7 @@ impl Job<'_> {
     async fn pass_rules(&self, heirs: &[Heir]) -> Result {
         let is_ruled = |old: &InodeId| self.cluster.rules.iter().any(|rule| rule.directory.ino == *old);
         let pairs =
-            Vec::from_iter(heirs.iter().filter_map(|heir| Some((self.predecessor(heir).filter(is_ruled)?, heir.copy))));
+            Vec::from_iter(heirs.iter().filter_map(|heir| Some((self.predecessors(heir).find(is_ruled)?, heir.copy))));
         if pairs.is_empty() {
             return Ok(());
         }
@@ -134,6 +144,14 @@ impl Job<'_> {
             if let Some(found) = fs.trees().find(intent.top, &intent.path).await.map_err(client_failure)? {
                 self.enforcer().revise(intent, relocated(intent, &found)).await?;
             }
+        }
+
+        // Files are no heirs, so that a large tree needs no list of them.
+        let is_inside = |intent: &&Intent| {
+            intent.top.kind == FileKind::File && Path::new(&intent.path).starts_with(self.plan.target)
+        };
+        for intent in registry.all_intents().filter(is_inside) {
+            self.enforcer().bequeath(intent).await?;
         }
 
         let mut home = self.dir.home;

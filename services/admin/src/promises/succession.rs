@@ -1,0 +1,53 @@
+//! Intents whose tops are no longer where they were: renamed files, and trees that a copy has replaced.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+
+use cluster::error::Result;
+use fs_client::connect::client_failure;
+use fs_client::fs::{Located, Visit, Walk};
+use health::promises::heir_of;
+use metadata::wire::registry::{Intent, IntentState, Record};
+
+use super::{Enforcer, relocated};
+
+impl Enforcer<'_> {
+    /// Looks for a renamed file, in ever wider circles around its old path.
+    pub(super) async fn search(&self, file: Located) -> fs_client::Result<Located> {
+        let trees = self.client.fs().trees();
+        let found = &OnceCell::new();
+        let wanted = file.attr.ino;
+
+        let mut searched = None;
+        for (end, _) in file.path.rmatch_indices('/').filter(|_| file.is_misplaced()) {
+            let Ok(dir) = trees.resolve(&file.path.as_bytes()[..=end]).await else { continue };
+            let look = |visit: Visit<Arc<str>>| async move {
+                let path = visit.path_in(&visit.above);
+                if visit.node.ino == wanted {
+                    let _ = found.set(path.clone());
+                }
+                Ok((found.get().is_none() && Some(visit.node.ino) != searched).then(|| path.into()))
+            };
+            trees.walk(Walk::CONTENTS, (dir.attr.node(), dir.path.into()), look, |_, _| {}).await?;
+
+            if let Some(path) = found.get() {
+                return Ok(trees.find(file.attr.node(), path).await?.unwrap_or(file));
+            }
+            searched = Some(dir.attr.ino);
+        }
+        Ok(file)
+    }
+
+    /// Passes the intent of a removed tree on to its [heir](heir_of), if it has one.
+    pub(crate) async fn bequeath(&self, intent: &Intent) -> Result {
+        let registry = self.client.registry().await.map_err(client_failure)?;
+        let heir = heir_of(self.client, self.cluster, &registry, intent).await.map_err(client_failure)?;
+        let Some(heir) = heir else { return Ok(()) };
+
+        // Several intents may have had this path, and the heir follows the last.
+        let policy = self.client.policy(&heir.path).await.map_err(client_failure)?;
+        let next = Intent { policy, state: IntentState::Applying, ..relocated(intent, &heir) };
+        self.client.fs().trees().record(Record::Tree(next), Some(0)).await.map_err(client_failure)?;
+        self.settle(heir.attr.ino, None).await.map(drop)
+    }
+}
