@@ -49,6 +49,9 @@ pub struct CacheArgs {
     /// Listen address, such as 0.0.0.0:4500 [default: the address given to `cache add`]
     #[arg(long, env = "GLOBALFS_LISTEN", hide_env_values = true)]
     listen: Option<SocketAddr>,
+    /// Also listen for TCP on that port, for machines whose network blocks UDP
+    #[arg(long)]
+    tcp: bool,
     #[command(flatten)]
     parent: Parent,
     #[command(subcommand)]
@@ -122,7 +125,10 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
             return Err(Failure::new(ErrorKind::InvalidInput, format!("--size must be at least {SIZE_MIN}")));
         }
         let directory = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
-        cache::run(Plan { file, name, directory, size: args.size, listen: args.listen }, &service::program())?;
+        cache::run(
+            Plan { file, name, directory, size: args.size, listen: args.listen, accepts_tcp: args.tcp },
+            &service::program(),
+        )?;
         return Ok(Exit::Done);
     };
     let cluster = topology::current(file.clone());

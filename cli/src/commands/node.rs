@@ -35,6 +35,9 @@ pub struct NodeArgs {
     /// Listen address, such as 0.0.0.0:4400; overrides the configuration
     #[arg(long, env = "GLOBALFS_LISTEN", hide_env_values = true)]
     listen: Option<SocketAddr>,
+    /// Also listen for TCP on that port, for machines whose network blocks UDP
+    #[arg(long)]
+    tcp: bool,
     /// Data directory; overrides the configuration
     #[arg(long, value_name = "DIR", env = "GLOBALFS_NODE_DATA", hide_env_values = true)]
     data: Option<PathBuf>,
@@ -97,6 +100,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let plan = Plan {
         name: name.to_owned(),
         listen: args.listen,
+        accepts_tcp: args.tcp,
         data: args.data.clone(),
         first_start: match (args.found, args.initialise) {
             (true, _) => FirstStart::Founding,

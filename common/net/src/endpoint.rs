@@ -31,6 +31,7 @@ use crate::{
     socket::{self, WanSocket},
     tls,
     trust::{CertificateStatus, Trust},
+    tunnel::TunnelSocket,
     wan::WanSide,
 };
 
@@ -183,6 +184,7 @@ struct TlsState {
 #[derive(Debug)]
 struct EndpointInner {
     quic: quinn::Endpoint,
+    tunnels: Arc<TunnelSocket>,
     tls_state: RwLock<TlsState>,
     denylist: Denylist,
     /// Connections with a live handle, to be closed when their peer is no longer trusted.
@@ -217,7 +219,9 @@ impl Endpoint {
         let (client, server) = configs(&identity, accepts, &limits, &tuning)?;
         let socket = socket::bind(bind, tuning.socket_buffer_bytes)?;
         let failed = |source| Error::Socket { address: bind, source };
-        let mut socket = SplittingSocket::wrap(socket).map_err(failed)?;
+        let tunnels =
+            SplittingSocket::wrap(socket).and_then(|udp| TunnelSocket::wrap(udp, identity.clone())).map_err(failed)?;
+        let mut socket: Arc<dyn quinn::AsyncUdpSocket> = tunnels.clone();
         if let Some(side) = wan {
             socket = WanSocket::new(socket, side)?;
         }
@@ -230,6 +234,7 @@ impl Endpoint {
         let shared = Arc::new(EndpointInner {
             local: quic.local_addr().map_err(failed)?,
             quic,
+            tunnels,
             tls_state: RwLock::new(TlsState { client, trust: identity.trust.clone() }),
             denylist: identity.denylist.clone(),
             open: Mutex::default(),
@@ -258,6 +263,17 @@ impl Endpoint {
         self.shared.fingerprint
     }
 
+    /// Also accepts peers by TCP on the same port, for networks that block UDP.
+    pub fn listen_tcp(&self) -> Result<()> {
+        let failed = |error| Error::Invalid(format!("TCP socket on {}: {error}", self.shared.local));
+        self.shared.tunnels.listen(&self.shared.limits).map_err(failed)
+    }
+
+    /// The names of the nodes that this endpoint reaches only by TCP.
+    pub fn tunnelled(&self) -> Vec<String> {
+        self.shared.tunnels.tunnelled()
+    }
+
     /// The address bound.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local
@@ -275,16 +291,23 @@ impl Endpoint {
         let expected = PeerName::node(node);
         let failed = |problem: String| Error::Connect { node: node.into(), address, problem };
         shared.denylist.check_name(&expected).map_err(failed)?;
-        let connecting = shared
-            .quic
-            .connect_with(shared.tls_state.read().client.clone(), address, &expected.to_string())
-            .map_err(|error| failed(error.to_string()))?;
-        let answer = tokio::time::timeout(shared.limits.handshake_timeout, connecting).await;
+
+        let route = shared.tunnels.route(address, &expected);
+        let begin = || async {
+            let config = shared.tls_state.read().client.clone();
+            let connecting = shared.quic.connect_with(config, address, &expected.to_string());
+            Ok::<_, Error>(connecting.map_err(|error| failed(error.to_string()))?.await)
+        };
+        let answer = match tokio::time::timeout(shared.limits.handshake_timeout, route.handshake(begin)).await {
+            Ok(begun) => Ok(begun?),
+            Err(elapsed) => Err(elapsed),
+        };
+
         let is_silent = matches!(answer, Err(_) | Ok(Err(quinn::ConnectionError::TimedOut)));
         shared.has_heard.fetch_or(!is_silent, Ordering::Relaxed);
         let quic = answer
-            .map_err(|_| failed(format!("no answer within {:?}", shared.limits.handshake_timeout)))?
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|_| failed(format!("no answer within {:?}{}", shared.limits.handshake_timeout, route.failure())))?
+            .map_err(|error| failed(format!("{error}{}", route.failure())))?;
         let peer = shared.verified_peer(&quic).map_err(failed)?;
         if peer != expected {
             quic.close(REFUSED, b"unexpected node identity");
@@ -311,6 +334,7 @@ impl Endpoint {
         if server.is_some() {
             shared.quic.set_server_config(server);
         }
+        shared.tunnels.renew(identity);
         *shared.tls_state.write() = TlsState { client, trust: identity.trust.clone() };
         let open: Vec<_> = shared.open.lock().iter().filter_map(Weak::upgrade).collect();
         for quic in open {

@@ -35,6 +35,7 @@ mod runtime;
 mod socket;
 mod tls;
 mod trust;
+mod tunnel;
 
 pub use channel::{FrameReceiver, FrameSender, TrySendError};
 pub use denylist::{Denied, Denylist};

@@ -410,6 +410,6 @@ impl Ord for InboundDatagram {
 }
 
 /// One form for an IPv4 address, whether the socket is IPv4 or IPv6.
-fn canonical(address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

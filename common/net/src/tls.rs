@@ -13,7 +13,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::{
     Error, Result,
@@ -26,6 +26,7 @@ use crate::{
 pub const NEWEST_DIALECT: u16 = 7;
 
 const ALPN: &[u8] = b"globalfs/";
+const TUNNEL_ALPN: &[u8] = b"globalfs-tunnel/1";
 
 /// The ALPN names, highest first: the acceptor picks the first that the peer also offers.
 fn dialects() -> Vec<Vec<u8>> {
@@ -39,14 +40,26 @@ pub(crate) fn dialect(agreed: Option<&[u8]>) -> u16 {
 }
 
 pub(crate) fn client(identity: &Identity) -> Result<QuicClientConfig> {
+    QuicClientConfig::try_from(client_config(identity, dialects())?).map_err(|error| Error::Invalid(error.to_string()))
+}
+
+pub(crate) fn tunnel_connector(identity: &Identity) -> Result<TlsConnector> {
+    Ok(Arc::new(client_config(identity, vec![TUNNEL_ALPN.into()])?).into())
+}
+
+pub(crate) fn tunnel_acceptor(identity: &Identity) -> Result<TlsAcceptor> {
+    Ok(Arc::new(server_config(identity, vec![TUNNEL_ALPN.into()])?).into())
+}
+
+fn client_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots(&identity.trust)?)
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())?;
-    config.alpn_protocols = dialects();
+    config.alpn_protocols = protocols;
     // Every connection is verified afresh: no tickets, no early data.
     config.resumption = Resumption::disabled();
-    QuicClientConfig::try_from(config).map_err(|error| Error::Invalid(error.to_string()))
+    Ok(config)
 }
 
 pub(crate) fn server(identity: &Identity) -> Result<QuicServerConfig> {

@@ -19,6 +19,17 @@ const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20)
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
+    /// See [`Endpoint::listen_tcp`].
+    pub fn listen_tcp(&self) -> Result<()> {
+        Ok(self.endpoint.listen_tcp()?)
+    }
+
+    /// See [`Endpoint::tunnelled`].
+    #[must_use]
+    pub fn tunnelled(&self) -> Vec<String> {
+        self.endpoint.tunnelled()
+    }
+
     /// Drops the links to nodes that were removed from the cluster.
     pub fn forget_nodes(&self, removed: impl IntoIterator<Item = ReplicaId>) {
         for number in removed.into_iter().filter(|number| *number != self.shared.config.number) {

@@ -18,6 +18,8 @@ pub struct Observations {
     pub certificate_expires_unix_s: Option<u64>,
     /// Equal for nodes that run on one kernel.
     pub machine: Option<String>,
+    /// The nodes that it dials by TCP, because UDP does not pass.
+    pub tunnelled: Vec<String>,
 }
 
 /// One node's probe of one bucket.

@@ -8,4 +8,5 @@ mod links;
 mod measure;
 mod paths;
 mod pki;
+mod tunnel;
 mod wan;

@@ -53,6 +53,8 @@ pub struct Plan<'a> {
     pub size: ByteSize,
     /// Overrides the address that the topology has.
     pub listen: Option<SocketAddr>,
+    /// Also listen for TCP.
+    pub accepts_tcp: bool,
 }
 
 struct Server {
@@ -68,7 +70,7 @@ struct Server {
 
 /// Serves until a signal arrives.
 pub fn run(plan: Plan<'_>, program: &Program) -> Result {
-    let Plan { file, name, directory, size, listen } = plan;
+    let Plan { file, name, directory, size, listen, accepts_tcp } = plan;
     let folder = directory.as_path();
     denied::keep_in(&file, folder);
     let identity = file.identity(Role::Node, name)?;
@@ -99,6 +101,9 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         let overflow = workers::handle().map(|workers| (0, workers.clone()));
         let endpoint = Endpoint::bind(EndpointConfig { overflow, ..EndpointConfig::node(listen, identity) })
             .or_kind(ErrorKind::Conflict)?;
+        if accepts_tcp {
+            endpoint.listen_tcp().or_kind(ErrorKind::Conflict)?;
+        }
         for endpoint in [&endpoint, &dialling] {
             CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
         }

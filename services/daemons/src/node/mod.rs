@@ -50,6 +50,8 @@ pub struct Plan {
     pub name: String,
     /// The address to listen on.
     pub listen: Option<SocketAddr>,
+    /// Also listen for TCP.
+    pub accepts_tcp: bool,
     /// The data directory.
     pub data: Option<PathBuf>,
     /// Whether an empty data directory may be initialised, and as what.
@@ -78,6 +80,9 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let console = plan.console.map(|address| Server::bind(address, "--console")).transpose()?;
     let (data, is_seeded) = (config.data_dir.clone(), config.seed.is_some());
     let RunningNode { mut node, rejoin } = rebuild::start(&cluster, me, config, &runtime, &program.progress)?;
+    if plan.accepts_tcp {
+        node.listen_tcp().map_err(rebuild::start_failure)?;
+    }
     if is_seeded {
         // Only now: a start without it loads the groups that are still missing.
         live.topology().save(&data).with_context(|| format!("saving the topology in {}", data.display()))?;

@@ -82,6 +82,7 @@ pub fn start(
         Some(follow_topology(setup, live, client)),
         Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
+        Some(report_tunnels()),
         Some(hold_orphans(setup, node, endpoint.clone())),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
         (setup.cluster.limits.compact.0 > 0).then(|| compact(setup)).transpose()?,
@@ -137,6 +138,13 @@ fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> pa
         tracing::warn!(%error, data = %data.display(), "cannot save the topology; check the disk");
     }
     node.learn_groups(group_infos(cluster), &cluster.deleted_groups)
+}
+
+fn report_tunnels() -> Task {
+    Box::new(|node| {
+        node.observe(|seen| seen.tunnelled = node.tunnelled());
+        Ok(())
+    })
 }
 
 fn feed_watchdog() -> Task {

@@ -255,7 +255,14 @@ fn of_machines(
             .filter(|(_, line)| line.loss > LOSS_MAX)
             .map(|((from, to), _)| format!("{from} to {to}")),
     );
+    let tunnelled = some_of(
+        nodes
+            .iter()
+            .flat_map(|node| &node.answer)
+            .flat_map(|status| status.observations.tunnelled.iter().map(|to| format!("{} to {to}", status.name))),
+    );
     for (subjects, what, advice) in [
+        (&tunnelled, "these links use TCP, where votes wait behind bulk data", "Let UDP pass between those servers."),
         (
             &damaged,
             "these regions' buckets are new or have lost contents",
@@ -281,7 +288,10 @@ fn of_machines(
     let checks = [
         (
             "network",
-            nodes.iter().all(|node| node.answer.is_ok()) && links::broken(nodes).is_empty() && lossy.is_empty(),
+            nodes.iter().all(|node| node.answer.is_ok())
+                && links::broken(nodes).is_empty()
+                && lossy.is_empty()
+                && tunnelled.is_empty(),
         ),
         ("clocks", clocks::problems(nodes).is_empty() && clocks::warnings(nodes, groups).is_empty()),
         (
