@@ -23,6 +23,7 @@ mod executor;
 mod expiry;
 mod faults;
 pub mod journals;
+pub mod layout;
 mod network;
 mod nodes;
 mod operator;

@@ -8,10 +8,12 @@
 //! [`backup`] makes the same decision for the objects of the backup, [`fork`] says when they must be left alone,
 //! [`rest`] when none need be written, and [`recovery_point`] what a restore keeps of them.
 //! [`ownership`] says whether a bucket is the cluster's at all, and [`promise`] whether data are safe.
+//! [`layout`] says which server gets which replica.
 
 pub mod backup;
 mod decision;
 pub mod fork;
+pub mod layout;
 pub mod ownership;
 pub mod promise;
 pub mod recovery_point;

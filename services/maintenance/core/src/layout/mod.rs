@@ -1,0 +1,309 @@
+//! The planner: the next change that brings a group's members nearer to what the servers allow.
+//!
+//! It keeps no plan. A group belongs where its voters are, and an even number of them means that a change is half done,
+//! so any planner continues where another has stopped. Each step holds only for the membership that it was planned for.
+
+mod presence;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multicast::ids::{GroupId, ReplicaId};
+use multicast::{MemberChange, MemberRole, Membership};
+
+pub use presence::{Presence, Watch};
+
+/// The fewest voters, and the fewest regions, that outlive one of them.
+const REDUNDANT: usize = 3;
+/// A replica that is at most so many entries behind has caught up.
+const LAG_MAX: u64 = 1000;
+
+/// A node.
+#[derive(Clone, Copy, Debug)]
+pub struct Server {
+    /// The number of its region.
+    pub region: u16,
+    /// Whether it answers.
+    pub presence: Presence,
+    /// It may get replicas.
+    pub may_host: bool,
+    /// It may get votes too.
+    pub may_vote: bool,
+}
+
+/// What a server has reported about its replica of a group.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica {
+    /// Its applied index.
+    pub applied: u64,
+    /// The version of the membership that the server knows.
+    pub version: u64,
+}
+
+/// A group that the planner may change.
+#[derive(Clone, Debug)]
+pub struct Group {
+    /// The newest committed membership that was reported.
+    pub members: Membership,
+    /// The readable replicas on the servers that answer.
+    pub replicas: BTreeMap<ReplicaId, Replica>,
+    /// The regions of `place set --survive`, the leading one first.
+    pub survives: Vec<u16>,
+}
+
+/// All that one round has observed.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// Also the removed ones.
+    pub servers: BTreeMap<ReplicaId, Server>,
+    /// The regions that are to have a replica of every group.
+    pub following: BTreeSet<u16>,
+    /// The groups.
+    pub groups: BTreeMap<GroupId, Group>,
+}
+
+/// What to do next in one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Start a replica on this server, and make it a learner unless it is one.
+    Host(ReplicaId),
+    /// Wait until this learner has caught up.
+    Await(ReplicaId),
+    /// Have the primary make this change.
+    Change(MemberChange),
+    /// Delete this server's replica, which is no member.
+    Unhost(ReplicaId),
+}
+
+/// At most one step for each group.
+#[must_use]
+pub fn plan(view: &View) -> BTreeMap<GroupId, Step> {
+    view.groups.iter().filter_map(|(id, group)| Some((*id, Planner::new(view, *id, group)?.next()?))).collect()
+}
+
+impl View {
+    fn load(&self, server: ReplicaId) -> usize {
+        self.groups.values().filter(|group| group.members.member(server).is_some()).count()
+    }
+
+    /// Half of a region is more likely cut off than dead. Servers that are gone and were replaced do not count.
+    fn is_troubled(&self, region: u16) -> bool {
+        let here = || {
+            self.servers.iter().filter(|(_, server)| server.region == region && server.presence != Presence::Removed)
+        };
+        let up = here().filter(|(_, server)| server.presence.is_up()).count();
+        here().filter(|(id, server)| !server.presence.is_up() && self.load(**id) > 0).count() >= up
+    }
+}
+
+struct Planner<'a> {
+    view: &'a View,
+    group: &'a Group,
+    voters: Vec<ReplicaId>,
+    /// Where its voters may be.
+    regions: Vec<u16>,
+    /// It is the global group, and there are regions enough to outlive one.
+    spreads: bool,
+}
+
+impl<'a> Planner<'a> {
+    /// `None` if the group has a member that is newer than the view.
+    fn new(view: &'a View, id: GroupId, group: &'a Group) -> Option<Planner<'a>> {
+        group.members.members.iter().try_for_each(|member| view.servers.get(&member.replica).map(drop))?;
+        let voters = Vec::from_iter(group.members.voters().map(|voter| voter.replica));
+
+        let present = BTreeSet::from_iter(voters.iter().map(|voter| view.servers[voter].region));
+        let able = view.servers.values().filter(|server| server.may_vote && server.presence < Presence::Lost);
+        let possible = &present | &able.map(|server| server.region).collect();
+        let spreads = id == GroupId::GLOBAL && possible.len() >= REDUNDANT;
+        let regions = match (spreads, group.survives.is_empty()) {
+            (true, _) => Vec::from_iter(possible),
+            (false, true) => Vec::from_iter(present),
+            (false, false) => group.survives.clone(),
+        };
+        Some(Planner { view, group, voters, regions, spreads })
+    }
+
+    fn next(&self) -> Option<Step> {
+        if !self.has_quorum(&self.voters, |_| false) {
+            return None;
+        }
+
+        // The primary promotes a joining member by itself.
+        let is_joining = self.group.members.members.iter().any(|member| member.role == MemberRole::Joining);
+        let of_voters = if is_joining { None } else { self.for_voters() };
+        of_voters.or_else(|| self.add_learner()).or_else(|| self.tidy())
+    }
+
+    fn for_voters(&self) -> Option<Step> {
+        let regions = BTreeSet::from_iter(self.voters.iter().map(|voter| self.region(*voter))).len();
+        let is_crowded = self.spreads && regions < self.voters.len();
+        let is_whole = self.voters.iter().all(|voter| self.is_live(*voter));
+        let step = match self.voters.len() {
+            1 => self.grow(REDUNDANT - 1),
+            REDUNDANT if is_crowded && is_whole => self.grow(REDUNDANT - regions),
+            // Its third region may have gone since it got the fourth voter.
+            4 if is_crowded || (regions == 2 && self.group.survives.is_empty()) => self.thin_out(),
+            count if count.is_multiple_of(2) => self.grow(1),
+            _ => None,
+        };
+        self.drop_abandoned().or(step).or_else(|| self.replace()).or_else(|| self.restore_leader())
+    }
+
+    /// Adds a voter, once all `count` that are to come have caught up.
+    fn grow(&self, count: usize) -> Option<Step> {
+        let mut future = self.voters.clone();
+        for _ in 0..count {
+            let fewest = self.regions.iter().map(|region| self.count_in(&future, *region)).min()?;
+            let open = self.regions.iter().filter(|region| self.count_in(&future, **region) == fewest);
+            let candidates = open.filter_map(|region| self.candidate(*region, &future, true));
+            future.push(candidates.min_by_key(|server| !self.is_member(*server))?);
+        }
+
+        let new = &future[self.voters.len()..];
+        let preparation =
+            new.iter().filter_map(|server| self.prepare(*server)).min_by_key(|step| matches!(step, Step::Await(_)));
+        // The way from one voter to three leads through two, which need each other.
+        let is_safe = self.voters.len() == 1 || self.is_no_weaker(&future[..=self.voters.len()]);
+        is_safe.then(|| preparation.unwrap_or(Step::Change(MemberChange::Promote { replica: new[0] })))
+    }
+
+    /// Takes a vote from a region that has several.
+    fn thin_out(&self) -> Option<Step> {
+        let crowded = self.voters.iter().copied().filter(|voter| self.count_in(&self.voters, self.region(*voter)) > 1);
+        crowded.rev().find_map(|voter| self.remove_voter(voter))
+    }
+
+    /// Removes a lost voter once its successor has caught up. With both as voters, the quorum would be larger.
+    fn replace(&self) -> Option<Step> {
+        let mut lost =
+            self.voters.iter().filter(|voter| self.presence(**voter) >= Presence::Lost && self.voters.len() % 2 == 1);
+        lost.find_map(|old| {
+            self.prepare(self.candidate(self.region(*old), &self.voters, true)?).or_else(|| self.remove_voter(*old))
+        })
+    }
+
+    /// A removed voter whose region has no server left gets no successor there, and only makes the quorum larger.
+    fn drop_abandoned(&self) -> Option<Step> {
+        let is_empty = |region| {
+            self.view.servers.values().all(|server| server.region != region || server.presence == Presence::Removed)
+        };
+        self.voters.iter().filter(|voter| is_empty(self.region(**voter))).find_map(|voter| self.remove_voter(*voter))
+    }
+
+    fn remove_voter(&self, replica: ReplicaId) -> Option<Step> {
+        let rest = Vec::from_iter(self.voters.iter().copied().filter(|voter| *voter != replica));
+        self.is_no_weaker(&rest).then_some(Step::Change(MemberChange::Remove { replica }))
+    }
+
+    /// A new voter comes last in the order of preference.
+    fn restore_leader(&self) -> Option<Step> {
+        let leading = *self.group.survives.first()?;
+        let replica = self.voters.iter().copied().find(|voter| self.region(*voter) == leading)?;
+        (replica != self.voters[0]).then_some(Step::Change(MemberChange::Prefer { replica }))
+    }
+
+    /// A following region gets one replica, and a sole voter a second one beside it.
+    fn add_learner(&self) -> Option<Step> {
+        let members = Vec::from_iter(self.group.members.members.iter().map(|member| member.replica));
+        let kept = Vec::from_iter(members.iter().copied().filter(|member| self.presence(*member) < Presence::Lost));
+        let standby = (self.voters.len() == 1).then(|| (self.region(self.voters[0]), 2));
+
+        let wanted = standby.into_iter().chain(self.view.following.iter().map(|region| (*region, 1)));
+        let mut lacking = wanted.filter(|(region, count)| self.count_in(&kept, *region) < *count);
+        lacking.find_map(|(region, _)| self.candidate(region, &members, false)).map(Step::Host)
+    }
+
+    /// Ends lost learners that have a successor, and what interrupted steps have left.
+    fn tidy(&self) -> Option<Step> {
+        let members = &self.group.members.members;
+        let has_successor = |region| {
+            !self.view.is_troubled(region)
+                && members.iter().any(|other| self.region(other.replica) == region && self.has_caught_up(other.replica))
+        };
+        let of_learner = |replica| match self.presence(replica) {
+            Presence::Lost if !has_successor(self.region(replica)) => None,
+            Presence::Lost | Presence::Removed => Some(Step::Change(MemberChange::Remove { replica })),
+            Presence::Steady if !self.is_live(replica) => Some(Step::Host(replica)),
+            _ => None,
+        };
+
+        // After a recovery, an old replica may have what its group has lost.
+        let stray = self
+            .group
+            .replicas
+            .keys()
+            .copied()
+            .find(|server| !self.is_member(*server) && !self.group.members.follows_force());
+        members
+            .iter()
+            .filter(|member| !member.is_voter())
+            .find_map(|member| of_learner(member.replica))
+            .or(stray.map(Step::Unhost))
+    }
+
+    /// The best server of a region that is not `taken`: a learner, or else the one with the fewest replicas.
+    fn candidate(&self, region: u16, taken: &[ReplicaId], must_vote: bool) -> Option<ReplicaId> {
+        let is_fit = |server: &Server| {
+            server.region == region
+                && server.presence == Presence::Steady
+                && if must_vote { server.may_vote } else { server.may_host }
+        };
+        let free = self.view.servers.iter().filter(|(id, server)| is_fit(server) && !taken.contains(id));
+        let best = free.map(|(id, _)| *id).min_by_key(|id| (!self.is_member(*id), self.view.load(*id)));
+        best.filter(|_| !self.view.is_troubled(region))
+    }
+
+    /// What a server still needs before it can vote.
+    fn prepare(&self, server: ReplicaId) -> Option<Step> {
+        if !self.is_member(server) || !self.is_live(server) {
+            return Some(Step::Host(server));
+        }
+        (!self.has_caught_up(server)).then_some(Step::Await(server))
+    }
+
+    /// Whether these voters outlive each loss of a server or a region that the present ones would.
+    fn is_no_weaker(&self, next: &[ReplicaId]) -> bool {
+        let holds = |is_lost: &dyn Fn(ReplicaId) -> bool| {
+            self.has_quorum(next, is_lost) || !self.has_quorum(&self.voters, is_lost)
+        };
+        let holds_without = |lost: &ReplicaId| {
+            holds(&|voter| voter == *lost) && holds(&|voter| self.region(voter) == self.region(*lost))
+        };
+        self.has_quorum(next, |_| false) && self.voters.iter().chain(next).all(holds_without)
+    }
+
+    fn has_quorum(&self, voters: &[ReplicaId], is_lost: impl Fn(ReplicaId) -> bool) -> bool {
+        2 * voters.iter().filter(|voter| self.is_live(**voter) && !is_lost(**voter)).count() > voters.len()
+    }
+
+    fn has_caught_up(&self, server: ReplicaId) -> bool {
+        let end =
+            self.voters.iter().filter_map(|voter| Some(self.group.replicas.get(voter)?.applied)).max().unwrap_or(0);
+        let is_current = |own: &Replica| {
+            own.applied > 0 && own.applied + LAG_MAX >= end && own.version == self.group.members.version
+        };
+        self.group.replicas.get(&server).is_some_and(is_current)
+    }
+
+    fn count_in(&self, servers: &[ReplicaId], region: u16) -> usize {
+        servers.iter().filter(|server| self.region(**server) == region).count()
+    }
+
+    fn is_live(&self, server: ReplicaId) -> bool {
+        self.group.replicas.contains_key(&server)
+    }
+
+    fn is_member(&self, server: ReplicaId) -> bool {
+        self.group.members.member(server).is_some()
+    }
+
+    fn region(&self, server: ReplicaId) -> u16 {
+        self.view.servers[&server].region
+    }
+
+    fn presence(&self, server: ReplicaId) -> Presence {
+        self.view.servers[&server].presence
+    }
+}

@@ -1,0 +1,271 @@
+//! The shipped planner, among servers that join, flap and die, regions that are cut off, and planners that were deposed.
+//!
+//! A group is only its membership here, with the primary's rules for changing it. The clusters of [`run`](crate::run)
+//! cover the consensus below that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maintenance_core::layout::{Group, Presence, Replica, Server, Step, View, Watch, plan};
+use multicast::ids::{GroupId, Incarnation, ReplicaId};
+use multicast::{MemberChange, Membership};
+use sim_engine::EventQueue;
+
+use crate::rng::Rnd;
+
+/// Time is counted in the planner's rounds.
+const PATIENCE: u64 = 30;
+const STORMY_ROUNDS: u64 = 400;
+const CALM_ROUNDS: u64 = 200;
+
+struct Machine {
+    region: u16,
+    down_until: u64,
+    is_removed: bool,
+}
+
+struct State {
+    members: Membership,
+    /// The round in which each replica has caught up.
+    replicas: BTreeMap<ReplicaId, u64>,
+    survives: Vec<u16>,
+}
+
+struct World {
+    rnd: Rnd,
+    now: u64,
+    machines: BTreeMap<ReplicaId, Machine>,
+    /// For each region.
+    cut_until: Vec<u64>,
+    groups: BTreeMap<GroupId, State>,
+    /// Each with its region. All but the last were deposed, and do not know it.
+    planners: Vec<(u16, Watch)>,
+    /// Steps on their way, each with the version that it was planned for.
+    sent: EventQueue<(GroupId, u64, Step)>,
+    checks_versions: bool,
+}
+
+/// Plays one seed. Without `checks_versions` the primaries have a planted bug: they accept outdated steps.
+///
+/// # Errors
+/// With the rule that was broken.
+pub fn run(seed: u64, checks_versions: bool) -> Result<(), String> {
+    let mut rnd = Rnd::new(seed, 0);
+    let regions = 1 + rnd.index(4);
+    let mut world = World {
+        rnd,
+        now: 0,
+        machines: BTreeMap::new(),
+        cut_until: vec![0; regions],
+        groups: BTreeMap::new(),
+        planners: vec![(0, Watch::default())],
+        sent: EventQueue::default(),
+        checks_versions,
+    };
+    world.join(0);
+    world.found(GroupId::GLOBAL, &[ReplicaId(0)], Vec::new());
+
+    for _ in 0..STORMY_ROUNDS {
+        world.disturb();
+        world.round(2 * PATIENCE)?;
+    }
+
+    // Enough spares for all that have died, and to outnumber them.
+    for region in 0..regions as u16 {
+        let dead = world.machines.values().filter(|machine| machine.region == region && machine.down_until == u64::MAX);
+        (0..3 + dead.count()).for_each(|_| world.join(region));
+    }
+    (0..CALM_ROUNDS).try_for_each(|_| world.round(0))?;
+    world.check_end()
+}
+
+impl World {
+    fn join(&mut self, region: u16) {
+        let id = ReplicaId(self.machines.len() as u32);
+        self.machines.insert(id, Machine { region, down_until: self.now, is_removed: false });
+        self.found(GroupId(1 + region), &[id], Vec::new());
+
+        let first_in =
+            |region| self.machines.keys().copied().find(|id| self.machines[id].region == region && self.is_up(*id));
+        if let Some(voters) = (0..3).map(first_in).collect::<Option<Vec<_>>>() {
+            self.found(GroupId(9), &voters, vec![0, 1, 2]);
+        }
+    }
+
+    fn found(&mut self, id: GroupId, voters: &[ReplicaId], survives: Vec<u16>) {
+        let replicas = voters.iter().map(|voter| (*voter, 0)).collect();
+        self.groups.entry(id).or_insert(State { members: Membership::genesis(voters), replicas, survives });
+    }
+
+    fn disturb(&mut self) {
+        let region = self.rnd.index(self.cut_until.len());
+        let victim = ReplicaId(self.rnd.index(self.machines.len()) as u32);
+        let until = self.now + if self.rnd.chance(700) { self.rnd.range(1, 4) } else { self.rnd.below(3 * PATIENCE) };
+        let is_left = |id: ReplicaId| id != victim && self.machines[&id].down_until < u64::MAX;
+        let may_die = self.groups.values().all(|group| has_quorum(&group.members, is_left));
+
+        let Some(machine) = self.machines.get_mut(&victim) else { return };
+        match self.rnd.below(100) {
+            0..3 => self.join(region as u16),
+            3..13 => machine.down_until = machine.down_until.max(until),
+            13 => self.cut_until[region] = until,
+            14 if may_die => {
+                *machine =
+                    Machine { down_until: u64::MAX, is_removed: machine.is_removed || self.rnd.chance(500), ..*machine }
+            }
+            15..17 => self.planners.push((region as u16, Watch::default())),
+            17..19 if self.planners.len() > 1 => drop(self.planners.remove(0)),
+            _ => {}
+        }
+    }
+
+    fn is_up(&self, id: ReplicaId) -> bool {
+        self.machines[&id].down_until <= self.now
+    }
+
+    fn reaches(&self, from: u16, id: ReplicaId) -> bool {
+        let to = self.machines[&id].region;
+        self.is_up(id)
+            && (from == to || [from, to].iter().all(|region| self.cut_until[usize::from(*region)] <= self.now))
+    }
+
+    fn round(&mut self, delay_max: u64) -> Result<(), String> {
+        self.now += 1;
+        for planner in 0..self.planners.len() {
+            let view = self.observe(planner);
+            for (id, step) in plan(&view) {
+                check_step(&view, &view.groups[&id], step)
+                    .map_err(|why| format!("round {}, group {id}: {step:?} {why}", self.now))?;
+                let delay = if self.rnd.chance(200) { self.rnd.below(delay_max + 1) } else { 0 };
+                self.sent.push(self.now + delay, (id, view.groups[&id].members.version, step));
+            }
+        }
+
+        while let Some((_, (id, version, step))) = self.sent.pop_until(self.now) {
+            let before = self.groups[&id].members.voters().count();
+            self.execute(id, version, step);
+            let after = self.groups[&id].members.voters().count();
+            if after < before.min(2) || after > 4 {
+                return Err(format!("round {}: {step:?} leaves group {id} with {after} voters", self.now));
+            }
+        }
+        Ok(())
+    }
+
+    fn observe(&mut self, planner: usize) -> View {
+        let from = self.planners[planner].0;
+        let mut view = View { following: (0..self.cut_until.len() as u16).collect(), ..View::default() };
+        for (id, machine) in &self.machines {
+            let answers = self.reaches(from, *id);
+            let seen = self.planners[planner].1.observe(*id, answers, self.now, PATIENCE);
+            let presence = if machine.is_removed { Presence::Removed } else { seen };
+            view.servers.insert(*id, Server { region: machine.region, presence, may_host: true, may_vote: true });
+        }
+
+        for (id, State { members, replicas, survives }) in &self.groups {
+            let report =
+                |ready: u64| Replica { applied: if ready <= self.now { 9000 } else { 1 }, version: members.version };
+            let replicas =
+                replicas.iter().filter(|(id, _)| self.reaches(from, **id)).map(|(id, ready)| (*id, report(*ready)));
+            view.groups.insert(
+                *id,
+                Group { members: members.clone(), replicas: replicas.collect(), survives: survives.clone() },
+            );
+        }
+        view
+    }
+
+    /// `None` if the step is refused.
+    fn execute(&mut self, id: GroupId, version: u64, step: Step) -> Option<()> {
+        let members = self.groups[&id].members.clone();
+        let leads = |region: &u16| has_quorum(&members, |voter| self.reaches(*region, voter));
+        let primary = members.voters().map(|voter| self.machines[&voter.replica].region).find(leads)?;
+        let heard = BTreeSet::from_iter(self.machines.keys().copied().filter(|server| self.reaches(primary, *server)));
+
+        let group = self.groups.get_mut(&id)?;
+        let change = match step {
+            Step::Await(_) => return None,
+            // Only a voter is sure to know that it is a member.
+            Step::Unhost(server) if members.voters().any(|voter| voter.replica == server) => return None,
+            Step::Unhost(server) => return group.replicas.remove(&server).map(drop),
+            Step::Host(replica) => {
+                group.replicas.entry(replica).or_insert(self.now + self.rnd.below(10));
+                MemberChange::AddLearner { replica, incarnation: Incarnation(1) }
+            }
+            Step::Change(MemberChange::Promote { replica })
+                if !heard.contains(&replica) || *group.replicas.get(&replica)? > self.now =>
+            {
+                return None;
+            }
+            Step::Change(change) => change,
+        };
+
+        let next = members.changed(change).ok().filter(|_| version == members.version || !self.checks_versions);
+        group.members = next.filter(|next| has_quorum(next, |voter| heard.contains(&voter)))?;
+        Some(())
+    }
+
+    fn check_end(&mut self) -> Result<(), String> {
+        let left = plan(&self.observe(0));
+        let regions = self.cut_until.len();
+        for (id, State { members, survives, .. }) in &self.groups {
+            let homes = BTreeSet::from_iter(members.voters().map(|voter| self.machines[&voter.replica].region));
+            let readers =
+                BTreeSet::from_iter(members.members.iter().map(|member| self.machines[&member.replica].region));
+            let is_spread = !survives.is_empty() || (*id == GroupId::GLOBAL && regions >= 3);
+
+            let found = (members.voters().count(), homes.len(), readers.len(), left.get(id));
+            if found != (3, if is_spread { 3 } else { 1 }, regions, None)
+                || !members.members.iter().all(|member| self.is_up(member.replica))
+            {
+                return Err(format!("group {id} ends with {found:?} and {members:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_quorum(members: &Membership, is_there: impl Fn(ReplicaId) -> bool) -> bool {
+    members.voters().filter(|voter| is_there(voter.replica)).count() >= members.quorum_size()
+}
+
+/// By what the planner has seen, a step must keep each loss survivable that was, and must not give up on a server early.
+fn check_step(view: &View, group: &Group, step: Step) -> Result<(), String> {
+    let Step::Change(change) = step else { return Ok(()) };
+    let next = group.members.changed(change).map_err(|refused| refused.to_string())?;
+    let voters = group.members.voters().count();
+    if matches!(change, MemberChange::Remove { replica } if view.servers[&replica].presence < Presence::Lost)
+        && voters != 4
+    {
+        return Err("removes a server that is not lost".into());
+    }
+
+    for (lost, server) in view.servers.iter().filter(|_| voters > 1) {
+        for takes_region in [false, true] {
+            let is_left = |id: ReplicaId| {
+                id != *lost
+                    && view.servers[&id].presence.is_up()
+                    && !(takes_region && view.servers[&id].region == server.region)
+            };
+            if has_quorum(&group.members, is_left) && !has_quorum(&next, is_left) {
+                return Err(format!("makes the group depend on {lost} or its region"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::run;
+
+    #[test]
+    fn planner_weakens_no_group_and_reaches_the_layout() {
+        let failures = (0..test_tier::pick(200, 10_000)).filter_map(|seed| Some((seed, run(seed, true).err()?)));
+        assert_eq!(Vec::from_iter(failures.take(5)), []);
+    }
+
+    #[test]
+    fn deposed_planner_does_harm_without_the_check_of_versions() {
+        assert!((0..2000).any(|seed| run(seed, false).is_err() && run(seed, true).is_ok()));
+    }
+}
