@@ -38,6 +38,10 @@ pub struct Cli {
 pub enum Command {
     /// Start an embedded cluster on this machine and mount it
     Up(commands::up::UpArgs),
+    /// Found a cluster on this server, or bring a lost one back
+    Setup(commands::setup::SetupArgs),
+    /// Make, list and revoke the tokens with which machines join
+    Token(commands::token::TokenArgs),
     /// Write a new cluster's configuration and certificates
     Init(commands::init::InitArgs),
     /// Run a node, or add, drain and remove nodes
@@ -84,7 +88,7 @@ pub enum Command {
     Subvolume(commands::subvolume::SubvolumeArgs),
     /// Give teams and partners access to only some subvolumes
     Tenant(commands::tenant::TenantArgs),
-    /// Make this machine one of a tenant's, with a token
+    /// Make this machine a server or a client, with a token
     Join(commands::join::JoinArgs),
     /// Rotate the master key of encrypted files
     Key(commands::key::KeyArgs),
@@ -135,6 +139,8 @@ pub enum Command {
 
 /// Default log levels: services log their activity, tools print their own messages.
 const LOG_SERVICE: &str = "info";
+/// The messages of `setup` and `join` must not drown in those of their node.
+const LOG_IN_PLACE: &str = "warn,setup=info,net::tunnel=info";
 const LOG_TOOL: &str = "error";
 
 /// Parses the program's arguments. A request for help or for the version is an error too.
@@ -151,12 +157,21 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Cache(args) => args.is_service(),
         Command::Gateway(args) => args.is_service(),
         Command::Mount(args) => args.is_service(),
+
         command => matches!(command, Command::Replicate(_) | Command::Csi(_)),
     };
-    telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
+    let filter = match &cli.command {
+        Command::Setup(args) if args.site.foreground => LOG_IN_PLACE,
+        Command::Join(args) if args.site.foreground => LOG_IN_PLACE,
+        _ if service => LOG_SERVICE,
+        _ => LOG_TOOL,
+    };
+    telemetry::init(cli.globals.log_format, filter);
     let globals = &cli.globals;
     match cli.command {
         Command::Up(args) => commands::up::run(globals, args),
+        Command::Setup(args) => commands::setup::run(&args),
+        Command::Token(args) => commands::token::run(globals, &args),
         Command::Init(args) => commands::init::run(&args),
         Command::Node(args) => commands::node::run(globals, &args),
         Command::Mount(args) => commands::mount::run(globals, &args),

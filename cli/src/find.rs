@@ -5,6 +5,7 @@ use std::path::Path;
 pub use admin::init::FILE_NAME;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use daemons::launch::SYSTEM_FILE;
 use fs_client::connect::topology;
 use fs_fuse::mounts;
 
@@ -12,8 +13,6 @@ use crate::args::Globals;
 
 /// The default data directory of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
-/// Where the package keeps the configuration.
-const SYSTEM_FILE: &str = "/etc/globalfs/cluster.toml";
 
 /// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current directory, else
 /// of the default data directory, else of the package.

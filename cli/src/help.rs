@@ -4,12 +4,12 @@ use clap::Command;
 
 /// The headings, each with its commands in the order in which they are shown.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Start", &["up", "init", "mount", "umount", "status", "doctor"]),
+    ("Start", &["up", "setup", "token", "join", "mount", "umount", "status", "doctor"]),
     ("Files", &["copy", "clone", "watch", "sync", "clock", "warmup", "compact"]),
     ("Undo and backup", &["history", "snapshot", "trash", "restore", "backup", "purge"]),
     ("Placement and space", &["place", "data", "explain", "subvolume", "quota"]),
-    ("Access", &["gateway", "csi", "tenant", "join", "identity", "key"]),
-    ("Cluster", &["node", "group", "region", "cache", "replicate", "upgrade", "reload"]),
+    ("Access", &["gateway", "csi", "tenant", "identity", "key"]),
+    ("Cluster", &["init", "node", "group", "region", "cache", "replicate", "upgrade", "reload"]),
     ("Diagnosis", &["top", "profile", "info", "fsck", "debug", "bench", "wan"]),
     ("This program", &["version", "man", "completion"]),
 ];

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The product's crates: name, directory, and the crates that it may use.
-const CRATES: [(&str, &str, &[&str]); 19] = [
+const CRATES: [(&str, &str, &[&str]); 20] = [
     ("multicast", "multicast", &[]),
     ("datastore", "datastore", &[]),
     ("net", "common/net", &[]),
@@ -26,11 +26,12 @@ const CRATES: [(&str, &str, &[&str]); 19] = [
     ("maintenance", "services/maintenance", &["maintenance-core"]),
     ("health", "services/health", &["maintenance-core", "maintenance"]),
     ("admin", "services/admin", &["client-core", "fs-fuse", "maintenance-core", "maintenance", "health"]),
+    ("setup", "services/setup", &["maintenance-core", "maintenance", "health", "admin"]),
     ("gateway", "services/gateway", &[]),
     ("bulk-copy", "services/copy", &["fs-fuse"]),
     ("globalfs-python", "python", &["fs-client"]),
-    ("daemons", "services/daemons", &["fs-fuse", "maintenance", "health", "admin", "gateway"]),
-    ("globalfs", "cli", &["fs-fuse", "maintenance", "health", "admin", "gateway", "bulk-copy", "daemons"]),
+    ("daemons", "services/daemons", &["fs-fuse", "maintenance", "health", "admin", "setup", "gateway"]),
+    ("globalfs", "cli", &["fs-fuse", "maintenance", "health", "admin", "setup", "gateway", "bulk-copy", "daemons"]),
 ];
 /// The services and the command line may also use these.
 const BASE: [&str; 7] = ["multicast", "metadata", "net", "datastore", "cluster", "partition-replica", "fs-client"];

@@ -46,10 +46,10 @@ class Container:
     def __init__(self, root):
         self.root = root
 
-    def boot(self):
+    def boot(self, *more):
         options = ["--boot", "--register=no", "--keep-unit", "--link-journal=no", f"--bind={self.root}.fuse:/dev/fuse"]
         with self.root.with_suffix(".log").open("a") as log:
-            command = ["systemd-nspawn", "--directory", self.root, "--console=pipe", *options]
+            command = ["systemd-nspawn", "--directory", self.root, "--console=pipe", *options, *more]
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         find = ["pgrep", "--exact", "--parent", str(self.process.pid), "systemd"]
         self.pid = int(eventually("systemd", lambda: subprocess.run(find, capture_output=True, check=False).stdout))

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::wal::LogRetention;
 
-pub use observations::{BucketReport, Observations, ProbeRequests};
+pub use observations::{BucketReport, LayoutReport, Observations, ProbeRequests};
 
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -74,10 +74,17 @@ Exit code 5 if the backup is off, behind, or cannot be written somewhere.")]
     /// Build and check all that a restore would bring back, without changing anything
     #[command(after_help = "Examples:
   globalfs backup verify --config cluster.toml --keys /safe/content.keys
+  globalfs backup verify --recovery /safe/recovery
 
 It needs only the buckets and the key file. Exit code 5 if a restore would lose more than the last seconds, or an \
 object is damaged.")]
-    Verify(Source),
+    Verify {
+        #[command(flatten)]
+        source: Source,
+        /// Use only this saved recovery file of `globalfs setup`; on a server, `doctor` then counts it as saved
+        #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+        recovery: Option<PathBuf>,
+    },
     /// Replace a lost cluster by the state of its backup
     #[command(after_help = "Examples:
   globalfs backup restore --config cluster.toml --keys /safe/content.keys --yes
@@ -130,8 +137,14 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
             })?;
             Ok(if is_well || !matches!(args.action, Action::Status { .. }) { Exit::Done } else { Exit::Problems })
         }
-        Action::Verify(source) | Action::Restore { source, yes: false, .. } => {
-            let findings = source.read(globals, async |file, plan| backup::verify(file, plan, &progress).await)?;
+        Action::Verify { source, .. } | Action::Restore { source, yes: false, .. } => {
+            let findings = if let Action::Verify { recovery: Some(saved), .. } = &args.action {
+                let running = find::current(globals).ok().map(|(cluster, _)| cluster);
+                let plan = source.plan();
+                until_signal(&plan, setup::recovery::verify(saved, running.as_ref(), &plan, &progress))?
+            } else {
+                source.read(globals, async |file, plan| backup::verify(file, plan, &progress).await)?
+            };
             print(json, json!(findings), &table(&findings, "can be restored"));
             if matches!(args.action, Action::Restore { .. }) {
                 tell!("nothing was changed; with --yes the buckets go to a new cluster that begins with this state");
@@ -148,29 +161,38 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
 }
 
 impl Source {
-    /// Runs `work` on the backup. A signal ends it by a return, so that its temporary files are removed.
+    /// Runs `work` on the backup.
     fn read<T>(&self, globals: &Globals, work: impl AsyncFnOnce(&Cluster, &Plan) -> Result<T>) -> Result<T> {
         let file = find::cluster(globals.config.as_deref(), None)?;
-        let plan = Plan {
+        let plan = self.plan();
+        until_signal(&plan, work(&file, &plan))
+    }
+
+    fn plan(&self) -> Plan {
+        Plan {
             keys: self.keys.clone(),
             scratch: self.scratch.clone(),
             is_one_moment: self.one_moment,
             is_cancelled: Default::default(),
-        };
-        let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
-        let done = process::runtime()?.block_on(async {
-            let (mut signals, is_cancelled) = (process::signals()?, plan.is_cancelled.clone());
-            let signal = tokio::spawn(async move {
-                signals.recv().await;
-                is_cancelled.store(true, Ordering::Relaxed);
-            });
-            tokio::select! {
-                done = work(&file, &plan) => done,
-                _ = signal => Err(interrupted()),
-            }
-        });
-        done.map_err(|failure| if plan.is_cancelled.load(Ordering::Relaxed) { interrupted() } else { failure })
+        }
     }
+}
+
+/// A signal ends the work by a return, so that its temporary files are removed.
+pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
+    let done = process::runtime()?.block_on(async {
+        let (mut signals, is_cancelled) = (process::signals()?, plan.is_cancelled.clone());
+        let signal = tokio::spawn(async move {
+            signals.recv().await;
+            is_cancelled.store(true, Ordering::Relaxed);
+        });
+        tokio::select! {
+            done = work => done,
+            _ = signal => Err(interrupted()),
+        }
+    });
+    done.map_err(|failure| if plan.is_cancelled.load(Ordering::Relaxed) { interrupted() } else { failure })
 }
 
 fn print(json: bool, mut object: Value, text: &str) {
@@ -191,7 +213,7 @@ fn describe(report: &Report) -> String {
     text
 }
 
-fn table(findings: &Findings, verb: &str) -> String {
+pub(super) fn table(findings: &Findings, verb: &str) -> String {
     let mut table = Table::new(["GROUP", "INODES", "BYTES", "AS OF"]).right(&[1, 2]);
     for group in &findings.groups {
         let (bytes, time) = (HumanBytes(group.bytes).to_string(), group.time.clone().unwrap_or_default());

@@ -70,7 +70,7 @@ pub struct CopyArgs {
     /// Memory for file contents
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = memory)]
     memory: ByteSize,
-    /// Name of the client certificate to use [default: the region's name]
+    /// Name of the client certificate to use [default: a joined machine's, else the region's]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
     /// The server, unless it is the cloud's own; the variable applies only to s3://

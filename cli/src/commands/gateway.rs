@@ -84,7 +84,7 @@ pub struct GatewayArgs {
     /// Serve Prometheus metrics at /metrics
     #[arg(long, value_name = "[ADDRESS:]PORT")]
     metrics: Option<Address>,
-    /// Name of the cluster's client certificate to use [default: the region's name]
+    /// Name of the cluster's client certificate to use [default: a joined machine's, else the region's]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
     #[command(flatten)]

@@ -1,41 +1,49 @@
 //! `globalfs join`.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
 
+use admin::packed;
 use admin::tenant::join::join;
 use admin::tenant::token::Invitation;
 use clap::Args;
-use cluster::error::Result;
+use cluster::config::roster::Kind;
+use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::TimeSpan;
 use serde_json::json;
+use setup::join::Plan;
 
+use super::site::SiteArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
+use crate::progress::Consent;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  globalfs join < token
-  globalfs mount --region eu /mnt/vision -o tenant=acme,subvolume=/eu/vision
+  globalfs join < token                                               a further server, or a tenant's machine
+  globalfs join --region eu --bucket s3://data-eu --keys eu.keys      the first server of a new region
+  globalfs join --mount /mnt/globalfs                                 a client
 
-The token comes from `globalfs tenant token`. It is read from stdin, because other users can see a process's \
-arguments. Exit code 7 if it is used up, expired or revoked.")]
+The token comes from `globalfs token` or `globalfs tenant token`. It is read from stdin, because other users can see a \
+process's arguments. Exit code 7 if it is used up, expired or revoked. Servers and clients check bucket, clock and \
+network before they spend it, and the command can be repeated.
+
+A tenant's files go to /etc/globalfs/tenants/TENANT for root, and else to ~/.config/globalfs/tenants/TENANT.")]
 pub struct JoinArgs {
-    /// This machine's name in the tenant [default: its host name]
+    #[command(flatten)]
+    pub site: SiteArgs,
+    /// A client's name; servers are named after their region [default: its host name]
     #[arg(long)]
     name: Option<String>,
-    /// Where to write the configuration [default: /etc/globalfs/tenants/TENANT for root, else
-    /// ~/.config/globalfs/tenants/TENANT]
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// How long to wait for nodes
+    /// Do not start copies between the first two regions
+    #[arg(long, requires = "bucket")]
+    no_copies: bool,
+    /// How long a tenant's machine waits for nodes
     #[arg(long, value_name = "TIME", default_value = "30s")]
     deadline: TimeSpan,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Joins with the token on stdin.
@@ -43,9 +51,43 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     if io::stdin().is_terminal() {
         tell!("paste the token, then press Enter and Ctrl-D");
     }
-    let token = Invitation::read(io::stdin())?;
-    let machine = args.name.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
-    let cluster = process::runtime()?.block_on(join(&token, &machine, args.dir.clone(), args.deadline.0))?;
+    let text = packed::read(io::stdin())?;
+    let name = &args.name.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    let site = &args.site.site();
+
+    let token = setup::token::Invitation::parse(&text)?;
+    let earlier = match &token {
+        Some(token) => setup::join::repeated(site, Some(token))?,
+        None => text.is_empty().then(|| setup::join::repeated(site, None).ok()?).flatten(),
+    };
+    if let Some(cluster) = earlier {
+        return args.site.start(&args.site.launch(cluster.is_server())?, cluster, false);
+    }
+    let Some(token) = &token else { return join_tenant(&args, &Invitation::parse(&text)?, name) };
+
+    let launch = args.site.launch(token.kind == Kind::Server)?;
+    let progress = &args.consent.progress(!args.site.json);
+    let plan = Plan {
+        site,
+        token,
+        name,
+        wants_copies: !args.no_copies,
+        prepare_disk: daemons::node::prepare_new_disk,
+        progress,
+    };
+    let cluster = process::runtime()?.block_on(setup::join::join(&plan))?;
+    args.site.start(&launch, cluster, true)
+}
+
+fn join_tenant(JoinArgs { site: args, deadline, .. }: &JoinArgs, token: &Invitation, machine: &str) -> Result<Exit> {
+    if args.is_beyond_tenants() {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "a tenant's token takes only --name and --dir: run `globalfs mount` afterwards",
+        ));
+    }
+
+    let cluster = process::runtime()?.block_on(join(token, machine, args.dir.clone(), deadline.0))?;
     let (tenant, regions) = (cluster.tenant.as_deref().unwrap_or_default(), cluster.region_names());
     if args.json {
         say!(

@@ -54,6 +54,12 @@ pub fn run(globals: &Globals, KeyArgs { action, common }: &KeyArgs) -> Result<Ex
     let Action::Activate { key_saved } = *action else {
         let cluster = find::cluster(globals.config.as_deref(), None)?;
         report("added", keys::add(&cluster)?.to_string());
+        if cluster.is_server() {
+            let progress = &crate::progress::on_terminal(!common.json);
+            common.with_client(globals, Path::new("/"), async |client, cluster| {
+                setup::secrets::share_master_keys(client, cluster, progress).await.map(drop)
+            })?;
+        }
         tell!("globalfs: {}; then run `globalfs key activate --key-saved`", keys::warning(&cluster));
         return Ok(Exit::Done);
     };

@@ -128,7 +128,7 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
     match action {
         NodeAction::Add(args) => {
             add(&file, &cluster, args)?;
-            nodes::publish_topology(&file, &on_terminal(false))?;
+            nodes::publish_topology(&file, &args.node, &on_terminal(false))?;
             Ok(Exit::Done)
         }
         NodeAction::Set(SetArgs { node, address, listen, json }) => {

@@ -26,7 +26,7 @@ pub struct ReplicateArgs {
     /// Maximum bytes per second
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = rate)]
     rate: ByteSize,
-    /// Name of the client certificate to use [default: the region's name]
+    /// Name of the client certificate to use [default: a joined machine's, else the region's]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
     #[command(flatten)]

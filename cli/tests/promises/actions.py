@@ -17,6 +17,7 @@ WITHOUT_CELLS = {
         "completion", "version", "bench", "wan", "warmup", "cache", "umount", "reload", "identity", "tenant", "join",
         "key", "history", "snapshot", "gateway key", "place list", "place advise", "data list", "data status",
         "group list", "region list", "region risk", "subvolume list", "backup status", "upgrade status", "node set",
+        "token",
     ],
     "it only adds": [
         "node add", "region add", "region follow", "group add-learner", "place apply", "replicate", "data scrub",
@@ -30,6 +31,7 @@ WITHOUT_CELLS = {
         "backup restore", "region failover", "region return", "group recover", "group rebuild", "group skip", "fsck",
     ],
     "it runs other commands of the table": ["up", "csi", "group promote"],
+    "its planner weakens no group: see sim/src/layout.rs": ["setup", "group auto"],
     "it needs an older release: see test_doctor.py": ["upgrade finish"],
 }  # fmt: skip
 

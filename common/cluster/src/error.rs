@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 
 /// What went wrong, as far as a program needs to know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ErrorKind {
     /// No other kind fits.
     Other,

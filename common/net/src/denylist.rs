@@ -1,11 +1,13 @@
 //! Peers that a running process has learnt to refuse, in addition to those in the file `revoked`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
+use quinn::Side;
 use rustls_pki_types::CertificateDer;
 
+use crate::PublicKey;
 use crate::endpoint::{REFUSED, peer_chain};
 use crate::pki::{self, PeerName, Role};
 use crate::trust::{CertificateInfo, Serial};
@@ -17,6 +19,34 @@ pub struct Denied {
     pub serials: BTreeSet<Serial>,
     /// Removed nodes: every node certificate with one of these names is refused.
     pub nodes: BTreeSet<String>,
+    /// If set, a certificate alone is not enough.
+    pub unless_listed: Option<Listed>,
+}
+
+/// The keys that a cluster knows, by their [ids](PublicKey::id).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listed {
+    /// Those that may act under each name.
+    pub keys: BTreeMap<PeerName, BTreeSet<Serial>>,
+    /// What to tell the holders of some that may not.
+    pub refusals: BTreeMap<Serial, String>,
+}
+
+impl Listed {
+    fn check(&self, peer: &PeerName, key: &Serial, side: Side) -> Result<(), String> {
+        match (self.keys.get(peer), side) {
+            (Some(keys), _) if keys.contains(key) => Ok(()),
+            // A tenant's machine has a secret of its own.
+            _ if peer.role == Role::Tenant => Ok(()),
+            // A listed node has named this one, from which a machine that was away must get the newer list.
+            (None, Side::Client) => Ok(()),
+            _ => Err(self
+                .refusals
+                .get(key)
+                .cloned()
+                .unwrap_or_else(|| format!("{peer}: the cluster's roster does not list its key"))),
+        }
+    }
 }
 
 /// A list that holds for all endpoints whose identities [carry it](crate::Identity::with_denylist). Clones are handles.
@@ -36,7 +66,7 @@ impl Denylist {
         *self.0.denied.write() = denied;
         let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
         for quic in open.iter().filter(|quic| quic.close_reason().is_none()) {
-            if let Err(problem) = peer_chain(quic).and_then(|chain| self.check(&chain)) {
+            if let Err(problem) = peer_chain(quic).and_then(|chain| self.check(&chain, quic.side())) {
                 tracing::warn!(
                     address = %quic.remote_address(),
                     problem,
@@ -62,8 +92,9 @@ impl Denylist {
         Ok(())
     }
 
-    /// Refuses a verified certificate chain that was revoked, or belongs to a removed node.
-    pub(crate) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+    /// Refuses a verified certificate chain that was revoked, is not listed, or belongs to a removed node.
+    /// `side` is this process's.
+    pub(crate) fn check(&self, chain: &[CertificateDer<'_>], side: Side) -> Result<(), String> {
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, _) = pki::verified_name(first)?;
         // The name comes first: a name is admitted again in the same change that revokes its old certificates.
@@ -72,6 +103,10 @@ impl Denylist {
         if self.0.denied.read().serials.contains(&serial) {
             return Err(format!("{peer}: the certificate {serial} was revoked"));
         }
-        Ok(())
+
+        match &self.0.denied.read().unless_listed {
+            Some(listed) => listed.check(&peer, &PublicKey::of(first)?.id(), side),
+            None => Ok(()),
+        }
     }
 }

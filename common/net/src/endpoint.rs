@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    ChannelKind, Denylist, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
+    ChannelKind, Denylist, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, PublicKey, Result, Role,
     channel::ChannelLimits,
     congestion,
     handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket},
@@ -376,7 +376,7 @@ impl EndpointInner {
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
         self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
-        self.denylist.check(&chain)?;
+        self.denylist.check(&chain, quic.side())?;
         if cluster != self.cluster {
             return Err(format!("{peer} belongs to cluster {cluster:?}"));
         }
@@ -430,6 +430,17 @@ impl Connection {
     /// The highest dialect that both sides speak. Messages of a later dialect must not be sent on this connection.
     pub fn dialect(&self) -> u16 {
         self.dialect
+    }
+
+    /// The key that the peer has proved to hold.
+    pub fn peer_key(&self) -> Option<PublicKey> {
+        PublicKey::of(peer_chain(&self.quic).ok()?.first()?).ok()
+    }
+
+    /// The reason, if the peer has closed the connection because it does not accept this side's certificate.
+    pub fn refusal(&self) -> Option<String> {
+        let quinn::ConnectionError::ApplicationClosed(close) = self.quic.close_reason()? else { return None };
+        (close.error_code == REFUSED).then(|| String::from_utf8_lossy(&close.reason).into())
     }
 
     /// The peer's address.
@@ -649,7 +660,7 @@ async fn serve(
     };
     drop((handshake, permit));
     let _counted = CountGuard::new(&shared.connections);
-    let tenant = (peer.role == Role::Tenant).then(|| Arc::from(peer.name.as_str()));
+    let tenant = matches!(peer.role, Role::Tenant | Role::Joiner).then(|| Arc::from(peer.name.as_str()));
     if tenant.as_ref().is_some_and(|name| !count_tenant(&shared, name)) {
         tracing::debug!(%address, %peer, "connection refused: tenants have too many");
         return quic.close(BUSY, b"too many connections of tenants");

@@ -15,13 +15,13 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use webpki::EndEntityCert;
 
 use crate::{
-    Denylist, Error, Result,
+    Denylist, Error, PublicKey, Result,
     trust::{CertificateInfo, CertificateStatus, Trust},
 };
 
@@ -30,7 +30,8 @@ const CLUSTER_URI: &str = "globalfs:cluster/";
 /// A DNS label holds 63 characters.
 const NAME_LEN_MAX: usize = 63;
 const CA_YEARS: i32 = 30;
-const CERTIFICATE_YEARS: i32 = 20;
+/// The life of a member's certificate.
+pub const CERTIFICATE_YEARS: i32 = 20;
 /// Certificate and key files are a few KiB; a wrong path must not read a disk image into memory.
 const PEM_BYTES_MAX: u64 = 256 << 10;
 
@@ -43,6 +44,8 @@ pub enum Role {
     Client,
     /// A client with limited rights. Older releases cannot parse its name, so they never take it for another role.
     Tenant,
+    /// The holder of a token, who may only ask to join.
+    Joiner,
 }
 
 /// A verified role and name, written `node.us-1.globalfs`.
@@ -72,6 +75,7 @@ impl fmt::Display for Role {
             Role::Node => "node",
             Role::Client => "client",
             Role::Tenant => "tenant",
+            Role::Joiner => "joiner",
         })
     }
 }
@@ -91,6 +95,7 @@ impl FromStr for PeerName {
             Some("node") => Role::Node,
             Some("client") => Role::Client,
             Some("tenant") => Role::Tenant,
+            Some("joiner") => Role::Joiner,
             _ => return Err(Error::Invalid(format!("{text:?} names no node, client or tenant"))),
         };
         let (Some(name), Some(DOMAIN)) = (parts.next(), parts.next()) else {
@@ -160,7 +165,7 @@ pub struct ClusterCa {
 }
 
 /// rcgen's default is P-384, for which ring has no fast code: its handshakes would dominate the time of short commands.
-fn new_key() -> Result<KeyPair> {
+pub(crate) fn new_key() -> Result<KeyPair> {
     Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
@@ -190,8 +195,7 @@ impl ClusterCa {
             if holder.valid_dns_names().next().is_some() {
                 return Err(bad(certificate, "is a member's certificate, not the authority's".into()));
             }
-            is_among |=
-                holder.subject_public_key_info().as_ref() == rcgen::PublicKeyData::subject_public_key_info(&key_pair);
+            is_among |= holder.subject_public_key_info().as_ref() == key_pair.subject_public_key_info();
         }
         if !is_among {
             return Err(bad(key, format!("does not belong to {}", certificate.display())));
@@ -212,13 +216,27 @@ impl ClusterCa {
         replace(key, self.key.serialize_pem().as_bytes(), 0o600)
     }
 
+    /// Issues a certificate for a key that stays on its machine, and returns it as PEM.
+    pub fn certify(&self, peer: &PeerName, key: &PublicKey) -> Result<String> {
+        Ok(self.sign(peer, key)?.pem())
+    }
+
+    fn sign(&self, peer: &PeerName, key: &PublicKey) -> Result<rcgen::Certificate> {
+        check_name(&peer.name)?;
+        if key.subject_public_key_info() != key.0 {
+            return Err(Error::Invalid(format!("the key of {peer} is not an ECDSA P-256 key")));
+        }
+
+        let mut params = member_params(self.cluster(), peer)?;
+        params.serial_number = Some(key.id().0.into());
+        Ok(params.signed_by(key, &Issuer::new(ca_params(self.cluster())?, &self.key))?)
+    }
+
     /// Issues a certificate with a new key.
     pub fn issue(&self, role: Role, name: &str) -> Result<Identity> {
-        check_name(name)?;
         let peer = PeerName { role, name: name.into() };
         let key = new_key()?;
-        let params = member_params(self.cluster(), &peer)?;
-        let certificate = params.signed_by(&key, &Issuer::new(ca_params(self.cluster())?, &self.key))?;
+        let certificate = self.sign(&peer, &PublicKey(key.subject_public_key_info()))?;
         Ok(Identity {
             peer,
             chain: vec![certificate.der().clone()],
@@ -386,7 +404,7 @@ fn member_params(cluster: &str, peer: &PeerName) -> Result<CertificateParams> {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = match peer.role {
         Role::Node => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
-        Role::Client | Role::Tenant => vec![ExtendedKeyUsagePurpose::ClientAuth],
+        Role::Client | Role::Tenant | Role::Joiner => vec![ExtendedKeyUsagePurpose::ClientAuth],
     };
     params.use_authority_key_identifier_extension = true;
     Ok(params)

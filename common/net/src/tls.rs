@@ -74,12 +74,11 @@ pub async fn accept_https(
     let acceptor = TlsAcceptor::from(Arc::new(server_config(identity, vec![b"http/1.1".to_vec()])?));
     let secured = acceptor.accept(stream).await.map_err(|error| Error::Lost(error.to_string()))?;
     let chain = secured.get_ref().1.peer_certificates().unwrap_or_default();
-    identity.denylist.check(chain).map_err(Error::Refused)?;
-    if !chain
-        .first()
-        .is_some_and(|first| crate::pki::verified_name(first).is_ok_and(|(peer, _)| peer.role != Role::Tenant))
-    {
-        return Err(Error::Refused("a tenant's certificate does not open the console".into()));
+    identity.denylist.check(chain, quinn::Side::Server).map_err(Error::Refused)?;
+    if !chain.first().is_some_and(|first| {
+        crate::pki::verified_name(first).is_ok_and(|(peer, _)| matches!(peer.role, Role::Node | Role::Client))
+    }) {
+        return Err(Error::Refused("the certificate of a tenant or a token does not open the console".into()));
     }
     match standing(&identity.trust, chain)? {
         CertificateStatus::Valid => Ok(secured),

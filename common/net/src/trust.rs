@@ -29,7 +29,7 @@ const REVOKED_HEAD: &str = "# Revoked certificates: serial number, holder.\n";
 
 /// A certificate's serial number, as `openssl x509 -serial` shows it, too.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Serial(Vec<u8>);
+pub struct Serial(pub(crate) Vec<u8>);
 
 impl fmt::Display for Serial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,7 +59,7 @@ impl FromStr for Serial {
 
 impl Serial {
     /// Strips leading zeros, which DER uses to mark a number as non-negative.
-    fn of_bytes(bytes: &[u8]) -> Serial {
+    pub(crate) fn of_bytes(bytes: &[u8]) -> Serial {
         let zeros = bytes.iter().take_while(|byte| **byte == 0).count().min(bytes.len().saturating_sub(1));
         Serial(bytes[zeros..].to_vec())
     }

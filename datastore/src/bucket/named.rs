@@ -1,11 +1,12 @@
 //! Objects beside the blobs that have names of their own: those of the backup. Also the change of a bucket's owner, with
 //! which a restore begins.
 
+use std::time::{Duration, SystemTime};
+
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use object_store::ObjectStoreExt;
-
 use object_store::path::Path;
 use tokio::time::timeout;
 
@@ -101,6 +102,21 @@ impl Bucket {
             Err(error) => super::ignore_missing(error).map(|()| false),
         };
         self.check_step("read from it", look).await
+    }
+
+    /// By how much this machine's clock differs from the server's, at least. Writes and deletes a small object.
+    pub async fn clock_error(&self) -> Result<Duration> {
+        let path = Path::from(format!("{}/{:032x}", super::PROBE_FOLDER, rand::random::<u128>()));
+        let measure = async || {
+            let before = SystemTime::now();
+            self.put_over(&path, Bytes::from_static(b"clock")).await?;
+            let after = SystemTime::now();
+
+            let stored = SystemTime::from(self.store.head(&path).await?.last_modified);
+            self.delete_one(&path).await?;
+            Ok(before.duration_since(stored).or(stored.duration_since(after)).unwrap_or_default())
+        };
+        self.check_step("write to it", measure).await
     }
 
     /// The bucket's epoch. Fails if it has belonged to another region than `heir`, in whichever cluster.

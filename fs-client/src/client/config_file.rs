@@ -89,7 +89,7 @@ impl ConnectOptions {
     fn for_cluster(self, file: &Cluster) -> cluster::error::Result<ClientOptions> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         Ok(ClientOptions {
-            identity: self.identity.unwrap_or_else(|| self.region.clone()),
+            identity: self.identity.unwrap_or_else(|| file.program_identity(&self.region)),
             region: self.region,
             label: format!("{host}:{} pid {}", self.program, std::process::id()),
             consistency: self.consistency,

@@ -58,6 +58,11 @@ impl<'a> Members<'a> {
         self.of(group, |role| role == MemberRole::Voter)
     }
 
+    /// The number of voters, including removed nodes that have no successor yet.
+    pub fn seats(&self, group: GroupId) -> usize {
+        self.changed.get(&group).map_or_else(|| self.voters(group).len(), |known| known.voters().count())
+    }
+
     /// Nodes that can answer reads: voters and learners.
     pub fn readable(&self, group: GroupId) -> Vec<&'a Node> {
         self.of(group, |_| true)

@@ -4,6 +4,7 @@ pub mod attachment;
 pub mod cache_protocol;
 pub mod cache_ring;
 pub mod default_cache;
+pub mod enrolment;
 pub mod members;
 mod own_bucket;
 pub mod renewal;
@@ -89,7 +90,10 @@ impl ClientOptions {
     pub fn tool(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let region = match region {
             Some(name) => cluster.region(name)?.name.clone(),
-            None => cluster.regions[0].name.clone(),
+            None => {
+                let own = cluster.enrolment.as_ref().and_then(|own| cluster.region(&own.region).ok());
+                own.unwrap_or(&cluster.regions[0]).name.clone()
+            }
         };
         Ok(ClientOptions {
             region,

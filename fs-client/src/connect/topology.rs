@@ -19,9 +19,10 @@ use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::levels::{REVOCATION_LEVEL, TOPOLOGY_LEVEL};
 use net::Trust;
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::ClientOptions;
+use super::{ClientOptions, enrolment};
 use crate::Client;
 
 /// A read of the topology gives up after this time.
@@ -36,6 +37,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const POLLS_PER_FETCH: u64 = 10;
 /// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a machine on a roster checks its secrets and certificates, and a server asks another for its topology.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
 /// saved, or else only the file, and sets [`Cluster::is_topology_unknown`].
@@ -86,7 +89,9 @@ pub(crate) fn fetch_newest<'a>(
         let found = newest(&client, known, client_options.deadline).await;
         let found = super::finish(&client, found).await?;
         contacts::save(file, &found);
-        denied::learn(&file.clone().with_topology(&found), &found);
+        let cluster = file.clone().with_topology(&found);
+        denied::learn(&cluster, &found);
+        refresh(&cluster).await;
         Ok(found)
     })
 }
@@ -142,6 +147,9 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
     enforce(&live);
     let (mut asked, mut warned): (Option<Instant>, _) = (None, String::new());
     let mut polls: u64 = 0;
+    let is_enrolled = live.cluster().enrolment.is_some();
+    let mut refreshed = Instant::now();
+    let mut refreshing: Option<JoinHandle<()>> = None;
     loop {
         let mut is_new = live.reload();
         // After a change of the file, fetch at once: the topology may override it.
@@ -160,11 +168,46 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
             }
             asked = Some(Instant::now());
         }
+        if is_enrolled && refreshed.elapsed() >= REFRESH_INTERVAL {
+            is_new |= overhear(&mut live, &client).await;
+        }
         if is_new {
             enforce(&live);
+        }
+        // First, because a new region's bucket needs its keys.
+        if is_enrolled && (is_new || refreshed.elapsed() >= REFRESH_INTERVAL) {
+            let cluster = live.cluster();
+            if refreshing.as_ref().is_none_or(JoinHandle::is_finished) {
+                let task = refreshing.insert(tokio::spawn(async move { refresh(&cluster).await }));
+                let _continues = tokio::time::timeout(RELOAD_INTERVAL, task).await;
+            }
+            refreshed = Instant::now();
+        }
+        if is_new {
             changed(&live);
         }
         sleep(RELOAD_INTERVAL).await;
+    }
+}
+
+/// A server that was away refuses those that have joined since, so its own replica may never catch up.
+async fn overhear(live: &mut LiveConfig, client: &Client) -> bool {
+    let cluster = live.cluster();
+    let other = cluster.nodes[rand::random_range(..cluster.nodes.len())].id;
+    if cluster.is_server()
+        && let Ok(Some(Ok(topology))) = tokio::time::timeout(RELOAD_INTERVAL, topology_at(client, other)).await
+    {
+        return live.learn(topology);
+    }
+    false
+}
+
+async fn refresh(cluster: &Cluster) {
+    if let Err(failure) = enrolment::refresh(cluster).await {
+        tracing::warn!(
+            problem = failure.message(),
+            "cannot update this machine's keys and certificates; trying again later"
+        );
     }
 }
 
@@ -195,6 +238,7 @@ pub async fn change(
             // This restores revocations that a failover has lost. `identity revoke` reports a full list.
             next.revoke(Trust::load(&file.authority_file()).or_kind(ErrorKind::Config)?.revoked());
         }
+        next.prune_roster();
         if next == present {
             return Ok(present);
         }

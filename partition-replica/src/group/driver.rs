@@ -213,9 +213,13 @@ impl Driver {
             Input::InstallCopy { prepared, reply } => _ = reply.send(self.install(now, *prepared)?),
             Input::CopySent { to, installed } => core.handle_transfer_ended(now, to, installed),
             Input::HandOver(done) => self.leaving = core.hand_over(now).map(|_| done),
-            Input::Change { change, ticket } => {
-                let changed =
-                    self.unless_quarantined(|core| core.change_membership(now, change).map_err(Refusal::Change));
+            Input::Change { change, from_version, ticket } => {
+                let changed = self.unless_quarantined(|core| {
+                    if from_version.is_some_and(|version| version != core.ordering().membership().version) {
+                        return Err(Refusal::Change(multicast::ChangeRefused::UnderWay));
+                    }
+                    core.change_membership(now, change).map_err(Refusal::Change)
+                });
                 ticket.reply(Reply::Operated(changed.map_or_else(Operated::Refused, Operated::Logged)));
             }
             Input::Force { named, keep, ticket } => {

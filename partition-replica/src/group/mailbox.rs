@@ -74,7 +74,7 @@ pub enum Input {
     /// or is impossible.
     HandOver(std::sync::mpsc::Sender<()>),
     /// An operator changes the group's members.
-    Change { change: MemberChange, ticket: Ticket },
+    Change { change: MemberChange, from_version: Option<u64>, ticket: Ticket },
     /// An operator makes this replica its group's only voter.
     Force {
         /// The replica that the operator named.

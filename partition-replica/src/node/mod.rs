@@ -9,7 +9,7 @@ mod stop_signal;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,10 +17,11 @@ use metadata::wire::operate::Refusal;
 use metadata::wire::types::InodeId;
 use multicast::Membership;
 use multicast::ids::{GroupId, Incarnation, LogIndex};
-use net::{Endpoint, Identity};
+use net::{ChannelKind, Endpoint, Identity, Incoming};
 use parking_lot::{Mutex, RwLock};
 use replica::Leases;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::Sender;
 
 use self::dialing::endpoint_config;
 pub use self::led::{LedGroup, Records};
@@ -127,6 +128,8 @@ pub(crate) struct NodeContext {
     pub mirrors: Arc<Mirrors>,
     pub access: Arc<AccessControl>,
     pub audit: Arc<Audit>,
+    /// See [`Node::delegate`].
+    pub delegate: OnceLock<(ChannelKind, Sender<Incoming>)>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
 }
@@ -226,6 +229,7 @@ impl Node {
             mirrors: Arc::default(),
             access: Arc::new(AccessControl::new(clock)),
             audit,
+            delegate: OnceLock::new(),
             folder,
         });
         let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, client_runtime, endpoint };
@@ -305,6 +309,11 @@ impl Node {
     #[must_use]
     pub fn access_control(&self) -> Arc<AccessControl> {
         self.shared.access.clone()
+    }
+
+    /// Leaves one kind of channel to another part of the process, for all peers but tenants. Later calls change nothing.
+    pub fn delegate(&self, kind: ChannelKind, service: Sender<Incoming>) {
+        let _ = self.shared.delegate.set((kind, service));
     }
 
     /// Names the certificates of read-only mirrors, each with its region's number.

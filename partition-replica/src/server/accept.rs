@@ -26,7 +26,13 @@ pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<Node
 
 fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (role, kind) = (incoming.peer.role, incoming.kind);
-    if role == Role::Node && kind == PEER_CHANNEL {
+    if let Some((_, service)) = shared.delegate.get().filter(|(served, _)| *served == kind && role != Role::Tenant) {
+        if let Err(error) = service.try_send(incoming) {
+            refuse(&error.into_inner(), "the node is busy");
+        }
+    } else if role == Role::Joiner {
+        refuse(&incoming, "a token only lets a machine join");
+    } else if role == Role::Node && kind == PEER_CHANNEL {
         accept_peer(incoming, shared);
     } else if role == Role::Node && kind == KNOCK_CHANNEL {
         hear_knock(&incoming, shared);

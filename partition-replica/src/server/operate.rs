@@ -47,7 +47,10 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     match (operation, replica) {
         (Operation::Change { change, .. }, Some(replica)) => {
             tracing::info!(%group, ?change, "an operator is changing the group's members");
-            replica.mailbox.push(Input::Change { change, ticket });
+            replica.mailbox.push(Input::Change { change, from_version: None, ticket });
+        }
+        (Operation::ChangeFrom { version, change, .. }, Some(replica)) => {
+            replica.mailbox.push(Input::Change { change, from_version: Some(version), ticket });
         }
         (Operation::Force { replica: named, incarnation, keep, .. }, Some(replica)) => {
             replica.mailbox.push(Input::Force { named: (named, incarnation), keep, ticket });
@@ -75,6 +78,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
         }
         (
             Operation::Change { .. }
+            | Operation::ChangeFrom { .. }
             | Operation::Skip { .. }
             | Operation::Force { .. }
             | Operation::Rebuild { .. }

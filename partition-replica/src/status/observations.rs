@@ -20,6 +20,20 @@ pub struct Observations {
     pub machine: Option<String>,
     /// The nodes that it dials by TCP, because UDP does not pass.
     pub tunnelled: Vec<String>,
+    /// Set while the node lays out the cluster's replicas.
+    pub layout: Option<LayoutReport>,
+}
+
+/// The last round of the planner.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LayoutReport {
+    /// The servers that it could give replicas.
+    pub servers: Vec<String>,
+    /// What it is working on; nothing once the layout is as it should be.
+    pub steps: Vec<String>,
+    /// Why one of those has failed.
+    pub problem: Option<String>,
 }
 
 /// One node's probe of one bucket.

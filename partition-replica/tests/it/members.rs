@@ -281,3 +281,20 @@ fn only_operators_change_members_and_nonsense_is_refused() {
     let other = (1..=3).find(|node| *node != primary.0).unwrap();
     assert_eq!(operator.unhost(&cluster, other), Operated::Refused(Refusal::StillMember));
 }
+
+#[test]
+fn change_that_was_planned_for_other_members_is_refused() {
+    let cluster = cluster(1);
+    let mut operator = Operator::new(&cluster);
+    operator.add_voter(&cluster, 4);
+
+    let change = MemberChange::Remove { replica: ReplicaId(4) };
+    wait_until("the change is logged", || {
+        let Some(primary) = cluster.primary(GROUP) else { return false };
+        let current = operator.members(&cluster).version;
+        let [outdated, fitting] = [0, current]
+            .map(|version| operator.ask(&cluster, primary.0, Operation::ChangeFrom { group: GROUP, version, change }));
+        assert!(matches!(outdated, Operated::Refused(_)), "{outdated:?}");
+        matches!(fitting, Operated::Logged(_))
+    });
+}

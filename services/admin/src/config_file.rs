@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use cluster::config::topology::portable;
-use cluster::config::{Cluster, template};
+use cluster::config::{Cluster, home, template};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
 use toml_edit::{DocumentMut, Item, TableLike, Value};
@@ -31,6 +31,11 @@ pub(crate) fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
 
 /// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
 pub(crate) fn replace(file: &Path, text: &str) -> Result {
+    // Root's edit must stay readable for the server's own user.
+    if let Some(home) = file.parent().filter(|folder| folder.join(home::ENROLMENT).exists()) {
+        return home::Home(home.into()).write(file, text);
+    }
+
     let write = || {
         let file = fs::canonicalize(file)?;
         let permissions = fs::metadata(&file)?.permissions();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use cluster::config::Cluster;
+use cluster::config::roster::{Kind, Machine};
 use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
@@ -19,7 +20,7 @@ use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
 use multicast::levels::REVOCATION_LEVEL;
 use net::pki::describe;
-use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
+use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, PrivateKey, Role, Serial, Trust};
 use serde_json::{Value, json};
 
 const REPLACED: &str = "replaced";
@@ -93,7 +94,8 @@ fn trust(cluster: &Cluster) -> Result<Trust> {
     Trust::load(&cluster.authority_file()).or_kind(ErrorKind::Config)
 }
 
-pub(crate) fn authority(cluster: &Cluster) -> Result<ClusterCa> {
+/// The authority that issues certificates.
+pub fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
     ca.or_kind_with(ErrorKind::Config, || "issuing certificates requires ca.key: run this on the machine that has it")
 }
@@ -165,12 +167,28 @@ pub fn issue(cluster: &Cluster, name: &str) -> Result<Issued> {
     }
     let identity = authority(cluster)?.issue(Role::Client, name).or_kind(ErrorKind::InvalidInput)?;
     identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
+    enlist(cluster, &PeerName::client(name))
+        .inspect_err(|_| [&certificate, &key].into_iter().for_each(|file| _ = fs::remove_file(file)))?;
     Ok(Issued {
         member: format!("client.{name}"),
         certificate,
         key,
         serial: identity.facts().or_kind(ErrorKind::Other)?.serial,
     })
+}
+
+/// Puts a new certificate on the roster, without which a cluster of `setup` refuses it.
+fn enlist(file: &Cluster, peer: &PeerName) -> Result {
+    if file.enrolment.is_none() {
+        return Ok(());
+    }
+
+    let cluster = topology::current(file.clone());
+    let options = ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)?;
+    let list = |next: &mut Topology, _| crate::roster::list_issued(next, file, peer.role, &peer.name);
+    process::runtime()?.block_on(connect::with_client(&cluster, &options, async |client| {
+        topology::change(client, file, list).await.map(drop)
+    }))
 }
 
 /// Parses `client.eu` or `node.eu-1`; a bare name means a client.
@@ -204,7 +222,15 @@ pub fn renew(cluster: &Cluster, members: &[String], all: bool, on_issued: impl F
     let mut made = Vec::new();
     for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
         let (certificate, key) = cluster.identity_files(found.peer.role, &found.peer.name);
-        let serial = replace(cluster, &ca, found)?;
+        let serial = if cluster.enrolment.as_ref().is_some_and(|own| own.machine.peers().contains(&found.peer)) {
+            // A server keeps the key by which the roster knows it.
+            let public = PrivateKey::load(&key)?.public();
+            cluster.home().write(&certificate, ca.certify(&found.peer, &public)?)?;
+            public.id()
+        } else {
+            let serial = replace(cluster, &ca, found)?;
+            enlist(cluster, &found.peer).map(|()| serial)?
+        };
         let issued = Issued { member: found.member(), certificate, key, serial };
         on_issued(&issued);
         made.push(issued);
@@ -267,6 +293,15 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
         let of_it = found.iter().filter(|found| found.is(role, &name) && (found.is_replaced || !only_replaced));
         let before = revoked.len();
         revoked.extend(of_it.map(|found| (found.facts.serial.clone(), found.member())));
+        let joined = cluster
+            .roster
+            .iter()
+            .flat_map(|roster| &roster.machines)
+            .filter(|_| !only_replaced && revoked.len() == before);
+        let joined = Vec::from_iter(
+            joined.filter(|(_, machine)| machine.peers().contains(&PeerName { role, name: name.clone() })),
+        );
+        revoked.extend(joined.into_iter().filter_map(|(id, _)| Some((id.parse().ok()?, format!("{role}.{name}")))));
         if revoked.len() == before {
             let problem =
                 format!("no matching certificate of {role}.{name} is on this machine: give its serial number");
@@ -318,9 +353,21 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
 
 /// Revokes certificates, given by member or serial number, here and in the cluster. Only warns if it cannot publish.
 pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress: &Progress) -> Result<Revocation> {
-    let revoked = select(cluster, what, only_replaced)?;
+    let known = if cluster.enrolment.is_some() { topology::required(cluster)? } else { cluster.clone() };
+    let revoked = select(&known, what, only_replaced)?;
+    let mut holders = revoked.iter().filter_map(|(serial, _)| known.roster.as_ref()?.machines.get(&serial.to_string()));
+    if let Some(Machine { name, .. }) = holders.find(|machine| machine.kind == Kind::Server) {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("that is the key of server {name}: `globalfs node remove {name} --lost` locks it out"),
+        ));
+    }
+
     // Publish first: the certificate that does so may be among the revoked ones.
-    let published = publish(cluster, &revoked, progress);
+    let published = match publish(cluster, &revoked, progress) {
+        Err(failure) if cluster.enrolment.is_some() => return Err(failure),
+        published => published,
+    };
     let file = record(cluster, &revoked)?;
     if let Err(failure) = &published {
         progress.warn(format!(
@@ -335,6 +382,11 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
 
 /// Creates an authority that issues all further certificates. The old ones stay trusted.
 pub fn new_authority(cluster: &Cluster) -> Result {
+    if cluster.enrolment.is_some() {
+        let problem = "a cluster of `globalfs setup` accepts only the keys on its roster, so it needs no new authority: see `globalfs token list`";
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+
     let file = cluster.authority_file();
     let ca = ClusterCa::succeed(trust(cluster)?).or_kind(ErrorKind::Other)?;
     // Save the authorities first: the new key could issue nothing without its certificate.

@@ -236,7 +236,7 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>> {
 }
 
 /// The root directory belongs to the user who creates the cluster.
-fn new_volume() -> Volume {
+pub fn new_volume() -> Volume {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     Volume { created_unix_s: since.as_secs(), uid, gid, level: Level::NEWEST, ..Volume::default() }

@@ -17,17 +17,17 @@ pub mod history;
 pub mod identity;
 pub mod info;
 pub mod init;
-
 pub mod nodes;
 pub mod operator;
+pub mod packed;
 pub mod place;
 pub mod profile;
 mod promises;
 pub mod region;
+pub mod roster;
 pub mod rules;
 mod spread;
 mod steward;
-
 pub mod subvolume;
 pub mod tenant;
 pub mod top;

@@ -387,6 +387,11 @@ impl Operator<'_> {
         }
     }
 
+    /// See [`crate::roster::pin`].
+    pub(crate) async fn pin(&self, group: &Group) {
+        crate::roster::pin(self.client, self.cluster, group, self.progress).await;
+    }
+
     /// Begins the record of a command.
     pub(crate) async fn unfinished(&self, target: &str, words: &[&str]) -> Unfinished<'_> {
         Unfinished::new(self.client, self.progress, target, words).await
@@ -434,7 +439,7 @@ impl Operator<'_> {
 }
 
 /// Whether a refusal goes away without the operator's help.
-pub(crate) fn is_transient(refused: ChangeRefused) -> bool {
+pub fn is_transient(refused: ChangeRefused) -> bool {
     matches!(refused, ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay)
 }
 

@@ -49,7 +49,8 @@ impl Plan {
         else {
             return Ok(None);
         };
-        let region = match (&self.region, &cluster.region_names()[..]) {
+        let joined = cluster.enrolment.as_ref().map(|own| &own.region);
+        let region = match (self.region.as_ref().or(joined), &cluster.region_names()[..]) {
             (Some(region), _) | (None, [region]) => region.clone(),
             (None, all) => {
                 return Err(invalid(format!("name this machine's region with --region: {}", all.join(", "))));

@@ -9,6 +9,7 @@ mod console;
 pub mod csi;
 pub mod gateway;
 pub mod http;
+pub mod launch;
 pub mod mount;
 pub mod node;
 pub mod program;

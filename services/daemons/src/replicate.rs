@@ -36,7 +36,7 @@ pub fn run(plan: Plan, program: &Program) -> Result {
     let file = plan.file;
     let cluster = topology::current(file.clone());
     let client_options = ClientOptions {
-        identity: plan.identity.clone().unwrap_or_else(|| plan.region.clone()),
+        identity: plan.identity.clone().unwrap_or_else(|| cluster.program_identity(&plan.region)),
         label: format!("replicator, pid {}", std::process::id()),
         ..ClientOptions::tool(&cluster, Some(&plan.region), cluster.timeouts.deadline)?
     };

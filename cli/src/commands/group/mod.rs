@@ -110,6 +110,17 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
     /// Move a whole group to another region, by changing its voters
     #[command(after_help = relocate::HELP)]
     Move(relocate::MoveArgs),
+    /// Let the servers of `globalfs setup` choose a group's members again
+    #[command(
+        after_help = "Examples:\n  globalfs group auto eu\n  globalfs group auto         all groups, and drained servers get replicas again"
+    )]
+    Auto {
+        /// The group [default: all]
+        group: Option<String>,
+        /// Print one JSON object
+        #[arg(long)]
+        json: bool,
+    },
     /// Make one replica the only voter of a group that has permanently lost a quorum of its disks
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverArgs),
@@ -183,6 +194,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
                 replace(&operator(Some(options)), group, old, new, options).await
             }
             Action::Move(args) => relocate::run(&operator(None), &file, args).await,
+            Action::Auto { group, json } => release(&operator(None), group.as_deref(), *json).await,
             Action::Recover(args) => recover::run(&operator(None), &client_options, args).await,
             Action::Skip(args) => skip::run(&operator(None), args).await,
         }
@@ -194,6 +206,16 @@ async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Re
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
     operator.explaining_delays(membership::add(operator, group, node, wanted, !change.options.no_wait)).await?;
     conclude(operator, group, &change.options, &added(change, wanted)).await
+}
+
+async fn release(operator: &Operator<'_>, name: Option<&str>, json: bool) -> Result<Exit> {
+    let group = name.map(|name| operator.cluster.group(name)).transpose()?;
+    admin::roster::release(operator.client, operator.cluster, group).await?;
+    match json {
+        true => say!("{}", json!({ "schema": 1, "group": name })),
+        false => say!("the servers choose the members of {}", name.unwrap_or("all groups")),
+    }
+    Ok(Exit::Done)
 }
 
 async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
@@ -209,7 +231,8 @@ fn added(Change { group, node, options }: &Change, role: TargetRole) -> String {
 }
 
 async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
-    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    let group = operator.cluster.group(&change.group)?;
+    let node = operator.cluster.present_or_removed_node(&change.node)?;
     operator.explaining_delays(membership::remove(operator, group, node, kind)).await?;
     let summary = format!("{} is no longer a member of group {}", node.name, group.name);
     conclude(operator, group, &change.options, &summary).await
@@ -221,7 +244,7 @@ async fn replace(operator: &Operator<'_>, name: &str, old: &str, new: &str, opti
         .explaining_delays(membership::replace(
             operator,
             group,
-            cluster.node(old)?,
+            cluster.present_or_removed_node(old)?,
             cluster.node(new)?,
             !options.no_wait,
         ))

@@ -1,5 +1,7 @@
 //! `globalfs region set`.
 
+use std::path::{Path, PathBuf};
+
 use admin::operator::Operator;
 use admin::region::set::{self, NewBucket, Switched};
 use admin::region::shown;
@@ -9,12 +11,14 @@ use cluster::error::Result;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
 use serde_json::json;
+use setup::secrets;
 
 use crate::exit::Exit;
 use crate::output::say;
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("change").required(true).args(["access", "bucket", "bucket_of"])))]
+#[command(group(ArgGroup::new("change").args(["access", "bucket", "bucket_of"])))]
+#[command(group(ArgGroup::new("any").required(true).multiple(true).args(["access", "bucket", "bucket_of", "keys"])))]
 pub struct SetArgs {
     /// The region
     region: String,
@@ -27,6 +31,9 @@ pub struct SetArgs {
     /// Use this other region's bucket
     #[arg(long, value_name = "REGION")]
     bucket_of: Option<String>,
+    /// Give all machines of a cluster of `setup` these keys for the bucket
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["access", "bucket_of"])]
+    keys: Option<PathBuf>,
     /// Change the bucket even if some files cannot be copied there, and so cannot be read
     #[arg(long, conflicts_with = "access")]
     force: bool,
@@ -42,10 +49,25 @@ pub async fn run(
     args: &SetArgs,
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
-    match args.access {
-        Some(access) => set_access(operator.client, file, region, access, args.json).await,
-        None => set_bucket(operator, file, client_options, region, args).await,
+    match (args.access, &args.keys) {
+        (None, Some(keys)) if args.bucket.is_none() => set_keys(operator, region, keys, args.json).await,
+        (Some(access), _) => set_access(operator.client, file, region, access, args.json).await,
+        (None, _) => set_bucket(operator, file, client_options, region, args).await,
     }
+}
+
+async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, json: bool) -> Result<Exit> {
+    let lacking = secrets::rotate(operator.client, operator.cluster, region, keys, operator.progress).await?;
+    let name = &region.name;
+    match (json, lacking.is_empty()) {
+        (true, _) => say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking })),
+        (false, true) => say!("all machines have the new keys of {name}; the old ones can be deleted"),
+        (false, false) => say!(
+            "these machines still lack the new keys of {name}: {}\nthose that have joined fetch them when they next reach a server",
+            lacking.join(", ")
+        ),
+    }
+    Ok(if lacking.is_empty() { Exit::Done } else { Exit::Partly })
 }
 
 async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Access, json: bool) -> Result<Exit> {
@@ -54,7 +76,10 @@ async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Ac
     match (json, access) {
         (true, _) => say!("{}", json!({ "schema": 1, "region": name, "access": access })),
         (false, Access::Read) => {
-            say!("{name} is a read-only mirror; remount its mounts, so that they need no sessions")
+            say!("{name} is a read-only mirror; remount its mounts, so that they need no sessions");
+            if file.enrolment.is_some() {
+                say!("any server that has joined in {name} keeps all keys, and an operator's rights");
+            }
         }
         (false, Access::Write) => say!("{name} may write; mounts that began read-only must be remounted"),
     }
@@ -68,7 +93,14 @@ async fn set_bucket(
     region: &Region,
     args: &SetArgs,
 ) -> Result<Exit> {
-    let new = NewBucket { bucket: args.bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
+    let keys = args.keys.clone().or_else(|| secrets::keys_in(operator.cluster, args.bucket.as_ref()?));
+    let bucket = match args.bucket.as_ref().zip(keys.as_ref()) {
+        Some((bucket, keys)) => Some(
+            secrets::prepare_bucket(operator.client, operator.cluster, region, bucket, keys, operator.progress).await?,
+        ),
+        None => args.bucket.clone(),
+    };
+    let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
     let Switched { regions: names, bucket, copied, requested, fate } =
         set::bucket(operator, file, client_options, region, &new).await?;
     let name = &region.name;
@@ -88,7 +120,12 @@ async fn set_bucket(
     }
     if let Some(fate) = fate {
         say!("{fate}");
-        say!("keep a new copy of {} with the key file: a restore needs the new bucket", file.file.display());
+        match file.enrolment {
+            Some(_) => say!("save {} again: a restore needs the new bucket", setup::recovery::path(file).display()),
+            None => {
+                say!("keep a new copy of {} with the key file: a restore needs the new bucket", file.file.display())
+            }
+        }
         say!(
             "mounts that are cut off or of an older release still write to the old bucket: remount them, then repeat \
              this command"

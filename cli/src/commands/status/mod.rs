@@ -135,7 +135,11 @@ fn as_tables(
         text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
     }
     for node in nodes.iter().filter(|node| node.answer.is_err() && !outage.has_region(node.region)) {
-        text.push_str(&format!("\n{}\n{}\n", red(&format!("node {} is down", node.name)), alarms::DOWN_ACTION));
+        text.push_str(&format!(
+            "\n{}\n{}\n",
+            red(&format!("node {} is down", node.name)),
+            alarms::down_action(cluster)
+        ));
     }
     let clones = status::clones::alarms(cluster, nodes);
     for alarm in alarms::missing_keys(nodes)
@@ -143,7 +147,7 @@ fn as_tables(
         .chain(clones)
         .chain(alarms::unusable_buckets(nodes))
         .chain(status::certificates::alarms(cluster, nodes))
-        .chain(status::voters::pairs(groups))
+        .chain(status::voters::pairs(cluster, groups))
     {
         let colour = if alarm.is_problem { red } else { yellow };
         text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));

@@ -22,7 +22,8 @@ type Checked<T = ()> = std::result::Result<T, ConfigError>;
 
 /// An even number tolerates no more failures than one voter less; more than five only slow a group down.
 const VOTERS: [usize; 3] = [1, 3, 5];
-pub(super) const REGIONS_MAX: usize = 64;
+/// The most regions, including removed ones.
+pub const REGIONS_MAX: usize = 64;
 pub(super) const GROUPS_MAX: usize = 4096;
 /// Nanoseconds since 1970 must fit 63 bits.
 const CREATED_MAX_S: u64 = 9_000_000_000;
@@ -42,6 +43,7 @@ const COLLECT: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::fro
 const STRAY: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(365 * 86_400);
 const SCRUB: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3650 * 86_400);
 const LAG: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
+const REPLACE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(365 * 86_400);
 const SESSION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
@@ -65,6 +67,8 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         tenant: raw.tenant.map(Spanned::into_inner),
         regions,
         removed_regions: Vec::new(),
+        enrolment: None,
+        roster: None,
         nodes,
         removed,
         groups,
@@ -351,6 +355,7 @@ fn timeouts(source: &Source<'_>, raw: file::Timeouts) -> Checked<Timeouts> {
         stray: within("stray", raw.stray, default.stray, STRAY)?,
         scrub: within("scrub", raw.scrub, default.scrub, SCRUB)?,
         lag: within("lag", raw.lag, default.lag, LAG)?,
+        replace: within("replace", raw.replace, default.replace, REPLACE)?,
     })
 }
 

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
+use super::roster::Roster;
 use super::topology::Topology;
 
 const FILE_NAME: &str = "denied.json";
@@ -30,6 +31,9 @@ struct Learnt {
     removed_nodes: BTreeSet<String>,
     /// Each with the latest version of the topology in which it was seen as removed.
     removed_caches: BTreeMap<String, u64>,
+    /// The newest roster, behind the rank of its topology.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    roster: Option<((u64, u64), Roster)>,
 }
 
 impl Learnt {
@@ -49,6 +53,7 @@ impl Learnt {
     }
 
     fn merge(&mut self, other: Learnt) {
+        self.roster = self.roster.take().into_iter().chain(other.roster).max_by_key(|(rank, _)| *rank);
         self.revoked.extend(other.revoked);
         self.removed_nodes.extend(other.removed_nodes);
         for (name, version) in other.removed_caches {
@@ -60,6 +65,7 @@ impl Learnt {
     fn learn(&mut self, topology: &Topology) {
         self.merge(Learnt {
             cluster: String::new(),
+            roster: topology.roster.clone().map(|roster| (topology.rank(), roster)),
             revoked: topology.revoked.clone(),
             removed_nodes: topology.nodes.iter().filter(|node| node.removed).map(|node| node.name.clone()).collect(),
             removed_caches: topology.removed_caches.iter().map(|name| (name.clone(), topology.version)).collect(),
@@ -72,6 +78,7 @@ impl Learnt {
 
     fn denied(&self) -> Denied {
         Denied {
+            unless_listed: self.roster.as_ref().map(|(_, roster)| roster.listed(&self.revoked)),
             serials: self.revoked.iter().filter_map(|serial| serial.parse().ok()).collect(),
             nodes: self.removed_nodes.iter().chain(self.removed_caches.keys()).cloned().collect(),
         }

@@ -112,6 +112,7 @@ pub(super) struct Timeouts {
     pub stray: Option<Spanned<TimeSpan>>,
     pub scrub: Option<Spanned<TimeSpan>>,
     pub lag: Option<Spanned<TimeSpan>>,
+    pub replace: Option<Spanned<TimeSpan>>,
 }
 
 #[derive(Default, Deserialize)]

@@ -5,7 +5,9 @@ pub mod contacts;
 pub mod denied;
 mod error;
 mod file;
+pub mod home;
 pub mod live;
+pub mod roster;
 pub mod template;
 pub mod tenant;
 #[cfg(test)]
@@ -35,7 +37,7 @@ use crate::hint;
 use crate::machine::memory_share;
 use crate::units::ByteSize;
 
-pub use check::{check_address, located};
+pub use check::{REGIONS_MAX, check_address, located};
 pub use error::ConfigError;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
@@ -58,6 +60,10 @@ pub struct Cluster {
     pub name: String,
     /// Every client that uses this file acts as this tenant. `globalfs join` writes such files.
     pub tenant: Option<String>,
+    /// Set if `setup` or `join` has made the file's directory for a server or a client.
+    pub enrolment: Option<home::Enrolment>,
+    /// The roster; only the topology has it.
+    pub roster: Option<Arc<roster::Roster>>,
     /// The regions, ordered by number.
     pub regions: Vec<Region>,
     /// Removed regions; blob ids may still contain their numbers.
@@ -259,6 +265,8 @@ pub struct Timeouts {
     pub scrub: Duration,
     /// A region that is further behind a group is a problem.
     pub lag: Duration,
+    /// How long a server of `setup` may be silent before a spare gets its replicas.
+    pub replace: Duration,
 }
 
 impl Default for Volume {
@@ -293,6 +301,7 @@ impl Default for Timeouts {
             stray: Duration::from_secs(86_400),
             scrub: Duration::from_secs(7 * 86_400),
             lag: Duration::from_secs(60),
+            replace: Duration::from_secs(600),
         }
     }
 }
@@ -314,7 +323,34 @@ impl Cluster {
             ));
         }
         let text = fs::read_to_string(&file).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
-        Cluster::parse(&file, &text).or_kind(ErrorKind::Config)
+        let cluster = Cluster::parse(&file, &text).or_kind(ErrorKind::Config)?;
+        Ok(Cluster { enrolment: cluster.home().read(home::ENROLMENT)?, ..cluster })
+    }
+
+    /// The file's directory.
+    pub fn home(&self) -> home::Home {
+        home::Home(self.file.parent().unwrap_or(Path::new("/")).into())
+    }
+
+    /// This machine's name on the roster; empty without an enrolment.
+    pub fn own_name(&self) -> &str {
+        self.enrolment.as_ref().map_or("", |own| &own.machine.name)
+    }
+
+    /// Whether this machine is a server of `setup` or `join`.
+    pub fn is_server(&self) -> bool {
+        self.enrolment.as_ref().is_some_and(|own| own.machine.kind == roster::Kind::Server)
+    }
+
+    /// Changes with each secret and bucket that a restore needs.
+    pub fn recovery_edition(&self) -> u64 {
+        let secrets = self.roster.iter().flat_map(|roster| roster.secrets.values().copied());
+        let buckets =
+            self.regions.iter().chain(&self.removed_regions).map(|region| 1 + region.history.replaced.len() as u64);
+        // A restore starts in a region that is in use.
+        let absent = self.regions.iter().filter(|region| !region.is_in_use()).chain(&self.removed_regions);
+        let absent = absent.map(|region| (u64::from(region.number) + 1) << 48);
+        secrets.chain(buckets).chain(absent).fold(0, u64::wrapping_add)
     }
 
     /// Checks a file's text. Relative paths in it start at the file's directory.
@@ -335,6 +371,11 @@ impl Cluster {
             .iter()
             .find(|node| node.name == name)
             .ok_or_else(|| self.unknown("node", name, self.nodes.iter().map(|node| node.name.as_str()).collect()))
+    }
+
+    /// As [`Cluster::node`], but also a removed one, which may still be a member of a group.
+    pub fn present_or_removed_node(&self, name: &str) -> Result<&Node> {
+        self.node(name).or_else(|unknown| self.removed.iter().find(|node| node.name == name).ok_or(unknown))
     }
 
     /// The group of that name.
@@ -445,7 +486,14 @@ impl Cluster {
     pub fn read_only_certificates(&self) -> BTreeMap<PeerName, u16> {
         let peer = |role, name: &String| PeerName { role, name: name.clone() };
         let mirrors = self.regions.iter().filter(|region| region.is_read_only());
-        let mirrors = mirrors.map(|region| (peer(Role::Client, &region.name), region.number));
+        let mirrors = mirrors.flat_map(|region| {
+            let machines = self.roster.iter().flat_map(|roster| roster.machines.values());
+            let joined = machines.filter(|machine| machine.region.as_ref() == Some(&region.name));
+            joined
+                .map(|machine| &machine.name)
+                .chain([&region.name])
+                .map(move |name| (peer(Role::Client, name), region.number))
+        });
         let caches = self.caches.iter().filter(|cache| self.node(&cache.name).is_err());
         mirrors.chain(caches.map(|cache| (peer(Role::Node, &cache.name), self.region_number(&cache.region)))).collect()
     }
@@ -457,6 +505,7 @@ impl Cluster {
         let (role, name) = self.member(role, name);
         let remedy = match role {
             _ if certificate.exists() => "",
+            Role::Client if self.enrolment.is_some() && !self.is_server() => "; run this command on a server",
             Role::Client => "; run `globalfs identity issue` on the machine with ca.key to create one",
             Role::Tenant => "; run `globalfs join` with a new token to get one",
             _ => "",
@@ -491,9 +540,18 @@ impl Cluster {
 
     /// The certificate for a mount: this machine's only one if that is no other region's, or else the region's.
     pub fn mount_identity(&self, region: &str) -> String {
+        if let Some(own) = &self.enrolment {
+            return own.machine.name.clone();
+        }
+
         let mut own = self.client_identities();
         own.remove(TOOL_CLIENT);
         own.pop_first().filter(|name| own.is_empty() && self.region(name).is_err()).unwrap_or_else(|| region.into())
+    }
+
+    /// The default certificate of the clients that are not mounts: a joined machine's own, else the region's.
+    pub fn program_identity(&self, region: &str) -> String {
+        self.enrolment.as_ref().map_or(region, |own| &own.machine.name).into()
     }
 
     /// The names of the client keys on this machine.

@@ -15,6 +15,7 @@ use net::Serial;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
+use super::roster::{Kind, Roster};
 use super::{Access, Cluster, Group, Node, Placement, Region, Rule, Volume, located, place_of};
 
 /// The copy in a node's data directory, which the node may need before it can ask the cluster.
@@ -54,6 +55,9 @@ pub struct Topology {
     /// The rules of `place auto`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleEntry>,
+    /// Only clusters of `setup` have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roster: Option<Roster>,
 }
 
 /// A [`Rule`]. Tenants can read the topology, so it has no path.
@@ -223,6 +227,21 @@ impl Topology {
             }
         }
         true
+    }
+
+    /// Takes removed nodes and revoked keys off the roster.
+    pub fn prune_roster(&mut self) {
+        let Some(roster) = &mut self.roster else { return };
+        let is_removed = |name: &String| {
+            self.removed_caches.contains(name) || self.nodes.iter().any(|node| node.removed && node.name == *name)
+        };
+
+        // A server also acts as a client, and revocations are what machines remember through a failover.
+        let nodes =
+            roster.machines.iter().filter(|(_, machine)| matches!(machine.kind, Kind::Server | Kind::IssuedNode));
+        self.revoked.extend(nodes.filter(|(_, machine)| is_removed(&machine.name)).map(|(id, _)| id.clone()));
+        roster.machines.retain(|id, _| !self.revoked.contains(id));
+        roster.drained.retain(|name| !is_removed(name));
     }
 
     /// Records the cache nodes that `before` has and this topology lacks.
@@ -412,6 +431,7 @@ impl Cluster {
             topology_version: topology.version,
             recorded_buckets,
             backup_key: topology.backup_key.clone(),
+            roster: topology.roster.clone().map(Into::into),
             volume: Volume { restored: topology.restored, ..self.volume },
             placements,
             rules,

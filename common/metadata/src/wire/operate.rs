@@ -121,6 +121,15 @@ pub enum Operation {
         /// Also look for a sample of the blobs.
         samples: bool,
     },
+    /// As [`Operation::Change`], unless the members have changed since it was planned. Requires dialect 7.
+    ChangeFrom {
+        /// The group.
+        group: GroupId,
+        /// The version of the membership on which the plan rests.
+        version: u64,
+        /// The change to make.
+        change: MemberChange,
+    },
 }
 
 /// A place in a group's two lists of garbage.
@@ -151,6 +160,7 @@ impl Operation {
             Operation::Host { group }
             | Operation::Unhost { group, .. }
             | Operation::Change { group, .. }
+            | Operation::ChangeFrom { group, .. }
             | Operation::Force { group, .. }
             | Operation::Rebuild { group, .. }
             | Operation::Skip { group, .. }

@@ -651,6 +651,12 @@ fn purge_formats() -> Vec<Bytes> {
     [requests, replies].concat()
 }
 
+fn layout_formats() -> Vec<Bytes> {
+    let change = MemberChange::Promote { replica: ReplicaId(2) };
+    let body = Request::Operate(Operation::ChangeFrom { group: GroupId(1), version: 300, change });
+    vec![encode_to_node(&ToNode { request: 1, body })]
+}
+
 fn activity_formats() -> Vec<Bytes> {
     let (group, span) = (GroupId(1), Quiet { since: Moment(3), until: Moment(300) });
     let answer = ReadAnswer::Activity(Box::new(Activity { groups: [(group, span)].into(), backed_up: span }));
@@ -862,6 +868,9 @@ fn golden() -> String {
     }
     for bytes in registry_formats() {
         writeln!(text, "registry {}", hex(&bytes)).unwrap();
+    }
+    for bytes in layout_formats() {
+        writeln!(text, "layout {}", hex(&bytes)).unwrap();
     }
     text
 }

@@ -86,7 +86,7 @@ impl Listener {
         let stream = timeout(self.limits.handshake_timeout, acceptor.accept(stream)).await??;
 
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_denied = self.shared.identity.read().denylist.check(chain).is_err();
+        let is_denied = self.shared.identity.read().denylist.check(chain, quinn::Side::Server).is_err();
         let places = match chain.first().and_then(|first| pki::verified_name(first).ok()).map(|(peer, _)| peer.role) {
             // It keeps its permit, and has the time to learn the reason from QUIC.
             _ if is_denied => return timeout(self.limits.handshake_timeout, self.carry(stream, address)).await?,

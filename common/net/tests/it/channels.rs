@@ -240,10 +240,17 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
     };
     let by_name = net::Denied { nodes: ["us-2".to_owned()].into(), ..net::Denied::default() };
     let by_serial = net::Denied { serials: [serial].into(), ..net::Denied::default() };
-    for (denied, reason) in [(by_name, "removed"), (by_serial, "revoked")] {
+    let namesake = cluster.identity(Role::Client, "us-2");
+    let keys = [net::PeerName::node("us-2"), net::PeerName::client("us-2")]
+        .map(|peer| (peer, [namesake.facts().unwrap().serial].into()));
+    let by_key = net::Denied {
+        unless_listed: Some(net::Listed { keys: keys.into(), ..net::Listed::default() }),
+        ..net::Denied::default()
+    };
+    for (denied, reason) in [(by_name, "removed"), (by_serial, "revoked"), (by_key, "roster")] {
         denylist.set(net::Denied::default());
         let connections = [echo(&node, &other).await.unwrap(), echo(&other, &node).await.unwrap()];
-        let namesake = echo(&cluster.client("us-2"), &node).await.unwrap();
+        let namesake = echo(&Endpoint::bind(EndpointConfig::client(namesake.clone())).unwrap(), &node).await.unwrap();
         denylist.set(denied);
         for connection in connections {
             tokio::time::timeout(SOON, connection.closed()).await.unwrap();

@@ -15,6 +15,10 @@ use crate::init;
 
 /// What every command says before contents depend on a key.
 pub fn warning(cluster: &Cluster) -> String {
+    if cluster.enrolment.is_some() {
+        return "encrypted files are lost for good without the current recovery file. Keep it away from the servers and buckets".into();
+    }
+
     format!(
         "encrypted files are lost for good without {}. Copy it to a safe place away from the nodes and buckets, and \
          into the `tls` directory of every node",

@@ -29,7 +29,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 pub use rebuild::{Findings, GroupFindings, Plan};
-pub use restore::{Restored, restore, verify};
+pub use restore::{Restored, restore, verify, verify_beside};
 
 use crate::access::late_nodes;
 use crate::{history, init};

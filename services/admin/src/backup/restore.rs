@@ -49,8 +49,13 @@ pub struct Restored {
 
 /// Does all of a restore that changes nothing.
 pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
+    verify_beside(file, file, plan, progress).await
+}
+
+/// As [`verify`], with other files for asking the `running` nodes.
+pub async fn verify_beside(running: &Cluster, file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
     // The buckets cannot show that all groups have stopped writing to them.
-    let (_, age) = ask_nodes(file).await;
+    let (_, age) = ask_nodes(running).await;
     let mut findings = rebuild(file, plan, progress).await?.findings;
     findings.losses.extend(age.filter(|age| age.seconds > 2 * LOSS_MAX_S).map(|age| {
         let age = status::backup::describe(age);
@@ -61,6 +66,13 @@ pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<
 
 /// Restores the cluster that `file` describes. With losses it changes nothing, unless they are accepted.
 pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: &Progress) -> Result<Restored> {
+    if file.enrolment.is_some() {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "a cluster of `globalfs setup` comes back with `globalfs setup --restore FILE`, in an empty directory",
+        ));
+    }
+
     // Nodes that lack a quorum write no backup, but they still have their data.
     let (running, _) = ask_nodes(file).await;
     if !running.is_empty() {

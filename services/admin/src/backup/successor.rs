@@ -21,8 +21,13 @@ pub(super) fn topology(
     number: u64,
 ) -> Result<Topology> {
     let level = old.groups.iter().map(|group| Level(group.level)).fold(HISTORY_LEVEL, Level::max);
-    let emptied =
-        Topology { nodes: Vec::new(), revoked: BTreeSet::new(), removed_caches: BTreeSet::new(), ..old.clone() };
+    let emptied = Topology {
+        nodes: Vec::new(),
+        revoked: BTreeSet::new(),
+        removed_caches: BTreeSet::new(),
+        roster: None,
+        ..old.clone()
+    };
     let mut next = emptied.with_file(file, level).map_err(|why| Failure::new(ErrorKind::Config, why))?;
     (next.version, next.restored) = (old.version + 1, Some(number));
     next.caches.retain(|cache| next.nodes.iter().all(|node| node.name != cache.name));

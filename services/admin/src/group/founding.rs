@@ -41,7 +41,7 @@ pub async fn create(
 }
 
 /// As [`create`], within another command.
-pub(crate) async fn found(
+pub async fn found(
     operator: &Operator<'_>,
     file: &Cluster,
     name: &str,

@@ -18,6 +18,10 @@ pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: Ta
         };
         operator.progress.confirm(operator.breaches(group, join).await).await?;
     }
+    // The planner leaves further learners alone.
+    if wanted == TargetRole::Voter {
+        operator.pin(group).await;
+    }
     operator.add(group, node, wanted).await?;
     if waits {
         operator.await_member(group, node, wanted).await?;
@@ -66,6 +70,7 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
             }
         }
     }
+    operator.pin(group).await;
     let is_deleted = operator.remove(group, node.id).await?;
     note_left(operator, group, node, is_deleted);
     Ok(())
@@ -110,6 +115,7 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
+    operator.pin(group).await;
     if !waits {
         if known.is_none_or(|known| !known.is_voter()) {
             operator.add(group, new, TargetRole::Voter).await?;

@@ -66,6 +66,10 @@ pub async fn run(
         return Ok(report);
     }
     operator.progress.confirm(losses).await?;
+    // The planner keeps any other group where its voters are.
+    if group.id == GroupId::GLOBAL {
+        operator.pin(group).await;
+    }
     command.run(move_voters(operator, file, group, &new)).await.map(|()| report)
 }
 

@@ -35,12 +35,22 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
         .await
         .option(shrink, &["--shrink"]);
     let command = to.iter().fold(command, |command, target| command.option(true, &["--to", target]));
+    crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.insert(node.name.clone()))
+        .await?;
     let before = command.record.borrow().voters.clone();
     let members = Members::ask(operator.client, operator.cluster).await;
     for group in &operator.cluster.groups {
         command.record.borrow_mut().voters.entry(group.id).or_insert(members.voters(group.id).len() as u8);
     }
-    command.run(drain_groups(operator, node, &targets, shrink, &before)).await
+
+    let drained = command.run(drain_groups(operator, node, &targets, shrink, &before)).await;
+    if drained.as_ref().is_err_and(|failure| !matches!(failure.kind, ErrorKind::Incomplete | ErrorKind::TimedOut)) {
+        // A refused drain must not keep the planner from using the server.
+        let _unreachable =
+            crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.remove(&node.name))
+                .await;
+    }
+    drained
 }
 
 /// `before` has each group's number of voters at the start of an interrupted drain.

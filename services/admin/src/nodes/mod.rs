@@ -17,8 +17,8 @@ use multicast::MemberRole;
 use net::{ClusterCa, Role};
 
 use crate::config_file::{self, check, lock, read, replace};
-use crate::follow;
 use crate::operator::Operator;
+use crate::{follow, roster};
 
 pub use drain::{Moved, drain};
 
@@ -51,18 +51,25 @@ pub struct Added {
 }
 
 /// Publishes the file's additions to the cluster. Only warns on failure, as `place apply` can do it later.
-pub fn publish_topology(file: &Cluster, progress: &Progress) -> Result {
+pub fn publish_topology(file: &Cluster, node: &str, progress: &Progress) -> Result {
     let file = Cluster::load(&file.file)?;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
     let known = topology::current(file.clone());
     let telling = connect::with_client(&known, &client_options, async |client| {
         if topology::is_supported(client).await? {
-            topology::change(client, &file, |_, _| Ok(())).await?;
+            topology::change(client, &file, |next, _| roster::list_issued(next, &file, Role::Node, node)).await?;
         }
         Ok(())
     });
     if let Err(failure) = process::runtime()?.block_on(telling) {
         let problem = failure.message();
+        if file.enrolment.is_some() {
+            let remedy = format!("once the cluster is up, run `globalfs identity renew node.{node}`");
+            return Err(Failure::new(
+                ErrorKind::Incomplete,
+                format!("{node} is not on the roster yet ({problem}): {remedy}"),
+            ));
+        }
         progress.notice(format!(
             "the new node is not published to the cluster yet ({problem}): run `globalfs place apply` once the \
              cluster is up"
@@ -173,6 +180,18 @@ pub async fn set_address(
 
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
+    // A stolen server must be locked out at once. The planner gives its replicas to others.
+    if is_lost && operator.cluster.roster.is_some() {
+        roster::check_dispensable(operator.client, operator.cluster, node, false).await?;
+        for group in &roster::of(operator.cluster)?.pinned {
+            operator.progress.warn(format!(
+                "you choose the members of group {group}: if {} is one, use `globalfs group replace` or `group auto`",
+                node.name
+            ));
+        }
+        return mark_removed(operator, file, node).await;
+    }
+
     // A following region's learners came without an operator's command, so they need none to go.
     let follows = operator.cluster.region(&node.region).is_ok_and(Region::follows);
     let mut followed = Vec::new();
@@ -208,6 +227,10 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
         operator.remove(group, node.id).await?;
         follow::hand_over(operator, group, node).await;
     }
+    mark_removed(operator, file, node).await
+}
+
+async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node) -> Result {
     if topology::is_supported(operator.client).await? {
         let mark = |next: &mut Topology, _| {
             for known in next.nodes.iter_mut().filter(|known| known.name == node.name) {
@@ -219,8 +242,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
     }
     let _lock = lock(&file.file)?;
     let text = read(&file.file)?;
-    // A node that was added from another machine is not in this file.
-    if check(file, &text)?.node(&node.name).is_ok() {
+    // A node that was added from another machine is not in this file, and a server's may name no other.
+    if file.enrolment.is_none() && check(file, &text)?.node(&node.name).is_ok() {
         let text = marked(&text, &node.name);
         let text = text.filter(|text| check(file, text).is_ok_and(|after| after.node(&node.name).is_err()));
         let Some(text) = text else {

@@ -2,17 +2,11 @@
 //! used token is worthless, and no node needs the authority's key.
 
 use std::fs;
-use std::io::{Read, Write};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::BucketConfig;
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
 use fs_client::Client;
 use metadata::wire::access::{Secret, Token};
 use metadata::wire::types::TimeNs;
@@ -21,11 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{find, now};
-use crate::{access, identity};
+use crate::{access, identity, packed};
 
 const PREFIX: &str = "gft1-";
-/// The longest token, before and after unpacking.
-const BYTES_MAX: u64 = 1 << 20;
 const VALID_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The contents of a token.
@@ -40,28 +32,11 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// gzip's checksum shows damage.
-    fn encode(&self) -> Result<String> {
-        let mut packer = GzEncoder::new(Vec::new(), Compression::best());
-        packer.write_all(&serde_json::to_vec(self)?)?;
-        Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(packer.finish()?)))
-    }
-
-    /// Reads a token, however a mail program has wrapped it or an editor has encoded it. No error repeats its text.
-    pub fn read(input: impl Read) -> Result<Invitation> {
-        let mut text = Vec::new();
-        input.take(BYTES_MAX).read_to_end(&mut text)?;
-        text.retain(u8::is_ascii_graphic);
-        let invalid = |problem| Failure::new(ErrorKind::InvalidInput, problem);
-        let body = text
-            .strip_prefix(PREFIX.as_bytes())
-            .ok_or_else(|| invalid("the input is not a token: pass the line from `globalfs tenant token` on stdin"))?;
-        let unpack = |packed: Vec<u8>| serde_json::from_reader(GzDecoder::new(&packed[..]).take(BYTES_MAX)).ok();
-        BASE64_URL_SAFE_NO_PAD
-            .decode(body)
-            .ok()
-            .and_then(unpack)
-            .ok_or_else(|| invalid("the token is damaged or incomplete: copy the whole line again"))
+    /// Parses what [`packed::read`] has read.
+    pub fn parse(text: &str) -> Result<Invitation> {
+        let problem =
+            "the input is not a token: pass the line from `globalfs token` or `globalfs tenant token` on stdin";
+        packed::unpack_token(text.strip_prefix(PREFIX).ok_or_else(|| Failure::new(ErrorKind::InvalidInput, problem))?)
     }
 }
 
@@ -103,6 +78,13 @@ pub async fn issue(client: &Client, cluster: &Cluster, tenant: &str, valid: Dura
         Ok(())
     })
     .await?;
-    Invitation { tenant: tenant.into(), config, authority, certificate: certificate.into(), key: key.into(), secret }
-        .encode()
+    let invitation = Invitation {
+        tenant: tenant.into(),
+        config,
+        authority,
+        certificate: certificate.into(),
+        key: key.into(),
+        secret,
+    };
+    packed::pack(PREFIX, &invitation)
 }

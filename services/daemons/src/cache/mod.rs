@@ -72,7 +72,7 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
                 .or_kind(ErrorKind::Other)?;
         }
         next.caches.push(entry.clone());
-        Ok(())
+        admin::roster::list_issued(next, cluster, Role::Node, name)
     };
     topology::change(client, file, add).await?;
     if is_readmitted {

@@ -101,7 +101,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         let overflow = workers::handle().map(|workers| (0, workers.clone()));
         let endpoint = Endpoint::bind(EndpointConfig { overflow, ..EndpointConfig::node(listen, identity) })
             .or_kind(ErrorKind::Conflict)?;
-        if accepts_tcp {
+        if accepts_tcp || cluster.roster.is_some() {
             endpoint.listen_tcp().or_kind(ErrorKind::Conflict)?;
         }
         for endpoint in [&endpoint, &dialling] {
@@ -225,13 +225,14 @@ impl Server {
                 }
                 Err(error) => (Err(error), Ok(None)),
             },
+            Role::Joiner => return connection.close("this is a cache node"),
             Role::Node | Role::Client => (codec::decode(VERSION, &frame, REQUEST_BYTES_MAX), Ok(None)),
         };
         let Ok(request) = request else { return connection.close("malformed request") };
         let rooms = match peer.role {
             Role::Node => &self.for_nodes,
             Role::Client => &self.for_mounts,
-            Role::Tenant => &self.for_tenants,
+            Role::Tenant | Role::Joiner => &self.for_tenants,
         };
         let room = self.progress.follow(rooms.acquire());
         let _room = if turn.is_ok() { Some(report_progress(&connection, &sender, room).await) } else { None };

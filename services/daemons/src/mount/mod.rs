@@ -89,6 +89,10 @@ pub struct Location {
 
 /// The region of a cluster that has no other. The file alone cannot tell that.
 pub fn only_region(file: &Cluster) -> Option<String> {
+    if let Some(own) = &file.enrolment {
+        return Some(own.region.clone());
+    }
+
     let names = (file.regions.len() == 1).then(|| topology::current(file.clone()).region_names())?;
     <[String; 1]>::try_from(names).ok().map(|[name]| name)
 }

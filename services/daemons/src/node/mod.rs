@@ -36,6 +36,7 @@ use settings::limits;
 use tasks::Setup;
 
 pub use partition_replica::{AuditConfig, FirstStart};
+pub use rebuild::prepare_new_disk;
 pub use settings::config_of;
 
 /// How often the node is asked whether it has failed, and which copies its groups lack.
@@ -80,10 +81,10 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let console = plan.console.map(|address| Server::bind(address, "--console")).transpose()?;
     let (data, is_seeded) = (config.data_dir.clone(), config.seed.is_some());
     let RunningNode { mut node, rejoin } = rebuild::start(&cluster, me, config, &runtime, &program.progress)?;
-    if plan.accepts_tcp {
+    if plan.accepts_tcp || cluster.is_server() {
         node.listen_tcp().map_err(rebuild::start_failure)?;
     }
-    if is_seeded {
+    if is_seeded || (cluster.is_server() && cluster.topology_version > 0) {
         // Only now: a start without it loads the groups that are still missing.
         live.topology().save(&data).with_context(|| format!("saving the topology in {}", data.display()))?;
     }
@@ -140,9 +141,12 @@ fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveC
     let data = plan.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
     let kept = data.as_ref().map(|data| Topology::load(data)).unwrap_or_default();
     // The file of a restored cluster need not number its regions and groups as their rows do.
-    let is_unknown = file.volume.restored.is_some() && kept.version == 0;
+    // That of a server which has joined names only the global group.
+    let has_joined = file.enrolment.as_ref().is_some_and(|own| own.machine.token.is_some());
+    let is_unknown = (file.volume.restored.is_some() || has_joined) && kept.version == 0;
     if let (Some(number), Ok(me)) = (file.volume.restored, file.node(name))
         && is_unknown
+        && !has_joined
         && plan.first_start != FirstStart::NewDisk
     {
         let is_marked = data.is_some_and(|data| data.join(partition_replica::INITIALISE_MARKER).exists());

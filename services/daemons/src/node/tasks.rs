@@ -23,6 +23,7 @@ use maintenance::scrub_schedule::Schedule;
 use maintenance::{backup, mirror, ownership, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
+use setup::{Autopilot, Reception};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -36,8 +37,11 @@ use crate::program;
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The steward runs the code of commands, which have a main thread's stack.
+/// The steward and the autopilot run the code of commands, which have a main thread's stack.
 const STEWARD_STACK_BYTES: usize = 8 << 20;
+
+/// All machines fetch a new secret within a few seconds.
+const ENROLMENT_QUEUE_LEN: usize = 1024;
 
 /// One step of periodic work. It must not wait for the network, and an error ends the process.
 pub type Task = Box<dyn FnMut(&Node) -> Result>;
@@ -83,6 +87,7 @@ pub fn start(
         Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
         Some(report_tunnels()),
+        setup.cluster.is_server().then(|| run_cluster(setup, node)).transpose()?,
         Some(hold_orphans(setup, node, endpoint.clone())),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
         (setup.cluster.limits.compact.0 > 0).then(|| compact(setup)).transpose()?,
@@ -291,6 +296,32 @@ fn keep_promises(setup: &Setup<'_>, client: Client, registry: Feed) -> Result<Ta
     Ok(Box::new(move |node| {
         leads.send_replace(node.led_groups().iter().any(|group| group.id == fs_client::GroupId::GLOBAL));
         node.observe(|seen| seen.promises = counts.borrow().clone());
+        Ok(())
+    }))
+}
+
+/// Admits machines, and lays out the replicas while this node leads the global group, on a thread.
+fn run_cluster(setup: &Setup<'_>, node: &Node) -> Result<Task> {
+    let (service, channels) = tokio::sync::mpsc::channel(ENROLMENT_QUEUE_LEN);
+    node.delegate(connect::enrolment::CHANNEL, service);
+
+    let leads = watch::Sender::default();
+    let (report, reports) = watch::channel(None);
+    let present = setup.present.subscribe();
+    let autopilot = Autopilot { present: present.clone(), leads: leads.subscribe(), report };
+    let handle = setup.runtime.handle().clone();
+    let run = move || {
+        handle.block_on(futures::future::join(Box::pin(autopilot.run()), Box::pin(Reception::run(present, channels))))
+    };
+    std::thread::Builder::new()
+        .name("autopilot".into())
+        .stack_size(STEWARD_STACK_BYTES)
+        .spawn(run)
+        .context("starting the autopilot")?;
+
+    Ok(Box::new(move |node| {
+        leads.send_replace(node.led_groups().iter().any(|group| group.id == fs_client::GroupId::GLOBAL));
+        node.observe(|seen| seen.layout = reports.borrow().clone());
         Ok(())
     }))
 }

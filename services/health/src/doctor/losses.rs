@@ -64,6 +64,11 @@ impl Losses<'_> {
         some_of(groups.into_iter().flat_map(of_group))
     }
 
+    /// The command that adds a region.
+    fn new_region(&self) -> &'static str {
+        if self.cluster.roster.is_some() { "globalfs join --region NAME --bucket URL" } else { "globalfs region add" }
+    }
+
     /// What these fates lose for good.
     fn lost(&self, fates: &BTreeMap<GroupId, Fate>) -> Vec<String> {
         let clause = |(fate, what): (Fate, &str)| {
@@ -106,6 +111,10 @@ impl Losses<'_> {
         let voters = Vec::from_iter(group.members.iter().filter(|member| member.is_voter));
         if voters.is_empty() || voters.iter().any(|voter| !voter.is_up) {
             return Err("Start or replace the nodes that are down.");
+        }
+
+        if self.cluster.roster.is_some() {
+            return Err(crate::status::voters::action(self.cluster));
         }
 
         let is_near =
@@ -168,7 +177,7 @@ impl Losses<'_> {
             names if names.len() == 2 => {
                 Remedy::command(&["data", "set", "/", "--add", &names.join(",")]).then(&["data", "status", "--wait"])
             }
-            _ => Remedy::advice("Add a second bucket with `globalfs region add`."),
+            _ => Remedy::advice(format!("Add a second bucket with `{}`.", self.new_region())),
         };
 
         match (groups.is_empty(), are_all_copied) {
@@ -214,7 +223,10 @@ impl Losses<'_> {
             (REDUNDANT.., _) => {
                 Remedy::advice("Protect the directories that must go on with `globalfs place set --survive`.")
             }
-            _ => Remedy::advice("Add a region with `globalfs region add`: two keep the files, and three keep working."),
+            _ => Remedy::advice(format!(
+                "Add a region with `{}`: two keep the files, and three keep working.",
+                self.new_region()
+            )),
         };
         Point::warning(TOPIC, clauses.join("; "), remedy)
     }

@@ -184,10 +184,20 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
         return Point::concern(TOPIC, (true, gap, Remedy::default()));
     }
 
+    let saved = if cluster.roster.is_some() { "the recovery file" } else { "content.keys" };
     match backup::age(groups) {
+        Some(_) if cluster.roster.as_ref().is_some_and(|roster| roster.verified != cluster.recovery_edition()) => {
+            Point::warning(
+                TOPIC,
+                "all files are lost unless the current recovery file is saved",
+                Remedy::advice(
+                    "Copy `recovery` from a server's directory to a safe place, and check the copy with `globalfs backup verify --recovery FILE`.",
+                ),
+            )
+        }
         Some(age) if age.is_restorable && backup::delay(cluster, groups).is_none() => Point::good(
             TOPIC,
-            format!("the buckets and your copy of content.keys restore the files; {}", backup::describe(age)),
+            format!("the buckets and your copy of {saved} restore the files; {}", backup::describe(age)),
         ),
         None if cluster.backup_key.is_none() && !cluster.is_topology_unknown => {
             let remedy = Remedy::advice("Keep a copy of content.keys away from the servers and buckets, then run");
@@ -261,7 +271,20 @@ fn of_machines(
             .flat_map(|node| &node.answer)
             .flat_map(|status| status.observations.tunnelled.iter().map(|to| format!("{} to {to}", status.name))),
     );
+    let layouts = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.layout);
+    let obstacle = some_of(layouts.filter_map(|layout| layout.problem.clone()));
+    let chores = some_of(cluster.roster.iter().flat_map(|roster| &roster.chores).map(ToString::to_string));
+    let pinned = some_of(
+        cluster.roster.iter().flat_map(|roster| &roster.pinned).filter(|name| cluster.group(name).is_ok()).cloned(),
+    );
     for (subjects, what, advice) in [
+        (&obstacle, "the servers cannot change their layout", "They keep trying."),
+        (&chores, "the servers have not finished", "Start or join that region's servers."),
+        (
+            &pinned,
+            "dead servers are not replaced in these groups, whose members were chosen by hand",
+            "`globalfs group auto` ends that.",
+        ),
         (&tunnelled, "these links use TCP, where votes wait behind bulk data", "Let UDP pass between those servers."),
         (
             &damaged,

@@ -18,8 +18,14 @@ use crate::names::region_name;
 const WAIT_MS_MAX: u64 = 10_000;
 
 /// What to do about a node that does not answer.
-pub const DOWN_ACTION: &str = "Start the node, and check that UDP reaches its port. If its disk is lost, start it with \
-                               --initialise; if the server is, run `globalfs node drain` and `globalfs node remove --lost`.";
+pub fn down_action(cluster: &Cluster) -> &'static str {
+    if cluster.roster.is_some() {
+        return "Start it, and check that its port is open. If it is lost, join another with `globalfs token server \
+                --replaces NAME`, or leave its replicas to a spare with `globalfs node remove NAME --lost`.";
+    }
+    "Start the node, and check that UDP reaches its port. If its disk is lost, start it with --initialise; if the server \
+     is, run `globalfs node drain` and `globalfs node remove --lost`."
+}
 
 /// One finding.
 #[derive(Debug, Serialize)]
@@ -112,7 +118,7 @@ fn problems(
     for node in nodes.iter().filter(|node| !outage.has_region(node.region)) {
         let name = node.name;
         match node.answer.as_ref().map(|status| &status.failure) {
-            Err(down) => found.push((format!("node {name} is down: {}", down.brief), DOWN_ACTION)),
+            Err(down) => found.push((format!("node {name} is down: {}", down.brief), down_action(cluster))),
             Ok(Some(failure)) => found
                 .push((format!("node {name} has failed: {failure}"), "Check the node's disk, and restart the node.")),
             Ok(None) => {}

@@ -6,7 +6,6 @@ use multicast::ids::GroupId;
 use super::GroupView;
 use super::alarms::Alarm;
 
-const ACTION: &str = "Give each group three voters with `globalfs group add-voter`.";
 /// The fewest voters that outlive one of them.
 const REDUNDANT: usize = 3;
 
@@ -19,15 +18,22 @@ pub(super) fn alarms(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Alarm> 
 pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     let single = single(groups);
     let is_problem = alarms_of(cluster, &single).iter().any(|alarm| alarm.is_problem);
-    (!single.is_empty()).then(|| Alarm { is_problem, what: sentence(&single), action: ACTION.into() })
+    (!single.is_empty()).then(|| Alarm { is_problem, what: sentence(&single), action: action(cluster).into() })
 }
 
 /// A warning about the groups with two voters, which need both.
-pub fn pairs(groups: &[GroupView<'_>]) -> Option<Alarm> {
+pub fn pairs(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     let names =
         Vec::from_iter(groups.iter().filter(|view| view.voters.len() == 2).map(|view| view.group.name.as_str()));
     let what = format!("these groups have two voters, and stop if either fails: {}", names.join(", "));
-    (!names.is_empty()).then(|| Alarm { is_problem: false, what, action: ACTION.into() })
+    (!names.is_empty()).then(|| Alarm { is_problem: false, what, action: action(cluster).into() })
+}
+
+pub(crate) fn action(cluster: &Cluster) -> &'static str {
+    match cluster.roster {
+        Some(_) => "Give each region three servers with `globalfs token server` and `globalfs join`.",
+        None => "Give each group three voters with `globalfs group add-voter`.",
+    }
 }
 
 fn single<'a>(groups: &[GroupView<'a>]) -> Vec<&'a Group> {
@@ -51,7 +57,9 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
         single.iter().partition(|group| was_forced(group) && has_nodes);
     warnings.retain(|group| was_forced(group) || group.voters.len() > 1 || (group.id == GroupId::GLOBAL && has_nodes));
     let found = [(true, problems), (false, warnings)].into_iter().filter(|(_, groups)| !groups.is_empty());
-    found.map(|(is_problem, groups)| Alarm { is_problem, what: sentence(&groups), action: ACTION.into() }).collect()
+    found
+        .map(|(is_problem, groups)| Alarm { is_problem, what: sentence(&groups), action: action(cluster).into() })
+        .collect()
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ use tokio::runtime::Runtime;
 use folder::Phase;
 use rejoin::{PeerReport, ask, replicas};
 
+pub use folder::prepare as prepare_new_disk;
 pub use rejoin::Rejoin;
 
 /// The file in which a running node records that its state is damaged, and how.

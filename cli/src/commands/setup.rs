@@ -1,0 +1,77 @@
+//! `globalfs setup`.
+
+use std::path::{Path, PathBuf};
+
+use admin::backup::Plan;
+use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::Result;
+use cluster::process;
+use cluster::progress::Progress;
+use setup::found;
+use setup::recovery::Recovery;
+
+use super::site::SiteArgs;
+use crate::exit::Exit;
+use crate::progress::on_terminal;
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs setup --region us --bucket s3://data-us --keys us.keys
+  globalfs setup --region us --bucket /srv/bucket --dir us-1 --foreground     without systemd
+  globalfs setup --restore recovery                                           after all servers were lost
+
+It checks the bucket, the clock and the port before it changes anything, and can be repeated. History and the backup \
+are on when it returns. Further machines come with `globalfs token` and `globalfs join`.")]
+pub struct SetupArgs {
+    #[command(flatten)]
+    pub site: SiteArgs,
+    /// Encrypt all file contents
+    #[arg(long)]
+    encrypt: bool,
+    /// A file with [limits] and [timeouts] for all machines, as in cluster.toml
+    #[arg(long, value_name = "FILE")]
+    settings: Option<PathBuf>,
+    /// Bring a lost cluster back from its buckets, with this recovery file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["bucket", "encrypt", "settings"])]
+    restore: Option<PathBuf>,
+    /// The keys of a bucket, if they are newer than the recovery file
+    #[arg(long, value_name = "REGION=FILE", requires = "restore", value_parser = region_and_file)]
+    keys_of: Vec<(String, PathBuf)>,
+    /// Restore even if updates, keys, blobs or whole buckets are missing
+    #[arg(long, requires = "restore")]
+    accept_loss: bool,
+}
+
+fn region_and_file(text: &str) -> std::result::Result<(String, PathBuf), &'static str> {
+    text.split_once('=')
+        .map(|(region, file)| (region.into(), file.into()))
+        .ok_or("expected REGION=FILE, such as eu=eu.keys")
+}
+
+/// Sets the first server up unless that is done, and starts it.
+pub fn run(args: &SetupArgs) -> Result<Exit> {
+    let launch = args.site.launch(true)?;
+    let site = args.site.site();
+    let progress = on_terminal(!args.site.json);
+    let cluster = match (found::repeated(&site, args.restore.is_some(), &progress)?, &args.restore) {
+        (Some(cluster), _) => cluster,
+        (None, Some(file)) => restore(args, file, &progress)?,
+        (None, None) => process::runtime()?.block_on(found::found(&site, args.settings.as_deref(), args.encrypt))?,
+    };
+    args.site.start(&launch, cluster, false)
+}
+
+fn restore(args: &SetupArgs, file: &Path, progress: &Progress) -> Result<Cluster> {
+    let mut recovery = Recovery::load(file)?;
+    args.keys_of.iter().try_for_each(|(region, keys)| recovery.replace_keys(region, keys))?;
+
+    let site = args.site.site();
+    let plan =
+        Plan { keys: None, scratch: Some(site.home.0.clone()), is_one_moment: false, is_cancelled: Default::default() };
+    let (cluster, findings) =
+        super::backup::until_signal(&plan, found::restore(&site, &recovery, &plan, args.accept_loss, progress))?;
+    progress.notice(super::backup::table(&findings, "was restored").trim_end());
+    Ok(cluster)
+}

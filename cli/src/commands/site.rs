@@ -1,0 +1,125 @@
+//! What `globalfs setup` and `globalfs join` share.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use cluster::config::Cluster;
+use cluster::config::home::Home;
+use cluster::error::Result;
+use cluster::paths::absolute;
+use daemons::launch::{Launch, Mode, SYSTEM_HOME};
+use daemons::program::Program;
+use serde_json::json;
+use setup::{Site, recovery};
+
+use super::service::{self, Parent};
+use crate::exit::Exit;
+use crate::output::say;
+use crate::progress::on_terminal;
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+pub struct SiteArgs {
+    /// This machine's region
+    #[arg(long)]
+    region: Option<String>,
+    /// A new region's bucket: s3://…, gs://…, az://…, a shared directory, or a table as in cluster.toml
+    #[arg(long, value_name = "URL|TABLE", requires = "region")]
+    bucket: Option<String>,
+    /// The file with that bucket's keys, which all machines get
+    #[arg(long, value_name = "FILE", requires = "bucket")]
+    keys: Option<PathBuf>,
+    /// Where other machines reach this server [default: its own address, port 4400]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    address: Option<String>,
+    /// The address to bind [default: that port on all interfaces]
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// Mount the volume here
+    #[arg(long, value_name = "DIR")]
+    mount: Option<PathBuf>,
+    /// Keep the machine's files here, and leave systemd alone [default: /var/lib/globalfs]
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Run the server or the mount in this process, and print a line `ready …`
+    #[arg(long)]
+    pub foreground: bool,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    parent: Parent,
+}
+
+impl SiteArgs {
+    pub fn site(&self) -> Site {
+        Site {
+            home: Home(absolute(self.dir.as_deref().unwrap_or(Path::new(SYSTEM_HOME)))),
+            region: self.region.clone(),
+            bucket: self.bucket.clone(),
+            keys: self.keys.clone(),
+            address: self.address.clone(),
+            listen: self.listen,
+        }
+    }
+
+    /// Whether any option is given that a tenant's machine has no use for.
+    pub fn is_beyond_tenants(&self) -> bool {
+        self.region.is_some()
+            || self.address.is_some()
+            || self.listen.is_some()
+            || self.mount.is_some()
+            || self.foreground
+    }
+
+    /// The checked way of starting the machine.
+    pub fn launch(&self, is_server: bool) -> Result<Launch> {
+        self.parent.bind()?;
+        let mode = match (self.foreground, &self.dir) {
+            (true, _) => Mode::Foreground,
+            (false, Some(_)) => Mode::Background,
+            (false, None) => Mode::Systemd,
+        };
+        let launch = Launch { mode, mount: self.mount.as_deref().map(absolute) };
+        launch.check(is_server).map(|()| launch)
+    }
+
+    /// Starts the machine, and says what it has become.
+    pub fn start(&self, launch: &Launch, cluster: Cluster, is_new: bool) -> Result<Exit> {
+        let json = self.json;
+        let has_new_keys = self.bucket.is_some();
+        let program = Program { progress: on_terminal(!json), ..service::program() };
+        launch.start(cluster, is_new, &program, move |cluster| report(cluster, has_new_keys, json))?;
+        Ok(Exit::Done)
+    }
+}
+
+fn report(cluster: &Cluster, has_new_keys: bool, json: bool) {
+    let Some(own) = &cluster.enrolment else { return };
+    let name = &own.machine.name;
+    let address = cluster.node(name).ok().map(|node| &node.address);
+    let recovery = cluster.is_server().then(|| recovery::path(cluster));
+    if json {
+        return say!(
+            "{}",
+            json!({
+                "schema": 1, "machine": name, "kind": own.machine.kind, "region": own.region, "address": address,
+                "config": cluster.file, "recovery_file": recovery,
+            })
+        );
+    }
+
+    let at = address.map(|address| format!(", at {address}")).unwrap_or_default();
+    say!("this machine is {name}, a {} in region {}{at}", own.machine.kind, own.region);
+    if !cluster.file.starts_with(SYSTEM_HOME) {
+        say!("other commands need --config {}", cluster.file.display());
+    }
+    if let Some(file) = recovery.filter(|_| has_new_keys || own.machine.token.is_none()) {
+        say!(
+            "save the recovery file {} away from the servers and buckets: no restore works without it",
+            file.display()
+        );
+        say!("next: `globalfs token server` or `globalfs token client` here, and `globalfs join` on the other machine");
+    }
+}

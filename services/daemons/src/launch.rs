@@ -1,0 +1,199 @@
+//! Starts what `setup` or `join` has prepared: by the package's units, or in place.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+use anyhow::Context;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::progress::Progress;
+use fs_fuse::mounts;
+
+use crate::node::{self, FirstStart};
+use crate::program::{self, Program};
+
+/// The directory that the node's unit may write.
+pub const SYSTEM_HOME: &str = "/var/lib/globalfs";
+/// Where units and commands look for the configuration.
+pub const SYSTEM_FILE: &str = "/etc/globalfs/cluster.toml";
+const WAITER_STACK_BYTES: usize = 8 << 20;
+
+/// Who runs a machine's node and mount.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// The package's units.
+    Systemd,
+    /// This process.
+    Foreground,
+    /// A mount runs in the background.
+    Background,
+}
+
+/// How to start a machine.
+pub struct Launch {
+    /// Who runs it.
+    pub mode: Mode,
+    /// Where it mounts the volume, absolute.
+    pub mount: Option<PathBuf>,
+}
+
+impl Launch {
+    /// Fails if the start would, so that no token is spent on it.
+    pub fn check(&self, is_server: bool) -> Result {
+        let invalid = |problem| Err(Failure::new(ErrorKind::InvalidInput, problem));
+        match (self.mode, is_server, &self.mount) {
+            (Mode::Background, true, _) => return invalid("a server with --dir needs --foreground"),
+            (Mode::Foreground, true, Some(_)) => {
+                return invalid("a server in the foreground cannot --mount: run `globalfs mount` beside it");
+            }
+            (Mode::Foreground, false, None) => {
+                return invalid("a client has nothing to run in the foreground without --mount");
+            }
+            (Mode::Systemd, ..) => check_system(is_server || self.mount.is_some())?,
+            _ => {}
+        }
+
+        match &self.mount {
+            Some(point) if mounts::ours_at(point).is_err() => {
+                fs::create_dir_all(point).with_context(|| point.display().to_string())?;
+                Ok(fs_fuse::check_mountpoint(point).map(drop)?)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Calls `on_ready` once the machine serves. In the foreground it returns only when that has ended. A client that
+    /// `is_new` replaces the mount of its former identity.
+    pub fn start(
+        &self,
+        cluster: Cluster,
+        is_new: bool,
+        program: &Program,
+        on_ready: impl FnOnce(&Cluster) + Send + 'static,
+    ) -> Result {
+        let mount = |point: &Path| {
+            let mut command = Command::new(program::installed_path());
+            command.arg("mount").arg("--config").arg(&cluster.file).arg(point);
+            command
+        };
+
+        match (self.mode, &self.mount) {
+            (Mode::Foreground, None) => return serve(cluster, program, on_ready),
+            (Mode::Foreground, Some(point)) => return Err(mount(point).arg("--foreground").exec().into()),
+            (Mode::Background, Some(point)) if is_new || mounts::ours_at(point).is_err() => {
+                drop(run(&mut mount(point))?)
+            }
+            (Mode::Background, _) => {}
+            (Mode::Systemd, _) => self.start_units(&cluster, is_new, &program.progress)?,
+        }
+        on_ready(&cluster);
+        Ok(())
+    }
+
+    fn start_units(&self, cluster: &Cluster, is_new: bool, progress: &Progress) -> Result {
+        let link = Path::new(SYSTEM_FILE);
+        if !link.is_symlink() {
+            link.parent()
+                .map_or(Ok(()), fs::create_dir_all)
+                .and_then(|()| symlink(&cluster.file, link))
+                .context(SYSTEM_FILE)?;
+        }
+
+        if let Some(own) = cluster.enrolment.as_ref().filter(|_| cluster.is_server()) {
+            let bucket = &cluster.region(&own.region)?.bucket;
+            let is_unused = bucket.is_folder() && !Path::new(&bucket.url).join("meta").exists();
+            let stamp = Path::new(&bucket.url).join("globalfs-bucket");
+            run(Command::new("chown").args(["-R", "globalfs:", SYSTEM_HOME]))?;
+            if is_unused {
+                run(Command::new("chown").args(["--from=root", "globalfs:", &bucket.url]).arg(stamp))?;
+            }
+            enable(&format!("globalfs-node@{}", own.machine.name), "start")?;
+            settle(cluster, progress)?;
+        }
+
+        let Some(point) = &self.mount else { return Ok(()) };
+        let instance = run(Command::new("systemd-escape").arg("--path").arg(point))?;
+        enable(&format!("globalfs-mount@{}.service", instance.trim()), if is_new { "restart" } else { "start" })
+    }
+}
+
+fn check_system(needs_units: bool) -> Result {
+    let has_units = || {
+        Path::new("/run/systemd/system").exists()
+            && run(Command::new("systemctl").args(["cat", "globalfs-node@.service"])).is_ok()
+    };
+    let is_ours =
+        fs::read_link(SYSTEM_FILE).map_or(!Path::new(SYSTEM_FILE).exists(), |target| target.starts_with(SYSTEM_HOME));
+    let (kind, problem) = if !rustix::process::geteuid().is_root() {
+        (ErrorKind::NotPermitted, format!("only root can write {SYSTEM_HOME} and enable units"))
+    } else if !is_ours {
+        (ErrorKind::Conflict, format!("{SYSTEM_FILE} belongs to another installation"))
+    } else if needs_units && !has_units() {
+        (ErrorKind::Config, "this machine lacks systemd, or the package with the units".into())
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(kind, format!("{problem}; to run in place, pass --dir DIR --foreground")))
+}
+
+fn enable(unit: &str, verb: &str) -> Result {
+    ["enable", verb].iter().try_for_each(|verb| run(Command::new("systemctl").args([verb, unit])).map(drop))
+}
+
+/// Returns its output.
+fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("running {command:?}"))?;
+    if !output.status.success() {
+        return Err(Failure::new(
+            ErrorKind::Incomplete,
+            format!("{command:?} has failed: {}", String::from_utf8_lossy(&output.stderr).trim()),
+        ));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into())
+}
+
+/// Only a first start waits for the cluster: later ones are what brings its quorum back.
+fn settle(cluster: &Cluster, progress: &Progress) -> Result {
+    let marker = cluster.home().0.join(setup::STARTING);
+    if marker.exists() {
+        process::runtime()?.block_on(setup::await_layout(cluster, progress))?;
+        fs::remove_file(&marker).with_context(|| marker.display().to_string())?;
+    }
+    Ok(())
+}
+
+/// Runs the node, and holds its ready line back until it has its replicas.
+fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + Send + 'static) -> Result {
+    static READY_LINE: OnceLock<String> = OnceLock::new();
+
+    let file = cluster.clone();
+    let outer = program.clone();
+    let wait = move || {
+        let line = READY_LINE.wait();
+        if let Err(failure) = settle(&file, &outer.progress) {
+            outer.progress.warn(failure.message());
+            std::process::exit((outer.exit_code)(failure.kind));
+        }
+        on_ready(&file);
+        (outer.on_ready)(line);
+    };
+    std::thread::Builder::new().name("first-start".into()).stack_size(WAITER_STACK_BYTES).spawn(wait)?;
+
+    let plan = node::Plan {
+        name: cluster.own_name().into(),
+        first_start: FirstStart::No,
+        accepts_tcp: true,
+        listen: None,
+        data: None,
+        memory: None,
+        metrics: None,
+        console: None,
+        audit: None,
+    };
+    node::run(cluster, &plan, &Program { on_ready: |line| _ = READY_LINE.set(line.into()), ..program.clone() })
+}

@@ -1,0 +1,261 @@
+//! What a token's holder asks for, and the one change of the topology that spends the token and admits the machine.
+
+use cluster::config::home::{Enrolment, Secret};
+use cluster::config::roster::{Chore, Kind, MACHINES_MAX, Machine, Token, short};
+use cluster::config::topology::{RegionEntry, Topology};
+use cluster::config::{self, Access};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use datastore::BucketConfig;
+use fs_client::connect::enrolment::Files;
+use net::PublicKey;
+use serde::{Deserialize, Serialize};
+
+use crate::{checks, files};
+
+/// The machine that wants to join.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Application {
+    pub key: PublicKey,
+    /// What a client would like to be called.
+    pub name: String,
+    pub region: String,
+    /// A server's address, and the one that it binds.
+    pub addresses: Option<[String; 2]>,
+    /// The bucket of a new region, and its keys.
+    pub bucket: Option<(BucketConfig, Option<Secret>)>,
+    pub wants_copies: bool,
+}
+
+/// The requests of a join, in their order. Each comes with the [`Application`].
+#[derive(Serialize, Deserialize)]
+pub enum Stage {
+    /// Asks for an [`Offer`].
+    Apply,
+    /// Has the server connect to the applicant.
+    CallBack(Admission),
+    /// The reply is false if another machine has taken that name or number meanwhile.
+    Accept(Admission),
+}
+
+/// What the machine would become.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Admission {
+    pub own: Enrolment,
+    pub node_number: Option<u32>,
+    /// The number of its region, if that is new.
+    pub new_region: Option<usize>,
+    /// The regions between which copies begin.
+    pub copies: Vec<String>,
+}
+
+/// All that the machine needs for its checks. Its certificates open nothing until it has accepted.
+#[derive(Serialize, Deserialize)]
+pub struct Offer {
+    pub admission: Admission,
+    /// As it would be afterwards.
+    pub topology: Topology,
+    pub settings: String,
+    pub files: Files,
+    /// The nodes that answer the server.
+    pub live: Vec<String>,
+    /// What a new region would have copied where.
+    pub consequences: Vec<String>,
+    pub time_ms: u64,
+}
+
+/// The token with this key, if it is open.
+pub fn open_token<'a>(topology: &'a mut Topology, id: &str, now_s: u64) -> Result<&'a mut Token> {
+    let refuse = |why: String| Failure::new(ErrorKind::NotPermitted, why);
+    let token = topology.roster.as_mut().and_then(|roster| roster.tokens.get_mut(id));
+    let token =
+        token.ok_or_else(|| refuse("the token has ended; `globalfs token` on a server makes a new one".into()))?;
+    token.refusal(now_s).map_or(Ok(token), |why| Err(refuse(why)))
+}
+
+/// After a failure the topology must be discarded.
+pub fn admit(topology: &mut Topology, token_id: &str, application: &Application, now_s: u64) -> Result<Admission> {
+    let token = open_token(topology, token_id, now_s)?;
+    token.uses_left -= 1;
+    let token = token.clone();
+
+    let region = &application.region;
+    let key = application.key.id().to_string();
+    if topology.revoked.contains(&key)
+        || topology.roster.as_ref().is_some_and(|roster| roster.machines.contains_key(&key))
+    {
+        return Err(conflict("this machine's key has joined before: run the command again".into()));
+    }
+    let new_region = enter_region(topology, &token, application)?;
+    let writable = topology.regions.iter().filter(|entry| is_in_use(entry) && entry.access == Access::Write);
+    let pair = Some(Vec::from_iter(writable.map(|entry| entry.name.clone()))).filter(|names| names.len() == 2);
+    let copies = pair.filter(|_| new_region.is_some() && application.wants_copies).unwrap_or_default();
+
+    let name = match (token.kind, &application.addresses) {
+        (Kind::Server, Some(addresses)) => add_server(topology, &token, region, addresses)?,
+        (Kind::Client, None) => {
+            let wish = &application.name;
+            files::first_free(
+                topology,
+                [wish.clone()].into_iter().chain((2..).map(|number| format!("{wish}-c{number}"))),
+            )
+        }
+        (kind, _) => return Err(Failure::new(ErrorKind::NotPermitted, format!("this token is for a {kind}"))),
+    };
+    net::pki::check_name(&name).or_kind(ErrorKind::InvalidInput)?;
+
+    let node_number = topology.nodes.iter().find(|node| node.name == name).map(|node| node.number);
+    let machine = Machine { name, kind: token.kind, token: Some(short(token_id).into()), region: Some(region.clone()) };
+    let roster = topology.roster.get_or_insert_default();
+    if token.kind == Kind::Client && roster.machines.len() >= MACHINES_MAX {
+        return Err(conflict(format!(
+            "a cluster can have {MACHINES_MAX} machines: remove those that are gone with `globalfs identity revoke`"
+        )));
+    }
+    roster.machines.insert(key, machine.clone());
+    roster.chores.extend((!copies.is_empty()).then(|| Chore::Copy(copies.clone())));
+    topology.prune_roster();
+    Ok(Admission { own: Enrolment { machine, region: region.clone() }, node_number, new_region, copies })
+}
+
+fn conflict(problem: String) -> Failure {
+    Failure::new(ErrorKind::Conflict, problem)
+}
+
+fn is_in_use(region: &RegionEntry) -> bool {
+    !region.removed && !region.closing && region.lost.is_none()
+}
+
+/// Returns the region's number if it is new.
+fn enter_region(
+    topology: &mut Topology,
+    token: &Token,
+    Application { region, bucket, .. }: &Application,
+) -> Result<Option<usize>> {
+    if (token.kind != Kind::Server || token.replaces.is_some()) && *region != token.region {
+        return Err(Failure::new(ErrorKind::NotPermitted, format!("this token is for region {}", token.region)));
+    }
+
+    let is_same = |one: &BucketConfig, other: &BucketConfig| (&one.url, &one.endpoint) == (&other.url, &other.endpoint);
+    match (topology.regions.iter().find(|entry| entry.name == *region), bucket) {
+        (Some(known), _) if !is_in_use(known) => Err(conflict(format!(
+            "region {region} was given up or removed: choose another name, or see `globalfs region return`"
+        ))),
+        (Some(known), _) if known.access == Access::Read && token.kind == Kind::Server => Err(conflict(format!(
+            "region {region} is a read-only mirror, whose nodes must not have a server's keys: use `globalfs node add`"
+        ))),
+        (Some(known), Some((bucket, _))) if !is_same(&known.bucket, bucket) => Err(conflict(format!(
+            "region {region} has the bucket {}: leave out --bucket, or name a new region with --region",
+            known.bucket.url
+        ))),
+        (Some(_), _) => Ok(None),
+        (None, Some((bucket, keys))) if token.kind == Kind::Server => {
+            checks::check_region(region)?;
+            if topology.groups.iter().any(|group| group.name == *region)
+                || topology.regions.len() >= config::REGIONS_MAX
+            {
+                return Err(conflict(format!(
+                    "a group has had the name {region}, or the cluster has {} regions already",
+                    config::REGIONS_MAX
+                )));
+            }
+            topology.regions.push(files::new_region(region, bucket));
+            topology
+                .roster
+                .get_or_insert_default()
+                .secrets
+                .extend(keys.iter().map(|keys| (keys.path.clone(), keys.version)));
+            Ok(Some(topology.regions.len() - 1))
+        }
+        (None, _) => {
+            let known = Vec::from_iter(
+                topology.regions.iter().filter(|entry| is_in_use(entry)).map(|entry| entry.name.as_str()),
+            )
+            .join(", ");
+            Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("the cluster has no region {region:?}, only {known}; a new one needs --bucket"),
+            ))
+        }
+    }
+}
+
+fn add_server(topology: &mut Topology, token: &Token, region: &str, addresses: &[String; 2]) -> Result<String> {
+    addresses
+        .iter()
+        .try_for_each(|address| config::check_address(address))
+        .map_err(|why| Failure::new(ErrorKind::InvalidInput, why))?;
+    if topology.nodes.iter().all(|node| node.region != region) {
+        topology.roster.get_or_insert_default().chores.push(Chore::Open(region.into()));
+    }
+    for old in topology.nodes.iter_mut().filter(|node| Some(&node.name) == token.replaces.as_ref()) {
+        old.removed = true;
+    }
+
+    let [address, listen] = addresses;
+    if let Some(other) = topology.nodes.iter().find(|node| node.address == *address && !node.removed) {
+        return Err(conflict(format!(
+            "{address} is the address of {0}: if this machine takes its place, use a token from `globalfs token server --replaces {0}`",
+            other.name
+        )));
+    }
+    Ok(files::add_node(topology, region, address, listen))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn with_token(kind: Kind) -> Topology {
+        let mut topology =
+            Topology { regions: vec![files::new_region("us", &BucketConfig::new("/us"))], ..Topology::default() };
+        files::add_node(&mut topology, "us", "a:1", "a:1");
+        let token = Token {
+            kind,
+            region: "us".into(),
+            replaces: None,
+            expires_unix_s: 10,
+            uses_left: 3,
+            attempts: 0,
+            is_revoked: false,
+        };
+        topology.roster.get_or_insert_default().tokens.insert("t".into(), token);
+        topology
+    }
+
+    fn client(name: &str) -> Application {
+        let key = net::PrivateKey::generate().unwrap().public();
+        Application { key, name: name.into(), region: "us".into(), addresses: None, bucket: None, wants_copies: true }
+    }
+
+    fn server(region: &str) -> Application {
+        let bucket = Some((BucketConfig::new(format!("/{region}")), None));
+        Application {
+            region: region.into(),
+            addresses: Some([(); 2].map(|()| format!("{region}:2"))),
+            bucket,
+            ..client("")
+        }
+    }
+
+    #[test]
+    fn client_gets_no_name_or_role_with_other_rights() {
+        let mut topology = with_token(Kind::Client);
+        for (application, now) in [(server("us"), 0), (server("eu"), 0), (client("late"), 10)] {
+            assert_eq!(admit(&mut topology.clone(), "t", &application, now).unwrap_err().kind, ErrorKind::NotPermitted);
+        }
+
+        let names =
+            ["admin", "us-1", "us"].map(|wish| admit(&mut topology, "t", &client(wish), 0).unwrap().own.machine.name);
+        assert_eq!(names, ["admin-c2", "us-1-c2", "us-c2"]);
+        assert!(admit(&mut topology, "t", &client("fourth"), 0).unwrap_err().message().contains("spent"));
+    }
+
+    #[test]
+    fn only_the_second_region_starts_copies() {
+        let mut topology = with_token(Kind::Server);
+        let copies =
+            ["us", "eu", "ap"].map(|region| admit(&mut topology, "t", &server(region), 0).unwrap().copies.join(","));
+        assert_eq!(copies, ["", "us,eu", ""]);
+    }
+}

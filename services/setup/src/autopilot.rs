@@ -1,0 +1,337 @@
+//! Drives the [planner](maintenance_core::layout) and the chores, on the server that leads `global`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use admin::operator::Operator;
+use cluster::config::roster::Roster;
+use cluster::config::{self, Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::connect::{ClientOptions, client_failure, connect, topology};
+use fs_client::{Client, GroupId};
+use futures::future::join_all;
+use health::names::node_name;
+use maintenance::registry::is_running;
+use maintenance_core::layout::{Group, Presence, Replica, Server, Step, View, Watch, plan};
+use metadata::wire::operate::{Directory, Operated, Operation};
+use metadata::wire::protocol::Reply;
+use multicast::MemberChange;
+use multicast::ids::ReplicaId;
+use partition_replica::status::LayoutReport;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{DEADLINE, as_operator, chores, recovery};
+
+/// The pause after a round that has changed something, that waits for something, and that has found nothing to do.
+const BUSY_PAUSE: Duration = Duration::from_millis(200);
+const WAITING_PAUSE: Duration = Duration::from_secs(1);
+const IDLE_PAUSE: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A longer chore goes on in the next round, so that it holds up no repair.
+const CHORE_TIMEOUT: Duration = Duration::from_secs(300);
+/// A command stops waiting for a planner that has been failing or absent for so long.
+const STALL_MAX: Duration = Duration::from_secs(90);
+
+/// One server's part in the layout.
+pub struct Autopilot {
+    /// The cluster as it is now.
+    pub present: watch::Receiver<Cluster>,
+    /// Whether the server leads the global group.
+    pub leads: watch::Receiver<bool>,
+    /// The last round.
+    pub report: watch::Sender<Option<LayoutReport>>,
+}
+
+/// What a server keeps for as long as it leads.
+#[derive(Default)]
+struct Term {
+    watch: Watch,
+    /// A client without sessions, and the addresses of the nodes that it knows.
+    observer: Option<(Client, Vec<(ReplicaId, String)>)>,
+}
+
+impl Term {
+    async fn ask(&mut self, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
+        let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| (node.id, node.address.clone())));
+        if self.observer.as_ref().is_none_or(|(_, known)| *known != nodes) {
+            let client = ClientOptions::tool(cluster, None, DEADLINE).and_then(|options| connect(cluster, &options));
+            let client =
+                client.inspect_err(|failure| tracing::warn!(problem = failure.message(), "cannot observe the servers"));
+            self.observer = client.ok().map(|client| (client, nodes));
+        }
+
+        let Some((client, _)) = &self.observer else { return BTreeMap::new() };
+        directories(client, cluster).await
+    }
+}
+
+impl Autopilot {
+    /// Works until the process ends. Also keeps the server's recovery file up to date.
+    pub async fn run(mut self) {
+        let began = Instant::now();
+        let mut term = Term::default();
+        let mut saved_edition = None;
+        loop {
+            let cluster = &self.present.borrow_and_update().clone();
+            if cluster.roster.is_some() && saved_edition != Some(cluster.recovery_edition()) {
+                let updated = recovery::update(cluster).await;
+                let updated = updated.inspect_err(|failure| {
+                    tracing::warn!(problem = failure.message(), "cannot update the recovery file")
+                });
+                saved_edition = updated.ok().map(|()| cluster.recovery_edition());
+            }
+
+            let pause = if *self.leads.borrow() {
+                self.round(cluster, &mut term, began.elapsed()).await
+            } else {
+                term = Term::default();
+                self.report.send_replace(None);
+                WAITING_PAUSE
+            };
+            if let Ok(Err(_node_has_stopped)) = timeout(pause, self.present.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Returns the pause before the next.
+    async fn round(&self, cluster: &Cluster, term: &mut Term, now: Duration) -> Duration {
+        let Some(roster) = &cluster.roster else {
+            let begun =
+                as_operator(cluster, async |client| chores::begin(client, &Cluster::load(&cluster.file)?).await).await;
+            self.report.send_replace(Some(LayoutReport {
+                problem: begun.err().map(|failure| failure.message()),
+                ..LayoutReport::default()
+            }));
+            return WAITING_PAUSE;
+        };
+
+        let answers = term.ask(cluster).await;
+        let view = observe(cluster, roster, &answers, &mut term.watch, now);
+        let steps = plan(&view);
+        let due = Vec::from_iter(roster.chores.iter().filter(|chore| chores::is_due(chore, cluster, &view)));
+        self.report.send_modify(|report| {
+            let report = report.get_or_insert_default();
+            report.servers = cluster
+                .nodes
+                .iter()
+                .filter(|node| view.servers[&node.id].presence == Presence::Steady)
+                .map(|node| node.name.clone())
+                .collect();
+            report.steps = steps
+                .iter()
+                .map(|(group, step)| describe(cluster, *group, *step))
+                .chain(due.iter().map(ToString::to_string))
+                .collect();
+        });
+
+        let is_idle = due.is_empty() && steps.values().all(|step| matches!(step, Step::Await(_)));
+        let work = async |client: &Client| {
+            if !may_act(client, cluster).await? {
+                return Ok(WAITING_PAUSE);
+            }
+            let operator = Operator { cluster, client, timeout: CHORE_TIMEOUT, progress: &Progress::default() };
+            let mut results =
+                join_all(steps.iter().map(|(id, step)| take(&operator, *id, &view.groups[id], *step))).await;
+            for chore in &due {
+                let done = timeout(CHORE_TIMEOUT, chores::run(&operator, chore, &view)).await.unwrap_or(Ok(()));
+                results.push(
+                    done.map_err(|failure| Failure::new(failure.kind, format!("{chore}: {}", failure.message()))),
+                );
+                // The next one needs the topology that this one has made.
+                if results.last().is_some_and(Result::is_ok) {
+                    break;
+                }
+            }
+            results.into_iter().collect::<Result>().map(|()| BUSY_PAUSE)
+        };
+        let is_calm = steps.is_empty() && view.servers.values().all(|server| server.presence != Presence::Silent);
+        let done = if is_idle {
+            Ok(if is_calm { IDLE_PAUSE } else { WAITING_PAUSE })
+        } else {
+            as_operator(cluster, work).await
+        };
+
+        let problem = done.as_ref().err().map(Failure::message);
+        self.report.send_modify(|report| {
+            let last = std::mem::replace(&mut report.get_or_insert_default().problem, problem.clone());
+            if problem.is_some() && last != problem {
+                tracing::warn!(problem, "a change of the layout is postponed");
+            }
+        });
+        done.unwrap_or(WAITING_PAUSE)
+    }
+}
+
+/// What the nodes that answer know of the groups. Those of a lost region keep what they have for its return.
+pub(crate) async fn directories(client: &Client, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
+    let nodes = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(config::Region::is_in_use));
+    let ask =
+        async |node: &Node| Some((node.id, timeout(ANSWER_TIMEOUT, client.node_directory(node.id)).await.ok()?.ok()?));
+    join_all(nodes.map(ask)).await.into_iter().flatten().collect()
+}
+
+fn observe(
+    cluster: &Cluster,
+    roster: &Roster,
+    answers: &BTreeMap<ReplicaId, Directory>,
+    watch: &mut Watch,
+    now: Duration,
+) -> View {
+    let mut view = View {
+        following: cluster.regions.iter().filter(|region| region.follows()).map(|region| region.number).collect(),
+        ..View::default()
+    };
+    let regions = || cluster.regions.iter().chain(&cluster.removed_regions);
+    for (at, node) in cluster.nodes.iter().chain(&cluster.removed).enumerate() {
+        let Some(region) = regions().find(|region| region.name == node.region) else { continue };
+        let presence = match at < cluster.nodes.len() {
+            true => watch.observe(
+                node.id,
+                answers.contains_key(&node.id),
+                now.as_millis() as u64,
+                cluster.timeouts.replace.as_millis() as u64,
+            ),
+            false => Presence::Removed,
+        };
+        let may_host = region.is_in_use() && !roster.drained.contains(&node.name);
+        let may_vote = may_host && !region.is_read_only() && roster.is_server(&node.name);
+        view.servers.insert(node.id, Server { region: region.number, presence, may_host, may_vote });
+    }
+
+    for group in cluster.groups.iter().filter(|group| !group.is_closing && !roster.pinned.contains(&group.name)) {
+        let reports = Vec::from_iter(
+            answers
+                .iter()
+                .filter_map(|(node, known)| Some((*node, known.groups.iter().find(|one| one.group == group.id)?))),
+        );
+        let Some(members) = reports.iter().map(|(_, report)| &report.members).max_by_key(|members| members.version)
+        else {
+            continue;
+        };
+        let replicas = reports.iter().filter_map(|(node, report)| {
+            Some((*node, Replica { applied: report.applied?.0, version: report.members.version }))
+        });
+        let survives =
+            group.survives.iter().filter_map(|name| Some(regions().find(|region| region.name == *name)?.number));
+        view.groups.insert(
+            group.id,
+            Group { members: members.clone(), replicas: replicas.collect(), survives: survives.collect() },
+        );
+    }
+    view
+}
+
+/// An operator's command announces itself before it changes members, so this comes after the look at them.
+async fn may_act(client: &Client, cluster: &Cluster) -> Result<bool> {
+    let registry = client.registry().await.map_err(client_failure)?;
+    let changes_members = |words: &[String]| {
+        words.first().is_some_and(|first| ["group", "node", "region"].contains(&first.as_str()))
+            || words.contains(&"--survive".into())
+    };
+    if registry.commands().any(|command| is_running(command) && changes_members(&command.0.words)) {
+        return Ok(false);
+    }
+    Ok(topology::fetch(client).await?.version == cluster.topology_version)
+}
+
+async fn take(operator: &Operator<'_>, id: GroupId, Group { members, replicas, .. }: &Group, step: Step) -> Result {
+    let what = describe(operator.cluster, id, step);
+    let operate =
+        async |node, operation| match operator.client.operate(node, operation).await.map_err(client_failure)? {
+            Reply::Operated(Operated::Refused(refusal)) => Ok(Err(refusal)),
+            Reply::Operated(done) => Ok(Ok(done)),
+            other => Err(Failure::new(ErrorKind::Unavailable, format!("{what}: {other:?}"))),
+        };
+    let refused = |refusal| Failure::new(ErrorKind::Unavailable, format!("{what}: {refusal}"));
+
+    let change = match step {
+        Step::Await(_) => return Ok(()),
+        Step::Unhost(node) => {
+            return operate(node, Operation::Unhost { group: id, members: members.clone() })
+                .await?
+                .map(drop)
+                .map_err(refused);
+        }
+        Step::Host(replica) => match operate(replica, Operation::Host { group: id }).await?.map_err(refused)? {
+            Operated::Hosted(incarnation) if members.member(replica).is_none() => {
+                MemberChange::AddLearner { replica, incarnation }
+            }
+            Operated::Hosted(incarnation) if !members.has(replica, incarnation) => {
+                MemberChange::Replace { replica, incarnation }
+            }
+            _ => {
+                return Err(Failure::new(
+                    ErrorKind::Unavailable,
+                    format!("{what}: its replica cannot be read; see `globalfs group list`"),
+                ));
+            }
+        },
+        Step::Change(change) => change,
+    };
+
+    for voter in members.voters().filter(|voter| replicas.contains_key(&voter.replica)) {
+        match operate(voter.replica, Operation::ChangeFrom { group: id, version: members.version, change }).await {
+            Ok(Ok(_)) => {
+                tracing::info!("{what}");
+                return Ok(());
+            }
+            Ok(Err(metadata::wire::operate::Refusal::Change(refused))) if admin::operator::is_transient(refused) => {}
+            Ok(Err(refusal)) => return Err(refused(refusal)),
+            Err(_) => {}
+        }
+    }
+    Err(Failure::new(ErrorKind::Unavailable, format!("{what}: the group has no primary, or its members are changing")))
+}
+
+fn describe(cluster: &Cluster, group: GroupId, step: Step) -> String {
+    let (node, what) = match step {
+        Step::Host(node) => (node, "gets a replica of"),
+        Step::Await(node) => (node, "is catching up with"),
+        Step::Unhost(node) => (node, "deletes its old replica of"),
+        Step::Change(MemberChange::Promote { replica }) => (replica, "becomes a voter of"),
+        Step::Change(MemberChange::Prefer { replica }) => (replica, "becomes the leader of"),
+        Step::Change(change) => (change.replica(), "leaves"),
+    };
+    format!("{} {what} group {}", node_name(cluster, node.0), cluster.group_name(group))
+}
+
+/// Waits until the planner has seen this server, and has nothing left to do. Returns the cluster with its topology.
+pub async fn await_layout(file: &Cluster, progress: &Progress) -> Result<Cluster> {
+    let cluster =
+        as_operator(&config::contacts::with_saved(file), async |client| watch_planner(client, file, progress).await)
+            .await?;
+    recovery::update(&cluster).await.map(|()| cluster)
+}
+
+async fn watch_planner(client: &Client, file: &Cluster, progress: &Progress) -> Result<Cluster> {
+    let name = file.own_name().to_owned();
+    let mut cluster = file.clone();
+    let mut told = BTreeSet::new();
+    let mut advanced = Instant::now();
+    loop {
+        let statuses = Operator { cluster: &cluster, client, timeout: DEADLINE, progress }.statuses().await;
+        let report = statuses.into_iter().find_map(|(_, status)| status.observations.layout).unwrap_or_default();
+        if let Ok(topology) = topology::newest(client, &cluster, DEADLINE).await {
+            cluster = file.clone().with_topology(&topology);
+        }
+
+        let is_seen = report.servers.contains(&name);
+        if is_seen && report.steps.is_empty() && cluster.roster.is_some() {
+            return Ok(cluster);
+        }
+        report.steps.iter().filter(|step| told.insert((*step).clone())).for_each(|step| progress.step(step));
+        if is_seen && report.problem.is_none() {
+            advanced = Instant::now();
+        } else if advanced.elapsed() > STALL_MAX {
+            let why = report.problem.unwrap_or_else(|| "the primary of group global does not hear from it".into());
+            return Err(Failure::new(
+                ErrorKind::Incomplete,
+                format!("{name} has started, but is not ready: {why}; see `globalfs doctor`, and repeat this command"),
+            ));
+        }
+        sleep(WAITING_PAUSE / 2).await;
+    }
+}

@@ -1,0 +1,216 @@
+//! What the user says about a new machine, and the checks that come before any change.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cluster::config::home::{Home, Secret};
+use cluster::config::{self, Cluster};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::paths::absolute;
+use datastore::{Bucket, BucketConfig};
+use multicast::node_clocks::SKEW_MS_MAX;
+
+use crate::files::read_input;
+use crate::since_epoch;
+
+const PORT: u16 = 4400;
+
+/// The options that `setup` and `join` share.
+pub struct Site {
+    /// The machine's directory, absolute.
+    pub home: Home,
+    /// Its region.
+    pub region: Option<String>,
+    /// The bucket of a new region: a URL, a directory, or a table as in `cluster.toml`.
+    pub bucket: Option<String>,
+    /// The file with that bucket's keys.
+    pub keys: Option<PathBuf>,
+    /// `HOST` or `HOST:PORT`, at which others reach a server.
+    pub address: Option<String>,
+    /// What the server binds.
+    pub listen: Option<SocketAddr>,
+}
+
+impl Site {
+    /// The bucket, with its keys where the user has them.
+    pub(crate) fn bucket(&self) -> Result<Option<BucketConfig>> {
+        let Some(text) = &self.bucket else { return Ok(None) };
+        let invalid = |problem: &str| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}"));
+        let mut bucket = config::bucket_option(text)?;
+        bucket.credentials_file = self.keys.clone().or(bucket.credentials_file);
+
+        let bucket = config::located(&absolute(Path::new(".")), bucket).map_err(invalid)?;
+        if bucket.is_folder() && absolute(Path::new(&bucket.url)).starts_with(&self.home.0) {
+            return Err(invalid("it must not be inside the machine's own directory"));
+        }
+        if !bucket.is_folder() && bucket.credentials_file.is_none() && bucket.credentials.is_none() && !bucket.anonymous
+        {
+            return Err(invalid(
+                "other machines do not have this shell's environment: pass --keys FILE, or a table with credentials = \"machine\"",
+            ));
+        }
+        Ok(Some(bucket))
+    }
+
+    /// A server's address, and the one that it binds, which must be free. By default the first is this machine's on the
+    /// way to `peer`.
+    pub(crate) fn addresses(&self, peer: SocketAddr) -> Result<[String; 2]> {
+        let port = self.listen.map_or(PORT, |listen| listen.port());
+        let address = match &self.address {
+            Some(whole) if config::check_address(whole).is_ok() => whole.clone(),
+            Some(host) => {
+                host.parse::<IpAddr>().map_or(format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
+            }
+            None => {
+                let bound = self.listen.map(|listen| listen.ip()).filter(|ip| !ip.is_unspecified());
+                SocketAddr::new(bound.map_or_else(|| own_ip(peer), Ok)?, port).to_string()
+            }
+        };
+        let resolved = config::resolve(&address).or_kind_with(ErrorKind::InvalidInput, || "--address")?;
+        if resolved.ip().is_unspecified() {
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("--address: other machines cannot reach {address}; did you mean --listen?"),
+            ));
+        }
+
+        // Debian resolves a machine's own name to a loopback address.
+        let is_private = address.parse::<SocketAddr>().is_ok_and(|literal| literal.ip().is_loopback());
+        let listen = self.listen.unwrap_or(if is_private {
+            resolved
+        } else {
+            SocketAddr::new(any_ip(resolved), resolved.port())
+        });
+        let bound = UdpSocket::bind(listen).and_then(|_| TcpListener::bind(listen));
+        bound.or_kind_with(ErrorKind::Conflict, || {
+            format!("cannot listen on {listen}; choose another port with --address")
+        })?;
+        Ok([address, listen.to_string()])
+    }
+
+    /// Fails if the options contradict what the machine is already.
+    pub(crate) fn check_repetition(&self, cluster: &Cluster) -> Result {
+        // The file has the first address and bucket, and the node has saved the present ones.
+        let saved = cluster
+            .node(cluster.own_name())
+            .map(|node| config::topology::Topology::load(&node.data))
+            .unwrap_or_default();
+        self.compare(cluster).or_else(|_| self.compare(&cluster.clone().with_topology(&saved)))
+    }
+
+    fn compare(&self, cluster: &Cluster) -> Result {
+        let Some(own) = &cluster.enrolment else { return Ok(()) };
+        let name = &own.machine.name;
+        let bucket = &cluster.region(&own.region)?.bucket;
+        let is_other_address = |given: &String| cluster.node(name).is_ok_and(|node| !node.address.contains(given));
+        let differences = [
+            (self.region.as_ref().is_some_and(|region| *region != own.region), "region"),
+            (
+                self.bucket()?.is_some_and(|given| config::place_of(&given).0 != config::place_of(bucket).0),
+                "bucket, which `globalfs region set` changes",
+            ),
+            (self.address.as_ref().is_some_and(is_other_address), "address, which `globalfs node set` changes"),
+        ];
+
+        match differences.into_iter().find(|(differs, _)| *differs) {
+            Some((_, what)) => Err(Failure::new(
+                ErrorKind::Conflict,
+                format!(
+                    "{} belongs to {name} already, with another {what}; nothing was changed",
+                    self.home.0.display()
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn any_ip(like: SocketAddr) -> IpAddr {
+    if like.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+/// Only asks the routing table: nothing is sent.
+fn own_ip(peer: SocketAddr) -> Result<IpAddr> {
+    let route =
+        UdpSocket::bind((any_ip(peer), 0)).and_then(|socket| socket.connect(peer).and_then(|()| socket.local_addr()));
+    Ok(route.or_kind_with(ErrorKind::InvalidInput, || "cannot guess this machine's address; pass --address")?.ip())
+}
+
+/// A region also names its group and its servers.
+pub(crate) fn check_region(name: &str) -> Result {
+    let names = [name, &format!("{name}-9999")].map(net::pki::check_name);
+    names.into_iter().collect::<net::Result<()>>().or_kind_with(ErrorKind::InvalidInput, || "--region")?;
+    if ["global", config::TOOL_CLIENT].contains(&name) {
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region: the name {name} is reserved")));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_clock(error: Duration, other: &str) -> Result {
+    if error > Duration::from_millis(SKEW_MS_MAX) {
+        let problem = format!(
+            "this machine's clock differs from that of {other} by {} s: synchronise both, for example with `timedatectl set-ntp true`",
+            error.as_secs()
+        );
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+    Ok(())
+}
+
+/// Opens a bucket that works, and has neither blobs nor a backup. It may have a stamp.
+pub(crate) async fn open_unused(config: &BucketConfig) -> Result<Bucket> {
+    let bucket = Bucket::open(config).await.or_kind(ErrorKind::Config)?;
+    let has_backup = bucket.has_named(maintenance::backup::names::FOLDER).await.or_kind(ErrorKind::Config)?;
+    if has_backup || bucket.has_blobs().await.or_kind(ErrorKind::Config)? {
+        return Err(taken(config));
+    }
+    Ok(bucket)
+}
+
+pub(crate) fn taken(bucket: &BucketConfig) -> Failure {
+    let problem = format!(
+        "the bucket {} belongs to a cluster already. To add this machine to its region, run `globalfs token server` on one of \
+         its servers, and `globalfs join` here. If all of them are lost, run `globalfs setup --restore FILE`. A new \
+         cluster or region needs an empty bucket",
+        bucket.url
+    );
+    Failure::new(ErrorKind::Conflict, problem)
+}
+
+/// A secret with the contents of a file. Its version exceeds those that a failover or an interruption has hidden.
+pub(crate) fn secret_from(file: &Path, path: String, after: u64) -> Result<Secret> {
+    Ok(Secret { path, version: (since_epoch().as_millis() as u64).max(after + 1), bytes: read_input(file)? })
+}
+
+/// A new region's bucket as all machines know it, and its keys.
+pub(crate) fn shared(region: &str, bucket: &BucketConfig) -> Result<(BucketConfig, Option<Secret>)> {
+    let keys = bucket
+        .credentials_file
+        .as_ref()
+        .map(|file| secret_from(file, config::home::bucket_keys(region, 0), 0))
+        .transpose()?;
+    Ok((BucketConfig { credentials_file: keys.as_ref().map(|keys| keys.path.clone().into()), ..bucket.clone() }, keys))
+}
+
+/// Stamps a region's bucket, unless it has this cluster's stamp.
+pub(crate) async fn stamp(cluster: &Cluster, region: &str) -> Result {
+    let region = cluster.region(region)?;
+    let owner = cluster.owner_of_bucket(region)?;
+    let bucket =
+        Bucket::configure(&BucketConfig { create: true, ..region.bucket.clone() }).or_kind(ErrorKind::Config)?;
+    let checked = bucket.clone().owned_by(owner.clone()).check().await;
+
+    // Of two founders only one finds its own.
+    match bucket.stamp_id(&owner).await {
+        Ok(Some(_)) => checked.or_kind(ErrorKind::Config),
+        Err(_) if matches!(bucket.stamp().await, Ok(Some(_))) => Err(taken(&region.bucket)),
+        read => {
+            checked.and(read).or_kind(ErrorKind::Config)?;
+            Err(Failure::new(
+                ErrorKind::Config,
+                format!("cannot write the object `globalfs-bucket` in {}: check the keys' permissions", bucket.url()),
+            ))
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The defaults of `setup`, and the welcome of a new region. Each chore can be repeated.
+
+use admin::group::{founding, relocate};
+use admin::operator::Operator;
+use admin::subvolume::quota;
+use admin::{backup, data, history, place, roster};
+use cluster::config::roster::{Chore, Roster};
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
+use fs_client::Client;
+use fs_client::connect::{client_failure, topology};
+use maintenance_core::layout::{Presence, View};
+use metadata::wire::types::InodeId;
+use net::Role;
+
+/// Gives a new or restored cluster its roster, with this server on it.
+pub async fn begin(client: &Client, file: &Cluster) -> Result {
+    let Some(own) = &file.enrolment else { return Ok(()) };
+    let key = file.identity(Role::Node, &own.machine.name)?.facts()?.serial;
+    let chores = match file.volume.restored {
+        Some(_) => vec![Chore::Recount],
+        None => vec![Chore::Open(own.region.clone()), Chore::Found],
+    };
+    let first = Roster {
+        machines: [(key.to_string(), own.machine.clone())].into(),
+        secrets: file.home().versions(),
+        chores,
+        ..Roster::default()
+    };
+
+    let publish = |next: &mut Topology, _| {
+        if next.roster.is_none() {
+            next.roster = Some(first.clone());
+            next.regions[0].follow |= next.restored.is_none();
+        }
+        Ok(())
+    };
+    topology::change(client, file, publish).await.map(drop)
+}
+
+fn ready_in<'a>(cluster: &'a Cluster, view: &View, region: &str) -> Vec<&'a Node> {
+    let is_ready = |node: &Node| {
+        view.servers.get(&node.id).is_some_and(|server| server.may_vote && server.presence == Presence::Steady)
+    };
+    cluster.nodes.iter().filter(|node| node.region == region && is_ready(node)).collect()
+}
+
+/// A region needs a server for its group. After a restore that group exists elsewhere, and must not lose voters.
+pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
+    match chore {
+        Chore::Open(region) => {
+            let group = cluster.group(region).ok().and_then(|group| view.groups.get(&group.id));
+            ready_in(cluster, view, region).len() >= group.map_or(1, |group| group.members.voters().count())
+        }
+        // The new region's first server stamps its bucket.
+        Chore::Copy(regions) => regions.iter().all(|region| !ready_in(cluster, view, region).is_empty()),
+        Chore::Found | Chore::Recount => true,
+    }
+}
+
+/// Does a chore, and takes it off the roster.
+pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result {
+    let Operator { client, cluster, progress, .. } = *operator;
+    match chore {
+        Chore::Found => {
+            let rule = place::auto::Plan { path: "/", regions: &[], depth: Some(1), creates: false, is_dry_run: false };
+            place::auto::set(client, cluster, &rule, progress).await?;
+            history::switch_on(client, cluster, None, progress).await?;
+            backup::switch_on(client, cluster, true, progress).await?;
+        }
+        Chore::Open(region) => open(operator, cluster.region(region)?, view).await?,
+        Chore::Copy(add) => {
+            let plan = data::set::Plan {
+                path: "/",
+                regions: &[],
+                add,
+                remove: &[],
+                sync: 0,
+                is_tree: false,
+                checks_buckets: true,
+            };
+            data::set::run(client, cluster, &plan, progress).await?;
+        }
+        Chore::Recount => quota::repair(client, cluster, progress).await?,
+    }
+    roster::note(client, cluster, |roster| roster.chores.retain(|other| other != chore)).await
+}
+
+async fn open(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View) -> Result {
+    let Operator { client, cluster, .. } = *operator;
+    let file = &Cluster::load(&cluster.file)?;
+    let founder = match cluster.group(name) {
+        Ok(group) if cluster.voters(group).all(|founder| founder.region != *name) => {
+            return relocate::run(operator, file, group, name, false).await.map(drop);
+        }
+        Ok(group) => group.voters.clone(),
+        Err(_) => ready_in(cluster, view, name).iter().take(1).map(|node| node.name.clone()).collect(),
+    };
+    let group = founding::found(operator, file, name, &founder, false).await?.group(name)?.id;
+
+    // The group has the root's policy, so unlike `place auto` this need not walk the tree.
+    let root = client.fs().table().directory(InodeId::ROOT);
+    client.fs().trees().note_groups(root, &[group].into()).await.map_err(client_failure)?;
+    let extend = |next: &mut Topology, _| {
+        for rule in next.rules.iter_mut().filter(|rule| rule.directory == InodeId::ROOT.0) {
+            rule.groups.insert(name.clone(), name.clone());
+        }
+        Ok(())
+    };
+    topology::change(client, file, extend).await.map(drop)
+}

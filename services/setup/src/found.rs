@@ -1,0 +1,147 @@
+//! Writes the directory of a cluster's first server: a new cluster's, or a restored one's.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use admin::backup::{self, Findings};
+use admin::{identity, init};
+use cluster::config::home::{AUTHORITY_KEY, ENROLMENT, Enrolment, MASTER_KEYS};
+use cluster::config::roster::{Kind, Machine};
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Volume};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::progress::Progress;
+use datastore::Keyring;
+use net::{ClusterCa, PrivateKey};
+
+use crate::checks::{self, Site};
+use crate::files::{self, STARTING};
+use crate::recovery::Recovery;
+
+const NAME: &str = "globalfs";
+/// An address for documentation, which lies behind the default route.
+const FAR_AWAY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9);
+
+/// The cluster, if the command is a repetition.
+pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Option<Cluster>> {
+    let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
+    let dir = site.home.0.display();
+    if !cluster.is_server() || (restores && cluster.volume.restored.is_none()) {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{dir} belongs to a machine of a cluster already: stop that, and move the directory away"),
+        ));
+    }
+
+    site.check_repetition(&cluster)?;
+    progress.notice(format!("{dir} is set up already; starting its server as it is"));
+    Ok(Some(cluster))
+}
+
+/// Founds a cluster. The file `tuning` has its `[limits]` and `[timeouts]`.
+pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result<Cluster> {
+    let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else {
+        return Err(Failure::new(ErrorKind::InvalidInput, "a new cluster needs --region and --bucket"));
+    };
+    checks::check_region(region)?;
+    let master_keys = Keyring::generate();
+    let settings = settings(tuning, encrypts.then_some(&master_keys))?;
+    let [address, listen] = site.addresses(FAR_AWAY)?;
+    let clock_error = checks::open_unused(&bucket).await?.clock_error().await.or_kind(ErrorKind::Config)?;
+    checks::check_clock(clock_error, "the bucket's server")?;
+
+    let home = &site.home;
+    let _lock = claim(site)?;
+    let (bucket, keys) = checks::shared(region, &bucket)?;
+    let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
+    files::add_node(&mut topology, region, &address, &listen);
+    let draft = files::draft(home, &settings, &topology)?;
+    home.write(MASTER_KEYS, master_keys)?;
+    home.install(keys.as_slice())?;
+
+    // An interrupted run may have stamped the bucket with its authority.
+    if identity::authority(&draft).is_err() {
+        let authority = ClusterCa::create(NAME)?;
+        authority.replace_key(&home.0.join(AUTHORITY_KEY))?;
+        authority.trust().save_authorities(&draft.authority_file())?;
+    }
+    checks::stamp(&draft, region).await?;
+    complete(&draft)
+}
+
+/// Founds the successor of a lost cluster, with all groups on this server.
+pub async fn restore(
+    site: &Site,
+    recovery: &Recovery,
+    plan: &backup::Plan,
+    accepts_loss: bool,
+    progress: &Progress,
+) -> Result<(Cluster, Findings)> {
+    let [address, listen] = site.addresses(FAR_AWAY)?;
+    let _lock = claim(site)?;
+    let _of_an_interrupted_run = fs::remove_file(site.home.0.join(ENROLMENT));
+    let draft = recovery.unpack(&site.home, site.region.as_deref(), [&address, &listen])?;
+
+    let restored = backup::restore(&draft, plan, accepts_loss, progress).await?;
+    restored.old_tls.map(fs::remove_dir_all).transpose()?;
+    Ok((complete(&Cluster::load(&draft.file)?)?, restored.findings))
+}
+
+/// Another command may have completed the directory during the checks.
+fn claim(site: &Site) -> Result<fs::File> {
+    let lock = files::claim(&site.home)?;
+    match files::existing(&site.home)? {
+        Some(_) => {
+            Err(Failure::new(ErrorKind::Conflict, format!("another command has set up {}", site.home.0.display())))
+        }
+        None => Ok(lock),
+    }
+}
+
+fn settings(tuning: Option<&Path>, encrypting: Option<&String>) -> Result<String> {
+    let Volume { created_unix_s, uid, gid, level, .. } = init::new_volume();
+    let mut text = format!(
+        "cluster = {NAME:?}\n\n[volume]\ncreated_unix_s = {created_unix_s}\nuid = {uid}\ngid = {gid}\nlevel = {level}\n"
+    );
+    if let Some(keys) = encrypting {
+        text += &format!("key = \"{}\"\n", Keyring::parse(keys).map_err(anyhow::Error::msg)?.newest());
+    }
+
+    let Some(file) = tuning else { return Ok(text) };
+    let table: toml::Table =
+        toml::from_slice(&files::read_input(file)?).or_kind_with(ErrorKind::Config, || file.display().to_string())?;
+    if let Some(other) = table.keys().find(|key| !["limits", "timeouts"].contains(&key.as_str())) {
+        return Err(Failure::new(
+            ErrorKind::Config,
+            format!("{} has `{other}`, but may have only [limits] and [timeouts]", file.display()),
+        ));
+    }
+    Ok(format!("{text}\n{}", toml::to_string(&table)?))
+}
+
+/// Makes the draft's only node a server that may found its groups, once.
+fn complete(draft: &Cluster) -> Result<Cluster> {
+    let home = draft.home();
+    let node = &draft.nodes[0];
+    let own = Enrolment {
+        machine: Machine {
+            name: node.name.clone(),
+            kind: Kind::Server,
+            token: None,
+            region: Some(node.region.clone()),
+        },
+        region: node.region.clone(),
+    };
+
+    let key = PrivateKey::generate()?;
+    let mut issued = files::certify(&identity::authority(draft)?, &own.machine, &key.public())?;
+    for path in [AUTHORITY_KEY, MASTER_KEYS] {
+        issued.secrets.push(checks::secret_from(&home.0.join(path), path.into(), 0)?);
+    }
+    files::enrol(draft, &own, &key, &issued)?;
+
+    home.write(node.data.join(partition_replica::INITIALISE_MARKER), "")?;
+    home.write(STARTING, "")?;
+    files::complete(&home)
+}

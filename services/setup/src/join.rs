@@ -1,0 +1,339 @@
+//! Makes this machine a server or a client of a token's cluster.
+//!
+//! The new files wait in a directory of their own until the cluster has accepted the machine. Its certificates are there
+//! before the token is spent, so a repeated command can find out whether that has happened.
+
+use std::fs;
+use std::net::Ipv6Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use cluster::config::home::{ENROLMENT, Home};
+use cluster::config::roster::{Kind, Versions};
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Node, denied};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::progress::Progress;
+use datastore::Bucket;
+use fs_client::connect::enrolment::{self, Files, Request};
+use futures::future::{join_all, select_ok};
+use net::{Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, Listed, PeerName, PrivateKey, Role};
+use tokio::time::{Instant, sleep};
+
+use crate::admission::{Application, Offer, Stage};
+use crate::checks::{self, Site};
+use crate::files::{self, DRAFT, STARTING};
+use crate::since_epoch;
+use crate::token::Invitation;
+
+const PENDING: &str = "joining";
+/// In that directory: the cluster may have accepted the machine. It holds whether the region is new.
+const ACCEPTING: &str = "accepting";
+/// Every server that reaches `global` knows of a change of the roster within this time.
+const PROPAGATION: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_millis(300);
+/// Machines that join at once compete for names, and each round has a winner.
+const ROUNDS_MAX: usize = 100;
+/// It leaves room for a suffix.
+const NAME_LEN_MAX: usize = 50;
+
+/// A join.
+pub struct Plan<'a> {
+    /// The machine.
+    pub site: &'a Site,
+    /// The token.
+    pub token: &'a Invitation,
+    /// What a client would like to be called, such as its host name.
+    pub name: &'a str,
+    /// A second region starts copies.
+    pub wants_copies: bool,
+    /// Prepares a server's data directory for its first start.
+    pub prepare_disk: fn(&Path) -> Result,
+    /// Is asked before a new region is added.
+    pub progress: &'a Progress,
+}
+
+/// The cluster, if the command is a repetition. A client with another token joins anew.
+pub fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
+    let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
+    let own = cluster.enrolment.as_ref().map(|own| &own.machine);
+    match token.filter(|token| own.is_none_or(|own| own.token.as_ref() != Some(&token.id))) {
+        Some(token) if token.kind == Kind::Client && !cluster.is_server() => Ok(None),
+        Some(_) => {
+            let problem = format!(
+                "{} belongs to {} already, which `globalfs join </dev/null` starts. To join anew, stop it and move that directory away",
+                site.home.0.display(),
+                own.map_or("", |own| &own.name)
+            );
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        }
+        None => site.check_repetition(&cluster).map(|()| Some(cluster)),
+    }
+}
+
+/// Joins, or finishes an interrupted join, and returns the machine's configuration.
+pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
+    let home = &plan.site.home;
+    let _lock = files::claim(home)?;
+    if let Some(cluster) = repeated(plan.site, Some(plan.token))? {
+        return Ok(cluster);
+    }
+
+    let pending = Home(home.0.join(format!("{PENDING}-{}", plan.token.id)));
+    let mut listed = fetch_if_listed(&pending).await?;
+    if listed.is_none() {
+        remove(&pending.0)?;
+        fs::create_dir(&pending.0).with_context(|| pending.0.display().to_string())?;
+
+        // Spending the token may close its connection before the reply is out.
+        let applied = apply(plan, &pending).await;
+        listed = fetch_if_listed(&pending).await?;
+        if listed.is_none() && !pending.0.join(ACCEPTING).exists() {
+            remove(&pending.0)?;
+        }
+        applied.or_else(|failure| listed.as_ref().map(drop).ok_or(failure))?;
+    }
+
+    let draft = listed.ok_or_else(|| {
+        Failure::new(ErrorKind::Unavailable, "no server knows this machine yet: run the command again")
+    })?;
+    let cluster = move_in(plan, &draft).await?;
+    remove(&pending.0)?;
+    Ok(cluster)
+}
+
+fn remove(folder: &Path) -> Result {
+    Ok(if folder.exists() { fs::remove_dir_all(folder) } else { Ok(()) }
+        .with_context(|| folder.display().to_string())?)
+}
+
+/// A socket for both families of addresses, if the kernel has them.
+pub(crate) fn dialler(identity: Identity) -> Result<Endpoint> {
+    let config = EndpointConfig::client(identity);
+    Ok(Endpoint::bind(EndpointConfig { bind: (Ipv6Addr::UNSPECIFIED, 0).into(), ..config.clone() })
+        .or_else(|_| Endpoint::bind(config))?)
+}
+
+fn token_endpoint(token: &Invitation, pending: &Home) -> Result<Endpoint> {
+    let parts = [("token.crt", &token.certificate), ("token.key", &token.key), ("tls/ca.crt", &token.authority)];
+    parts.iter().try_for_each(|(path, text)| pending.write(path, text))?;
+    let [certificate, key, authority] = parts.map(|(path, _)| pending.0.join(path));
+    let identity = Identity::load(&certificate, &key, &authority)
+        .or_kind_with(ErrorKind::Config, || "the token is not valid here; check this machine's date")?;
+
+    let keys =
+        token.servers.iter().map(|server| (PeerName::node(&server.name), server.key.parse().into_iter().collect()));
+    let list = Denylist::default();
+    list.set(Denied { unless_listed: Some(Listed { keys: keys.collect(), ..Listed::default() }), ..Denied::default() });
+    dialler(identity.with_denylist(list))
+}
+
+/// The first of the token's servers to answer, other than those that have `failed`.
+async fn contact(endpoint: &Endpoint, token: &Invitation, failed: &[String]) -> Result<Connection> {
+    let servers = Vec::from_iter(token.servers.iter().filter(|server| !failed.contains(&server.name)));
+    let addresses = Vec::from_iter(servers.iter().map(|server| server.address.as_str())).join(", ");
+    let problem =
+        format!("no server answers at {addresses}; check that they run, and that UDP or TCP reaches them from here");
+    if servers.is_empty() {
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+
+    let dials = servers.iter().map(|server| Box::pin(endpoint.dial(&server.address, &server.name)));
+    Ok(select_ok(dials).await.or_kind_with(ErrorKind::Unavailable, || problem)?.0)
+}
+
+/// A server may not know the token yet, or be cut off from the others.
+async fn get_offer(endpoint: &Endpoint, token: &Invitation, application: &Application) -> Result<(Connection, Offer)> {
+    let until = Instant::now() + PROPAGATION;
+    let mut failed = Vec::new();
+    let mut server = contact(endpoint, token, &failed).await?;
+    loop {
+        let asked = since_epoch();
+        let failure = match enrolment::ask::<Offer>(&server, &(Stage::Apply, application)).await {
+            Ok(offer) => {
+                let theirs = Duration::from_millis(offer.time_ms);
+                checks::check_clock(
+                    asked.saturating_sub(theirs).max(theirs.saturating_sub(since_epoch())),
+                    &server.peer().name,
+                )?;
+                return Ok((server, offer));
+            }
+            Err(failure) => failure,
+        };
+
+        match (server.refusal(), failure.kind) {
+            (Some(_), _) if Instant::now() < until => sleep(PAUSE).await,
+            (Some(_), _) | (_, ErrorKind::Unavailable) => failed.push(server.peer().name.clone()),
+            _ => return Err(failure),
+        }
+        server = contact(endpoint, token, &failed).await.map_err(|_| failure)?;
+    }
+}
+
+/// A host name as a name for a certificate.
+fn label(host: &str) -> String {
+    let first = host.split('.').next().unwrap_or_default().chars().take(NAME_LEN_MAX);
+    let label = String::from_iter(first.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }));
+    Some(label.trim_matches('-')).filter(|label| !label.is_empty()).unwrap_or("client").into()
+}
+
+async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
+    let Plan { site, token, .. } = plan;
+    let region = site.region.as_ref().unwrap_or(&token.region);
+    checks::check_region(region)?;
+    let bucket = site.bucket()?.map(|bucket| checks::shared(region, &bucket)).transpose()?;
+
+    let endpoint = token_endpoint(token, pending)?;
+    let peer = contact(&endpoint, token, &[]).await?.remote_address();
+    let addresses = (token.kind == Kind::Server)
+        .then(|| site.addresses((peer.ip().to_canonical(), peer.port()).into()))
+        .transpose()?;
+    let key = PrivateKey::generate()?;
+    let application = Application {
+        key: key.public(),
+        name: label(plan.name),
+        region: region.clone(),
+        addresses,
+        bucket,
+        wants_copies: plan.wants_copies,
+    };
+
+    for round in 0..ROUNDS_MAX {
+        let (server, offer) = get_offer(&endpoint, token, &application).await?;
+        let draft = files::draft(pending, &offer.settings, &offer.topology)?;
+        let draft = files::enrol(&draft, &offer.admission.own, &key, &offer.files)?.with_topology(&offer.topology);
+        offer.topology.save(&pending.0)?;
+        denied::learn(&draft, &offer.topology);
+        denied::save(&draft);
+
+        if round == 0 {
+            check_buckets(plan, &draft, &offer).await?;
+            check_network(plan, &endpoint, &draft, &offer).await?;
+            check_call_back(&server, &draft, &offer, &application).await?;
+            plan.progress.confirm(offer.consequences).await?;
+        }
+        pending.write(ACCEPTING, offer.admission.new_region.is_some().to_string())?;
+        if enrolment::ask(&server, &(Stage::Accept(offer.admission), &application)).await? {
+            return Ok(());
+        }
+    }
+    Err(Failure::new(ErrorKind::Conflict, "too many machines are joining at once: run the command again"))
+}
+
+/// The machine's own bucket must work. Another region's may be down.
+async fn check_buckets(plan: &Plan<'_>, draft: &Cluster, Offer { admission, .. }: &Offer) -> Result {
+    let new = plan.site.bucket()?.filter(|_| admission.new_region.is_some());
+    let check = async |region: &cluster::config::Region| {
+        let owner = draft.owner_of_bucket(region)?;
+        if let Some(new) = new.as_ref().filter(|_| region.name == admission.own.region) {
+            // The region's other servers may be joining with the same options.
+            let opened = checks::open_unused(new).await;
+            return match Bucket::configure(new).or_kind(ErrorKind::Config)?.stamp_id(&owner).await {
+                Ok(Some(_)) => Ok(()),
+                Ok(None) => opened.map(drop),
+                Err(_) => opened.and(Err(checks::taken(new))),
+            };
+        }
+
+        let bucket = Bucket::configure(&region.bucket).or_kind(ErrorKind::Config)?;
+        bucket.owned_by(owner).check().await.or_kind(ErrorKind::Config)
+    };
+
+    let regions = Vec::from_iter(draft.regions.iter().filter(|region| region.is_in_use()));
+    for (region, checked) in regions.iter().zip(join_all(regions.iter().copied().map(check)).await) {
+        match checked {
+            Err(failure) if region.name == admission.own.region => return Err(failure),
+            Err(failure) => plan.progress.warn(format!(
+                "this machine cannot use the bucket of {}: {}",
+                region.name,
+                failure.message()
+            )),
+            Ok(()) => {}
+        }
+    }
+    Ok(())
+}
+
+/// A server must reach all nodes that run.
+async fn check_network(plan: &Plan<'_>, endpoint: &Endpoint, draft: &Cluster, offer: &Offer) -> Result {
+    let live = draft.nodes.iter().filter(|node| offer.live.contains(&node.name));
+    let dials = join_all(live.map(|node| endpoint.dial(&node.address, &node.name))).await;
+    let Some(error) = dials.into_iter().find_map(net::Result::err) else { return Ok(()) };
+
+    let problem = format!("a server that runs cannot be reached from here; open its port for this machine: {error}");
+    if draft.is_server() {
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+    plan.progress.warn(problem);
+    Ok(())
+}
+
+async fn check_call_back(server: &Connection, draft: &Cluster, offer: &Offer, application: &Application) -> Result {
+    let Some([_, listen]) = &application.addresses else { return Ok(()) };
+    let identity = draft.identity(Role::Node, &offer.admission.own.machine.name)?;
+    let endpoint = Endpoint::bind(EndpointConfig::node(listen.parse()?, identity))?;
+    endpoint.listen_tcp()?;
+    enrolment::ask(server, &(Stage::CallBack(offer.admission.clone()), application)).await
+}
+
+/// If the cluster has accepted the machine: waits until all servers that answer know it, and fetches its secrets.
+async fn fetch_if_listed(pending: &Home) -> Result<Option<Cluster>> {
+    if !pending.0.join(ACCEPTING).exists() {
+        return Ok(None);
+    }
+    let draft = Cluster::load(&pending.0.join(DRAFT))?.with_topology(&Topology::load(&pending.0));
+    // A run that had lost its name to another machine may have stopped amid its new files.
+    let Ok(endpoint) = enrolment::endpoint(&draft) else { return Ok(None) };
+
+    let until = Instant::now() + PROPAGATION;
+    let fetch = async |server: &Node| loop {
+        match enrolment::call::<Files>(&endpoint, server, &Request::Fetch { has: Versions::new(), renews: false }).await
+        {
+            Err(failure) if failure.kind == ErrorKind::NotPermitted && Instant::now() < until => sleep(PAUSE).await,
+            fetched => break fetched,
+        }
+    };
+    let others = enrolment::servers(&draft).into_iter().filter(|server| server.name != draft.own_name());
+    let answers = join_all(others.map(fetch)).await;
+
+    answers.iter().flatten().try_for_each(|files| files.install(&draft))?;
+    match answers.iter().any(Result::is_ok) {
+        true if !enrolment::lacks_secrets(&draft) => Ok(Some(draft)),
+        false
+            if answers
+                .iter()
+                .any(|answer| answer.as_ref().is_err_and(|failure| failure.kind == ErrorKind::NotPermitted)) =>
+        {
+            Ok(None)
+        }
+        _ => Err(Failure::new(
+            ErrorKind::Unavailable,
+            "no server with the cluster's keys answers: run the command again, with the same token",
+        )),
+    }
+}
+
+/// Copies the files, so that it can be repeated.
+async fn move_in(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
+    let home = &plan.site.home;
+    let pending = draft.home();
+    if let Ok(node) = draft.node(draft.own_name()) {
+        if pending.read(ACCEPTING)? == Some(true) {
+            checks::stamp(draft, &node.region).await?;
+        }
+        (plan.prepare_disk)(&home.0.join(&node.name))?;
+        home.write(STARTING, "")?;
+    }
+
+    // These are a client's of before, or a founder's that has lost its bucket to another.
+    let _absent = fs::remove_file(home.0.join(admin::init::FILE_NAME));
+    ["tls", "keys"].iter().try_for_each(|name| remove(&home.0.join(name)))?;
+
+    home.install(&pending.secrets(Kind::Server, &Versions::new())?)?;
+    let certificates = fs::read_dir(&draft.tls)?.flatten().map(|entry| Path::new("tls").join(entry.file_name()));
+    for path in certificates.chain([ENROLMENT.into(), DRAFT.into()]) {
+        home.write(&path, fs::read(pending.0.join(&path))?)?;
+    }
+    files::complete(home)
+}

@@ -1,0 +1,49 @@
+//! Clusters that run themselves: `globalfs setup`, `token` and `join`, and the servers' part in them.
+//!
+//! A command only writes its machine's directory and the [roster](cluster::config::roster). The [`Autopilot`] does the
+//! rest, so an interrupted command leaves nothing undone in the cluster.
+
+mod admission;
+mod autopilot;
+mod checks;
+mod chores;
+mod files;
+pub mod found;
+pub mod join;
+mod reception;
+pub mod recovery;
+pub mod secrets;
+pub mod token;
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use cluster::config::Cluster;
+use cluster::config::topology::Topology;
+use cluster::error::Result;
+use fs_client::connect::{ClientOptions, client_failure, topology, with_client};
+use fs_client::{Client, GroupId};
+
+pub use autopilot::{Autopilot, await_layout};
+pub use checks::Site;
+pub use files::STARTING;
+pub use reception::Reception;
+
+/// How long a request to the cluster may wait.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+fn since_epoch() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Runs `work` with this server's certificate as an operator.
+async fn as_operator<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
+    let options = ClientOptions::tool(cluster, None, DEADLINE)?;
+    with_client(cluster, &options, work).await
+}
+
+/// The topology as a quorum has it. Unlike `topology::fetch`, this outwaits a first server that is dead.
+async fn agreed_topology(client: &Client) -> Result<Topology> {
+    client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
+    client.registry().await.map_err(client_failure)?;
+    topology::fetch(client).await
+}

@@ -1,0 +1,264 @@
+//! A server's side of the [enrolment channel](fs_client::connect::enrolment).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use admin::{identity, roster};
+use cluster::config::roster::{Kind, Versions};
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use fs_client::connect::enrolment::{self, Files, Request};
+use fs_client::connect::{client_failure, topology};
+use fs_client::{Client, GroupId};
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use health::names::region_names;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use net::{Incoming, PublicKey, Role};
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::timeout;
+
+use crate::admission::{Admission, Application, Offer, Stage, admit, open_token};
+use crate::autopilot::directories;
+use crate::{agreed_topology, as_operator, checks, files, secrets, since_epoch};
+
+const REQUESTS_AT_ONCE: usize = 64;
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// For a request to arrive, for a group's size, and for this server to learn of a topology.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Answers tokens' holders, and the machines on the roster.
+pub struct Reception {
+    present: watch::Receiver<Cluster>,
+    /// The secrets that each machine had at its last request.
+    holders: RefCell<BTreeMap<String, Versions>>,
+    /// Changes that ran at once would only make each other start again.
+    turn: Mutex<()>,
+}
+
+impl Reception {
+    /// Serves until the node stops.
+    pub async fn run(present: watch::Receiver<Cluster>, mut channels: mpsc::Receiver<Incoming>) {
+        let reception = Reception { present, holders: RefCell::default(), turn: Mutex::default() };
+        stream::poll_fn(|cx| channels.poll_recv(cx))
+            .for_each_concurrent(REQUESTS_AT_ONCE, |incoming| reception.serve(incoming))
+            .await;
+    }
+
+    async fn serve(&self, Incoming { peer, sender, mut receiver, connection, .. }: Incoming) {
+        receiver.limit_frames(REQUEST_BYTES_MAX);
+        let (Ok(Ok(Some(frame))), Some(key)) = (timeout(PATIENCE, receiver.recv()).await, connection.peer_key()) else {
+            return connection.close("no request");
+        };
+
+        let cluster = &self.present.borrow().clone();
+        let reply = match peer.role {
+            Role::Joiner => self.answer_applicant(cluster, &key.id().to_string(), &frame).await,
+            _ => self.answer_member(cluster, &key, &frame).await,
+        };
+        let reply = reply.map_err(|failure| (failure.kind, failure.message()));
+        if peer.role == Role::Joiner {
+            let refusal = reply.as_ref().err().map(|(_, why)| why);
+            tracing::info!(token = config::roster::short(&key.id().to_string()), from = %connection.remote_address(), refusal, "a token was shown");
+        }
+
+        let _lost = sender.send(json!(reply).to_string().into()).await;
+        sender.finish();
+    }
+
+    async fn answer_member(&self, cluster: &Cluster, key: &PublicKey, frame: &[u8]) -> Result<Value> {
+        let forbidden = || Failure::new(ErrorKind::NotPermitted, "the roster does not give this machine that right");
+        let machine = roster::of(cluster)?.machines.get(&key.id().to_string()).ok_or_else(forbidden)?;
+        match (serde_json::from_slice(frame)?, machine.kind) {
+            (Request::Fetch { mut has, renews }, Kind::Server | Kind::Client) => {
+                let renewed =
+                    renews.then(|| files::certify(&identity::authority(cluster)?, machine, key)).transpose()?;
+                let secrets = cluster.home().secrets(machine.kind, &has)?;
+
+                let known = cluster.home().versions();
+                has.retain(|path, _| known.contains_key(path));
+                self.holders.borrow_mut().insert(machine.name.clone(), has);
+                Ok(json!(Files { secrets, ..renewed.unwrap_or_default() }))
+            }
+            (Request::Store { secrets, topology_version }, Kind::Server) => {
+                let mut present = self.present.clone();
+                let learning =
+                    timeout(PATIENCE, present.wait_for(|cluster| cluster.topology_version >= topology_version));
+                drop(learning.await.or_kind_with(ErrorKind::Unavailable, || "its topology is behind")??);
+                cluster.home().install(&secrets).map(|()| Value::Null)
+            }
+            (Request::Holders, Kind::Server) => Ok(json!(*self.holders.borrow())),
+            _ => Err(forbidden()),
+        }
+    }
+
+    async fn answer_applicant(&self, cluster: &Cluster, token: &str, frame: &[u8]) -> Result<Value> {
+        let (stage, application): (Stage, Application) = serde_json::from_slice(frame)?;
+        // An expired token must cause no work.
+        let known = roster::of(cluster)?.tokens.get(token);
+        if let Some(why) = known.and_then(|token| token.refusal(since_epoch().as_secs())) {
+            return Err(Failure::new(ErrorKind::NotPermitted, why));
+        }
+
+        as_operator(cluster, async |client| {
+            let applicant = Applicant {
+                client,
+                file: &Cluster::load(&cluster.file)?,
+                token,
+                application: &application,
+                turn: &self.turn,
+            };
+            match stage {
+                Stage::Apply => Ok(json!(applicant.offer().await?)),
+                Stage::CallBack(offered) => applicant.call_back(&offered).await.map(|()| Value::Null),
+                Stage::Accept(offered) => applicant.accept(&offered).await.map(Value::from),
+            }
+        })
+        .await
+    }
+}
+
+struct Applicant<'a> {
+    client: &'a Client,
+    file: &'a Cluster,
+    token: &'a str,
+    application: &'a Application,
+    turn: &'a Mutex<()>,
+}
+
+impl Applicant<'_> {
+    fn admit(&self, topology: &mut Topology) -> Result<Admission> {
+        admit(topology, self.token, self.application, since_epoch().as_secs())
+    }
+
+    async fn offer(&self) -> Result<Offer> {
+        // The offer has the buckets' keys. So it leaves a trace, which a server that is cut off could not write.
+        let count = |next: &mut Topology, _| {
+            self.admit(&mut next.clone())?;
+            let token = open_token(next, self.token, since_epoch().as_secs())?;
+            token.attempts = token.attempts.saturating_add(1);
+            Ok(())
+        };
+        let turn = self.turn.lock().await;
+        let mut topology = topology::change(self.client, self.file, count).await?;
+        drop(turn);
+
+        let cluster = &self.file.clone().with_topology(&topology);
+        let admission = self.admit(&mut topology)?;
+        enrolment::refresh(cluster).await?;
+        let mut files = files::certify(&identity::authority(cluster)?, &admission.own.machine, &self.application.key)?;
+        files.secrets = cluster.home().secrets(Kind::Client, &Versions::new())?;
+
+        let answers = directories(self.client, cluster).await;
+        Ok(Offer {
+            live: cluster
+                .nodes
+                .iter()
+                .filter(|node| answers.contains_key(&node.id))
+                .map(|node| node.name.clone())
+                .collect(),
+            consequences: if admission.new_region.is_some() {
+                self.consequences(cluster, &admission).await?
+            } else {
+                Vec::new()
+            },
+            settings: files::settings(cluster)?,
+            time_ms: since_epoch().as_millis() as u64,
+            admission,
+            topology,
+            files,
+        })
+    }
+
+    async fn consequences(&self, cluster: &Cluster, Admission { own, copies, .. }: &Admission) -> Result<Vec<String>> {
+        let region = &own.region;
+        let mut all = vec![format!(
+            "{region} and the other regions will keep replicas of each other's names, attributes and small files"
+        )];
+
+        let policy = self.client.copies(GroupId::GLOBAL).await.map_err(client_failure)?.unwrap_or_default().policy;
+        let targets = region_names(cluster, &policy.unwrap_or_default().regions).join(" and ");
+        if let ([first, _], Some((bucket, _))) = (&copies[..], &self.application.bucket) {
+            let sizes = join_all(
+                cluster.groups.iter().map(|group| timeout(PATIENCE, self.client.query(group.id, ReadOp::Usage))),
+            )
+            .await;
+            let bytes: Option<u64> = sizes
+                .into_iter()
+                .map(
+                    |size| {
+                        if let ReadAnswer::Usage { bytes, .. } = size.ok()?.ok()?.ok()? { Some(bytes) } else { None }
+                    },
+                )
+                .sum();
+            let amount = bytes.map_or("of an unknown size".into(), |bytes| {
+                format!("now {:.2} GiB", bytes as f64 / f64::from(1 << 30))
+            });
+            all.push(format!("all contents, {amount}, will be copied from {first} to {}, and new ones both ways; --no-copies declines that", bucket.url));
+        } else if !targets.is_empty() {
+            let copied = format!("the root's data policy copies what is written in {region} to {targets}");
+            if !self.application.wants_copies {
+                return Err(Failure::new(
+                    ErrorKind::Conflict,
+                    format!("--no-copies: {copied}; change that with `globalfs data set`"),
+                ));
+            }
+            all.push(copied);
+        }
+        Ok(all)
+    }
+
+    async fn call_back(&self, offered: &Admission) -> Result {
+        self.admit(&mut agreed_topology(self.client).await?)?;
+        let Some([address, _]) = &self.application.addresses else { return Ok(()) };
+
+        // Another applicant may have got the offered name meanwhile.
+        let options = fs_client::connect::ClientOptions::tool(self.file, None, PATIENCE)?;
+        let identity = self.file.identity(options.role, &options.identity)?.with_denylist(Default::default());
+        let endpoint = crate::join::dialler(identity)?;
+        let called = endpoint.dial(address, &offered.own.machine.name).await;
+        called.map(drop).or_kind_with(ErrorKind::Config, || format!("the cluster cannot reach this machine at {address}; open that port for UDP, or correct it with --address"))
+    }
+
+    async fn accept(&self, offered: &Admission) -> Result<bool> {
+        let _turn = self.turn.lock().await;
+
+        let mut topology = agreed_topology(self.client).await?;
+        let cluster = &self.file.clone().with_topology(&topology);
+        let replaced = open_token(&mut topology, self.token, since_epoch().as_secs())?.replaces.clone();
+        if self.admit(&mut topology)? != *offered {
+            return Ok(false);
+        }
+
+        if let Some(old) = replaced.and_then(|name| cluster.node(&name).ok()) {
+            roster::check_dispensable(self.client, cluster, old, true).await?;
+        }
+        if let Some((bucket, keys)) = self.application.bucket.as_ref().filter(|_| offered.new_region.is_some()) {
+            secrets::spread(self.client, cluster, keys.as_slice()).await?;
+            let bucket =
+                config::located(&cluster.home().0, files::new_region("", bucket).bucket).map_err(anyhow::Error::msg)?;
+            let opened = checks::open_unused(&bucket).await;
+            opened.map_err(|failure| {
+                Failure::new(
+                    failure.kind,
+                    format!("the other regions must reach the new bucket too: {}", failure.message()),
+                )
+            })?;
+        }
+
+        let mut is_accepted = false;
+        let enter = |next: &mut Topology, _| {
+            let mut after = next.clone();
+            is_accepted = self.admit(&mut after)? == *offered;
+            if is_accepted {
+                *next = after;
+            }
+            Ok(())
+        };
+        topology::change(self.client, self.file, enter).await?;
+        Ok(is_accepted)
+    }
+}

@@ -1,0 +1,143 @@
+//! Tokens: one line that lets machines join. Its key is its only secret, and the roster says what that key may do.
+
+use std::fs;
+use std::time::Duration;
+
+use admin::{identity, packed, roster};
+use cluster::config::Cluster;
+use cluster::config::roster::{Kind, Roster, TOKENS_MAX, Token, short};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::Client;
+use fs_client::connect::enrolment;
+use serde::{Deserialize, Serialize};
+
+use crate::since_epoch;
+
+const PREFIX: &str = "gfm1-";
+const VALID_MAX: Duration = Duration::from_hours(365 * 24);
+/// An ended token stays for so long, so that its holder hears why.
+const KEPT_S: u64 = 86_400;
+/// With more, a token might not fit into a terminal's line.
+const CONTACTS_MAX: usize = 9;
+
+/// The contents of a token.
+#[derive(Serialize, Deserialize)]
+pub struct Invitation {
+    /// What its holder becomes.
+    pub kind: Kind,
+    pub(crate) id: String,
+    pub(crate) region: String,
+    pub(crate) authority: String,
+    pub(crate) certificate: String,
+    pub(crate) key: String,
+    pub(crate) servers: Vec<Contact>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Contact {
+    pub name: String,
+    pub address: String,
+    /// The id of its key.
+    pub key: String,
+}
+
+impl Invitation {
+    /// Parses what [`packed::read`] has read. `None` if that is no token of this kind.
+    pub fn parse(text: &str) -> Result<Option<Invitation>> {
+        text.strip_prefix(PREFIX).map(packed::unpack_token).transpose()
+    }
+}
+
+/// A token to issue.
+pub struct Plan<'a> {
+    /// What its holders become.
+    pub kind: Kind,
+    /// Their region, if not this server's.
+    pub region: Option<&'a str>,
+    /// The server that its holder replaces.
+    pub replaces: Option<&'a str>,
+    /// Its life.
+    pub valid: Duration,
+    /// The number of machines.
+    pub uses: u32,
+}
+
+/// Returns the short id of a new token, and its line.
+pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Result<(String, String)> {
+    let roster = roster::of(cluster)?;
+    if plan.valid.as_secs() == 0 || plan.valid > VALID_MAX {
+        return Err(Failure::new(ErrorKind::InvalidInput, "--valid must be from 1s to 365d"));
+    }
+    let own = cluster.enrolment.as_ref().map_or(&cluster.regions[0].name, |own| &own.region);
+    let mut region = &cluster.region(plan.region.unwrap_or(own))?.name;
+    if let Some(old) = plan.replaces.map(|name| cluster.node(name)).transpose()? {
+        roster::check_dispensable(client, cluster, old, true).await?;
+        region = &old.region;
+    }
+
+    let peer = Token::peer();
+    let identity = identity::authority(cluster)?.issue(peer.role, &peer.name)?;
+    let id = identity.facts()?.serial.to_string();
+    let now = since_epoch().as_secs();
+    let token = Token {
+        kind: plan.kind,
+        region: region.clone(),
+        replaces: plan.replaces.map(str::to_owned),
+        expires_unix_s: now + plan.valid.as_secs(),
+        uses_left: plan.uses,
+        attempts: 0,
+        is_revoked: false,
+    };
+    roster::change(client, cluster, |roster| add(roster, &id, &token, now)).await?;
+
+    let contact = |node: &cluster::config::Node| {
+        let (key, _) =
+            roster.machines.iter().find(|(_, machine)| machine.kind == Kind::Server && machine.name == node.name)?;
+        Some(Contact { name: node.name.clone(), address: node.address.clone(), key: key.clone() })
+    };
+    let servers = enrolment::servers(cluster).into_iter().filter(|node| Some(node.name.as_str()) != plan.replaces);
+    let invitation = Invitation {
+        kind: plan.kind,
+        id: short(&id).into(),
+        region: region.clone(),
+        authority: fs::read_to_string(cluster.authority_file())?,
+        certificate: identity.pem().0.into(),
+        key: identity.pem().1.into(),
+        servers: servers.filter_map(contact).take(CONTACTS_MAX).collect(),
+    };
+    Ok((invitation.id.clone(), packed::pack(PREFIX, &invitation)?))
+}
+
+fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {
+    let is_crowded = roster.tokens.len() >= TOKENS_MAX;
+    roster.tokens.retain(|_, old| now < old.expires_unix_s + KEPT_S && !(is_crowded && old.end(now).is_some()));
+    if roster.tokens.len() >= TOKENS_MAX {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!(
+                "a cluster can have {TOKENS_MAX} open tokens: revoke some, or let one serve many machines with --uses"
+            ),
+        ));
+    }
+
+    roster.tokens.insert(id.into(), token.clone());
+    Ok(())
+}
+
+/// Ends the token with this short id. The machines that have joined with it stay.
+pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result {
+    let end = |roster: &mut Roster| {
+        let found = roster.tokens.iter_mut().find(|(known, _)| short(known) == id);
+        // The argument may be a pasted token, so the message leaves it out.
+        let (_, token) =
+            found.ok_or_else(|| Failure::new(ErrorKind::Config, "no token has this id: see `globalfs token list`"))?;
+        token.is_revoked = true;
+        Ok(())
+    };
+    roster::change(client, cluster, end).await.map(drop)
+}
+
+/// `open`, or why a token is not.
+pub fn state(token: &Token) -> &'static str {
+    token.end(since_epoch().as_secs()).unwrap_or("open")
+}
