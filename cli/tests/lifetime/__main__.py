@@ -14,6 +14,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from . import commands, plan
+from .cluster import Cluster
+from .enrolled import EnrolledCluster
 from .life import Life
 from .machines import Site
 
@@ -53,7 +55,8 @@ def live(binary: Path, seed: int, options: argparse.Namespace) -> Life:
     logs.mkdir(parents=True)
     print(f"seed {seed}: its transcript is {logs}/transcript", flush=True)
     began, root = time.monotonic(), Path(tempfile.mkdtemp(prefix="lifetime-"))
-    life = Life(Site(binary, root, logs))
+    kind = EnrolledCluster if plan.begins_with_setup(seed) else Cluster
+    life = Life(kind(Site(binary, root, logs)))
     try:
         plan.play(life, seed, plan.draw(seed, is_short=options.short), options.skip)
         transcript = life.site.transcript.read_text()

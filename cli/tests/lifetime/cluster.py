@@ -1,4 +1,4 @@
-"""The operator's procedures for setting machines up, as in docs/deployment.md and docs/operations.md."""
+"""The operator's procedures for setting machines up, as in docs/by-hand.md and docs/operations.md."""
 
 import itertools
 import re
@@ -62,6 +62,10 @@ class Cluster:
     def save_keys(self) -> None:
         self.saved_keys.append((self.operator.folder / "tls/content.keys").read_bytes())
 
+    def distribute_keys(self) -> None:
+        for node in self.nodes.values():
+            node.receive(self.operator, "tls/content.keys")
+
     # Machines
 
     def install(self, kind: type[M], name: str, region: str, certificate: str) -> M:
@@ -103,6 +107,19 @@ class Cluster:
         node.boot("--initialise")
         node.ready()
         return name
+
+    def replace_disk(self, old: Node) -> None:
+        new = self.install_node(old.name, old.region)
+        new.boot("--initialise")
+        new.ready()
+
+    def spread_global(self) -> None:
+        voters = self.members("voter")["global"]
+        for region in self.regions():
+            nodes = [node.name for node in self.nodes_in(region)]
+            if len(voters) < 3 and not set(nodes) & set(voters):
+                self.operator.run("group add-voter", "global", nodes[0])
+                voters.append(nodes[0])
 
     def new_bucket(self) -> tuple[Path, str]:
         """Returns its folder and its settings."""

@@ -12,6 +12,7 @@ NOT_PLAYED = {
         "region list", "identity list", "man", "completion", "version",
     ],
     "./x promises plays it": ["doctor", "node set"],
+    "./x enrolment plays it": ["token list", "token revoke"],
     "it measures, on files of its own": ["bench"],
     "its processes share one directory": ["up"],
     "it changes only an emulated network": ["wan"],

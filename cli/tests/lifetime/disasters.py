@@ -6,10 +6,11 @@ import subprocess
 import time
 from pathlib import Path
 
+from .enrolled import EnrolledCluster
 from .failures import PATIENCE, Ended, Failure, Rule, within
 from .faults import work_without
 from .life import AREAS, Life, step
-from .machines import ANY_CODE, Machine
+from .machines import ANY_CODE, Done, Machine
 from .model import Doubt
 from .services import Node
 from .topology import keep_three_regions
@@ -20,9 +21,12 @@ from .work import write
 BOUND = 10
 
 
-def restore(life: Life, *, expects_losses: bool = False) -> None:
-    """The faults are such that all acknowledged files can come back, even where the restore has a loss to name."""
+def verify_saved_keys(life: Life) -> Done:
     cluster = life.cluster
+    if isinstance(cluster, EnrolledCluster):
+        (cluster.operator.folder / "saved").write_bytes(cluster.saved_keys[-1])
+        return cluster.operator.run("backup verify", "--recovery", "saved", "--json", codes=(0, 3, 5))
+
     if life.random.random() < 0.3:
         old, cluster.operator = cluster.operator, Machine(life.site, "operator")
         cluster.operator.receive(old, "cluster.toml")
@@ -35,19 +39,32 @@ def restore(life: Life, *, expects_losses: bool = False) -> None:
         verified = operator.run("backup verify", "--keys", "saved.keys", "--json", codes=(0, 3, 5))
         if verified.returncode == 0:
             break
+    return verified
+
+
+def restore(life: Life, *, expects_losses: bool = False) -> None:
+    """The faults are such that all acknowledged files can come back, even where the restore has a loss to name."""
+    cluster = life.cluster
+    verified = verify_saved_keys(life)
+    operator = cluster.operator
     if not verified.stdout:
         raise Failure(Rule.KEPT, "`backup verify` cannot read the backup", verified.stderr)
     losses = json.loads(verified.stdout)["losses"]
     if losses and not expects_losses:
         life.report(Failure(Rule.KEPT, "`backup verify` names a loss that no fault explains", str(losses)[:1500]))
-    options = ["--keys", "saved.keys", "--yes", *["--accept-loss"] * bool(losses)]
-    done = operator.run("backup restore", *options, codes=ANY_CODE)
-    if done.returncode:
-        kind = f"`backup verify` exits with {verified.returncode}, and `backup restore` with {done.returncode}"
-        raise Failure(Rule.FORETOLD, kind, done.stderr)
+    options = ["--accept-loss"] * bool(losses)
+    if isinstance(cluster, EnrolledCluster):
+        first = cluster.restore(*options)
+        for region in sorted(cluster.buckets.keys() - {first.region})[:2]:
+            cluster.add_node(region)
+    else:
+        done = operator.run("backup restore", "--keys", "saved.keys", "--yes", *options, codes=ANY_CODE)
+        if done.returncode:
+            kind = f"`backup verify` exits with {verified.returncode}, and `backup restore` with {done.returncode}"
+            raise Failure(Rule.FORETOLD, kind, done.stderr)
+        cluster.found_nodes()
     named = set(re.findall(r"\w+", " ".join(losses)))
     life.model.snapshots = {name: tree for name, tree in life.model.snapshots.items() if name not in named}
-    cluster.found_nodes()
     # Releases up to level 5 leave this to the operator; `place apply` does it since.
     if life.operator.ask("upgrade status")["newest"] <= 5:
         operator.run("quota repair", "/")
@@ -62,6 +79,9 @@ def restore(life: Life, *, expects_losses: bool = False) -> None:
 
 
 def lose_machines(life: Life) -> None:
+    if isinstance(life.cluster, EnrolledCluster):
+        # The buckets may have changed since.
+        life.cluster.save_keys()
     machines = life.cluster.machines()
     for machine in reversed(machines):
         machine.kill()

@@ -39,6 +39,6 @@ def within(seconds: float, check: Callable[[], T]) -> T:
     return found
 
 
-def eventually(what: str, check: Callable[[], object]) -> None:
-    if not within(PATIENCE, check):
+def eventually(what: str, check: Callable[[], object], seconds: float = PATIENCE) -> None:
+    if not within(seconds, check):
         raise Failure(Rule.WORKS, f"waited in vain for {what}")

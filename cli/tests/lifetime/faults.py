@@ -148,9 +148,7 @@ def lose_a_disk(life: Life) -> None:
     for group in sorted(stalled, key=lambda group: group != "global"):
         survivor = min(member["node"] for member in groups[group] if member["node"] != old.name)
         life.operator.insist("group recover", group, "--from", survivor, "--yes")
-    new = life.cluster.install_node(old.name, old.region)
-    new.boot("--initialise")
-    new.ready()
+    life.cluster.replace_disk(old)
     life.operator.insist("place apply")
     life.cluster.await_replicas()
     keep_three_regions(life)

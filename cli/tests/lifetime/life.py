@@ -12,7 +12,7 @@ from random import Random
 from . import protections
 from .cluster import TEAM, Cluster
 from .failures import Failure, Rule, eventually, within
-from .machines import Machine, Site
+from .machines import Machine
 from .model import PLAIN, SECRET, Found, Model, Tree, below, content, differences
 from .protections import Protection, Protections
 from .services import Mount, Node
@@ -24,8 +24,10 @@ QUOTA = "256MiB"
 
 
 class Life:
-    def __init__(self, site: Site) -> None:
-        self.site, self.cluster, self.model = site, Cluster(site), Model()
+    def __init__(self, cluster: Cluster) -> None:
+        self.site = cluster.site
+        self.cluster = cluster
+        self.model = Model()
         # Each step gets its own, so that it draws the same whatever the others have drawn.
         self.random = Random(0)
         self.protections: Protections = {}
@@ -163,16 +165,18 @@ class Step:
     is_slow: bool
     # The kinds of protections that it is meant to lower.
     lowers: tuple[str, ...]
+    # A cluster of `setup` has no need of it.
+    is_by_hand: bool
 
 
 STEPS: dict[str, Step] = {}
 
 
 def step(
-    weight: float = 1, *, is_slow: bool = False, lowers: tuple[str, ...] = ()
+    weight: float = 1, *, is_slow: bool = False, lowers: tuple[str, ...] = (), is_by_hand: bool = False
 ) -> Callable[[Callable[[Life], None]], Callable[[Life], None]]:
     def register(play: Callable[[Life], None]) -> Callable[[Life], None]:
-        STEPS[play.__name__] = Step(play, weight, is_slow, lowers)
+        STEPS[play.__name__] = Step(play, weight, is_slow, lowers, is_by_hand)
         return play
 
     return register

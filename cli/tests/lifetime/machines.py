@@ -57,13 +57,21 @@ class Machine:
         self.folder = site.root / f"{name}.{len(site.machines)}"
         self.log = site.logs / f"{self.folder.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
+        # For all its programs.
+        self.variables: dict[str, str] = {}
+        self.group: int | None = None
         (self.folder / "tls").mkdir(parents=True)
         site.machines.append(self)
+
+    @property
+    def home(self) -> Path:
+        """The directory with its configuration."""
+        return self.folder
 
     def receive(self, source: "Machine", *files: str) -> None:
         for file in files:
             # A running program must never read half a file.
-            shutil.copy(source.folder / file, self.folder / "incoming")
+            shutil.copy((source.folder if (source.folder / file).exists() else source.home) / file, self.folder / "incoming")
             (self.folder / "incoming").replace(self.folder / file)
 
     def run(
@@ -72,7 +80,7 @@ class Machine:
     ) -> Done:  # fmt: skip
         line = self._line(command, arguments)
         done = subprocess.run(
-            line, input=stdin, capture_output=True, text=True, check=False, cwd=self.folder,
+            line, input=stdin, capture_output=True, text=True, check=False, cwd=self.folder, group=self.group,
             env={**self._environment(), **variables},
         )  # fmt: skip
         told = done.stderr if "--json" in line else done.stdout + done.stderr
@@ -109,20 +117,23 @@ class Machine:
             text=True, cwd=self.folder, env={**self._environment(), **variables},
         )  # fmt: skip
 
-    def start(self, command: str, *arguments: object) -> None:
+    def start(self, command: str, *arguments: object, stdin: str = "") -> None:
         line = [*self._line(command, arguments), "--die-with", str(os.getpid())]
-        with self.log.open("a") as log, (self.folder / "output").open("w") as output:
+        given = self.folder / "input"
+        given.write_text(stdin)
+        with self.log.open("a") as log, (self.folder / "output").open("w") as output, given.open() as source:
             self.process = subprocess.Popen(
-                line, stdin=subprocess.DEVNULL, stdout=output, stderr=log, cwd=self.folder, env=self._environment()
-            )
+                line, stdin=source, stdout=output, stderr=log, cwd=self.folder, env=self._environment(),
+                group=self.group,
+            )  # fmt: skip
 
-    def has_started(self) -> bool:
+    def has_started(self, seconds: float = PATIENCE) -> bool:
         """Waits until the service is ready or has ended."""
-        eventually(f"a {self.kind} to start", lambda: self._ready_line() or not self.is_running())
+        eventually(f"a {self.kind} to start", lambda: self._ready_line() or not self.is_running(), seconds)
         return self.is_running()
 
-    def ready(self) -> Any:
-        if not self.has_started():
+    def ready(self, seconds: float = PATIENCE) -> Any:
+        if not self.has_started(seconds):
             raise Failure(Rule.WORKS, f"a {self.kind} does not start", self.log.read_text()[-1500:])
         return json.loads(self._ready_line().removeprefix("ready"))
 
@@ -177,10 +188,10 @@ class Machine:
     def _environment(self) -> dict[str, str]:
         """Without the caller's settings and credentials, and without the caches that a host's programs share."""
         own = {"HOME": self.folder, "TMPDIR": self.folder, "GLOBALFS_TENANTS": self.folder / "tenants"}
-        if (self.folder / "cluster.toml").exists():
-            own["GLOBALFS_CONFIG"] = self.folder / "cluster.toml"
+        if (self.home / "cluster.toml").exists():
+            own["GLOBALFS_CONFIG"] = self.home / "cluster.toml"
         passed = {name: os.environ[name] for name in ["PATH", "RUST_LOG", "LD_LIBRARY_PATH"] if name in os.environ}
-        return passed | {name: str(path) for name, path in own.items()} | {"GLOBALFS_CACHE_SIZE": "0"}
+        return passed | {name: str(path) for name, path in own.items()} | {"GLOBALFS_CACHE_SIZE": "0"} | self.variables
 
     def _failure(self, command: str, done: Done) -> Failure:
         details = f"{shlex.join(done.args[1:])}\n{(done.stdout + done.stderr)[-1500:]}"

@@ -16,12 +16,17 @@ SHARES = {work: 3.0, history: 2.5, upkeep: 1.5, topology: 1.5, faults: 1.5}
 STEP_LIMIT = 600
 
 
+def begins_with_setup(seed: int) -> bool:
+    return seed % 2 == 1
+
+
 def draw(seed: int, *, is_short: bool) -> list[str]:
     random = Random(seed)
 
     def weights(module: ModuleType) -> dict[str, float]:
         own = {name: one for name, one in STEPS.items() if one.play.__module__ == module.__name__}
         own = {name: one for name, one in own.items() if not (is_short and one.is_slow)}
+        own = {name: one for name, one in own.items() if not (one.is_by_hand and begins_with_setup(seed))}
         return {name: one.weight / sum(other.weight for other in own.values()) for name, one in own.items()}
 
     # Each life favours other steps, so that some repeat and meet which an even mix would seldom bring together.

@@ -167,12 +167,7 @@ def keep_three_regions(life: Life) -> None:
     """With a voter of `global` in each, so that any one may fail."""
     if len(life.cluster.regions()) < 3:
         add_region(life, has_node=True)
-    voters = life.cluster.members("voter")["global"]
-    for region in life.cluster.regions():
-        nodes = [node.name for node in life.cluster.nodes_in(region)]
-        if len(voters) < 3 and not set(nodes) & set(voters):
-            life.operator.run("group add-voter", "global", nodes[0])
-            voters.append(nodes[0])
+    life.cluster.spread_global()
     life.operator.insist("place apply")
 
 

@@ -50,8 +50,7 @@ def rotate_the_keys(life: Life) -> None:
     area = life.random.choice([area for area in AREAS if life.has("encryption", area)] or [""])
     life.operator.run("key add")
     life.cluster.save_keys()
-    for node in life.cluster.nodes.values():
-        node.receive(life.operator, "tls/content.keys")
+    life.cluster.distribute_keys()
     life.operator.insist("key activate", "--key-saved")
     if area:
         if life.random.random() < 0.5:
@@ -69,7 +68,7 @@ def distribute_certificates(life: Life) -> None:
     time.sleep(3)
 
 
-@step(0.5)
+@step(0.5, is_by_hand=True)
 def renew_a_certificate(life: Life) -> None:
     member = life.random.choice([machine.certificate for machine in life.cluster.machines() if machine.certificate])
     life.operator.run("identity renew", member)
@@ -78,7 +77,7 @@ def renew_a_certificate(life: Life) -> None:
     life.cluster.await_replicas()
 
 
-@step(0.5, is_slow=True)
+@step(0.5, is_slow=True, is_by_hand=True)
 def replace_the_authority(life: Life) -> None:
     life.cluster.dismiss("tenant")
     life.operator.run("identity authority new")
