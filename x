@@ -39,6 +39,7 @@ usage() {
 ./x unit [FILTER]    only the tests that need no cluster
 ./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants, encryption and reloads (arguments: pytest's)
 ./x promises [ARGS]  only the table of promises and the tests of doctor; all of it takes hours (arguments: pytest's)
+./x enrolment [ARGS] only the tests of setup, token, join and blocked UDP (arguments: pytest's)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x systemd [ARGS]   as root: boot a container with the package, and test its units (arguments: pytest's)
 ./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and run pods on the manifests (the same)
@@ -132,7 +133,7 @@ setup_promtool() {
 setup_tests() {
   setup_build
   export PATH=$tools/bin:$PATH
-  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl ca-certificates fuse3
+  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl ca-certificates fuse3 nftables
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version conda
   cargo_tool pjdfstest $pjdfstest_version
   cargo_tool fsx $fsx_version
@@ -232,8 +233,8 @@ test_package() { # systemd or kubernetes, pytest's arguments
   setup_build
   setup_clients
   packages dpkg-dev mmdebstrap iproute2 procps
+  command -v micromamba >/dev/null || { say "install micromamba first: Kubernetes and MinIO come from conda-forge"; exit 3; }
   if [ "$1" = kubernetes ]; then
-    command -v micromamba >/dev/null || { say "install micromamba first: Kubernetes comes from conda-forge"; exit 3; }
     packages containerd containernetworking-plugins iptables buildah
     go=$(recent_go)
     build_s3_server
@@ -246,7 +247,7 @@ test_package() { # systemd or kubernetes, pytest's arguments
   packaging/debian/build "$release_binary" "$prepared/dist"
   GO=$go packaging/tests/prepare "$1" "$prepared"
   packaging/tests/isolated env -i PATH="$PATH" GLOBALFS_BINARY="$release_binary" GLOBALFS_PREPARED="$prepared" \
-    "$tools/clients/bin/python" -B -m pytest "packaging/tests/test_$1.py" "${@:2}"
+    "$tools/clients/bin/python" -B -m pytest "packaging/tests/test_$1"*.py "${@:2}"
 }
 
 # Cargo for the dev profile, and for the release profile.
@@ -373,19 +374,20 @@ test_long() {
     part clients ./x pytest -k "$long_clients" || true
     part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k 'not test_table'
   } >/dev/null &
+  part enrolment env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x enrolment -k 'not sample' >/dev/null &
   part tests "${nextest[@]}" "($long) and not ($alone)" || true
   wait
-  totals timed-tests clients promises tests
+  totals timed-tests clients promises enrolment tests
 }
 
 test_all() { # quick or full
   cargo fmt --all --check
-  local nextest alone computing lints=lint wanted='all()' promises='' clients=
+  local nextest alone computing lints=lint wanted='all()' sample='' clients=
   if [ "$1" = full ]; then
     prepare_parts --ignore-default-filter
   else
     prepare_parts
-    lints=lint-quickly wanted="not ($(tests_marked long))" clients="not ($long_clients)" promises=sample
+    lints=lint-quickly wanted="not ($(tests_marked long))" clients="not ($long_clients)" sample=sample
   fi
   alone=$(tests_marked alone) computing=$(tests_marked computing)
   say "lints, simulations and searches, in the idle time of the other tests"
@@ -401,12 +403,13 @@ test_all() { # quick or full
   say "all other tests"
   {
     part clients ./x pytest -k "$clients" || true
-    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k "$promises" || true
+    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k "$sample" || true
+    part enrolment env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x enrolment -k "$sample" || true
     part life ./x short-life
   } >/dev/null &
   part tests "${nextest[@]}" "not ($alone) and not ($computing) and $wanted" || true
   wait
-  totals alerts examples lints simulations timed-tests clients promises life tests
+  totals alerts examples lints simulations timed-tests clients promises enrolment life tests
 }
 
 is_crate() { cargo tree --locked --workspace --depth 0 --prefix none | cut -d' ' -f1 | grep -Fx -- "$1" >/dev/null; }
@@ -526,9 +529,9 @@ case $command in
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
   lifetime) lifetime "$@" ;;
-  promises)
+  promises | enrolment)
     [ -n "${GLOBALFS_BINARY:-}" ] || { setup_build; build_dev; }
-    run_pytest cli/tests/promises "$@"
+    run_pytest "cli/tests/$command" "$@"
     ;;
   conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test) run_tests "$@" ;;

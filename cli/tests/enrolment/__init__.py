@@ -1,0 +1,1 @@
+"""Clusters of `globalfs setup`, on machines that see only their own files."""

@@ -1,0 +1,207 @@
+"""Leaked tokens, stolen and dead servers, and commands that are refused or interrupted."""
+
+import shutil
+import subprocess
+import time
+
+from lifetime.enrolled import IN_PLACE
+from lifetime.failures import eventually
+from lifetime.machines import Machine
+from lifetime.services import Mount, Node
+
+from .common import grow, on_folder, read_anew, refusal, writer
+
+
+def names(cluster):
+    return [machine["name"] for machine in cluster.operator.ask("token list")["machines"]]
+
+
+def test_only_an_open_token_lets_a_machine_in(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    ask = cluster.operator.ask
+    tokens = {
+        "spent": ask("token client"),
+        "revoked": ask("token client", "--uses", 9),
+        "expired": ask("token client", "--valid", "1s"),
+    }
+    guest = cluster.blank(Machine)
+    for _ in range(2):
+        guest.run("join", "--dir", ".", "--name", "Guest.example.com", stdin=tokens["spent"]["token"])
+    thief = cluster.blank(Machine)
+    thief.run("join", "--dir", ".", "--name", "thief", stdin=tokens["revoked"]["token"])
+    assert "on a server" in thief.run("token server", codes=(3,)).stderr
+
+    assert {"name": "thief", "kind": "client", "token": tokens["revoked"]["id"]} in ask("token list")["machines"]
+    cluster.operator.run("token revoke", tokens["revoked"]["id"])
+    cluster.operator.run("identity revoke", "thief")
+    for end, token in tokens.items():
+        assert f"the token is {end}" in refusal(cluster, 7, "join", "--dir", ".", token=token["token"])
+    assert names(cluster) == ["us-1", "guest"]
+    thief.run("status", codes=(4,))
+    guest.run("status")
+
+
+def test_stolen_server_opens_nothing_with_the_key_of_the_authority(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    assert "no quorum without us-1" in cluster.operator.run("node remove", "us-1", "--lost", codes=(9,)).stderr
+    stolen, _ = grow(cluster, 2)
+    [spare] = grow(cluster, 1)
+    stolen.run("identity issue", "friend")
+    assert "friend" in names(cluster)
+
+    cluster.operator.run("node remove", stolen.name, "--lost")
+    cluster.operator.run("identity revoke", "friend")
+    eventually("the spare to vote", lambda: all(spare.name in some for some in cluster.members("voter").values()))
+    stolen.kill()
+    stolen.run("status", codes=(4,))
+
+    # Without its enrolment the machine issues certificates as the operator of any other cluster does.
+    (stolen.folder / "machine.json").unlink()
+    stolen.run("identity renew", "--all")
+    stolen.run("status", codes=(4,))
+    assert "roster does not list" in spare.log.read_text() + cluster.nodes["us-1"].log.read_text()
+
+
+def test_of_two_founders_one_wins_and_a_wiped_server_founds_nothing(cluster, store):
+    options = ["--region", "us", *store.bucket("us")]
+    rivals = [cluster.blank(Node) for _ in range(2)]
+    for node in rivals:
+        node.start("setup", *cluster.place(), *options)
+    loser, winner = sorted(rivals, key=Node.has_started)
+    assert loser.process.returncode == 9 and "`globalfs join` here" in loser.log.read_text()
+    cluster.adopt(winner)
+    loser.start("join", *cluster.place(), stdin=cluster.token())
+    cluster.adopt(loser)
+    grow(cluster, 1)
+
+    with writer(cluster.new_mount("app", "us", "cache_size=0"), "/work") as written:
+        same = [*IN_PLACE, "--address", winner.ready()["listen"]]
+        winner.kill()
+        winner.start("setup", *same, *options)
+        winner.ready()
+        winner.kill()
+        shutil.rmtree(winner.folder / "us-1")
+        winner.start("setup", *same, *options)
+        assert not winner.has_started()
+
+        cluster.destroy(winner)
+        assert "belongs to a cluster" in refusal(cluster, 9, "setup", *same, *options)
+        assert "--replaces us-1" in refusal(cluster, 9, "join", *same, token=cluster.token())
+        wiped = cluster.blank(Node)
+        wiped.start("join", *same, stdin=cluster.token("--replaces", "us-1"))
+        assert cluster.adopt(wiped).name == "us-4"
+    read_anew(cluster, "us", written)
+
+
+def test_spare_takes_over_and_the_old_server_returns_as_a_spare(cluster):
+    first = cluster.set_up("us", *on_folder(cluster, "us"), replace="10s")
+    stale = cluster.install(Mount, "stale", "us", "")
+    grow(cluster, 2)
+    first.kill()
+    grow(cluster, 1)
+    successors = {group: ["us-2", "us-3", "us-4"] for group in ["global", "us"]}
+    eventually("the spare to vote", lambda: cluster.members("voter") == successors)
+
+    # Every server that this client knows is gone.
+    stale.run("status", codes=(4,))
+    stale.run("join", "--dir", ".", stdin=cluster.operator.run("token client").stdout)
+    stale.boot()
+
+    with writer(stale, "/work") as written:
+        first.boot()
+        cluster.operator.insist("status")
+        assert cluster.members("voter") == successors
+        cluster.destroy(cluster.nodes["us-2"])
+        eventually("its return to vote", lambda: all("us-1" in some for some in cluster.members("voter").values()))
+    read_anew(cluster, "us", written)
+
+
+def test_without_a_quorum_nothing_changes_and_machines_still_start(cluster, store):
+    first = cluster.set_up("us", *store.bucket("old"))
+    [second] = grow(cluster, 1)
+    with cluster.visit("us") as mount, writer(mount, "/work") as written:
+        time.sleep(1)
+    token = cluster.token()
+    cluster.await_replicas()
+    first.kill()
+
+    second.kill()
+    second.start("join", *IN_PLACE)
+    second.ready()
+    refusal(cluster, 4, "join", *cluster.place(), token=token)
+    second.run("region set", "us", "--keys", store.keys("new"), codes=(4,))
+    assert "old" in (second.folder / "keys/us.0").read_text()
+
+    for group in ["global", "us"]:
+        second.insist("group recover", group, "--from", second.name, "--yes")
+    cluster.replace_disk(first)
+    cluster.join(token)
+    assert cluster.members("voter")["global"] == ["us-2", "us-3", "us-4"]
+    read_anew(cluster, "us", written)
+
+
+def test_refusal_names_its_cause_and_spends_nothing(cluster, store):
+    options = ["--region", "us", *store.bucket("us")]
+    assert "--keys FILE" in refusal(cluster, 2, "setup", *cluster.place(), *options[:-2])
+    store.valid.clear()
+    assert "InvalidAccessKeyId" in refusal(cluster, 3, "setup", *cluster.place(), *options)
+    store.keys("us")
+    store.clock_error = 100
+    assert "clock differs" in refusal(cluster, 3, "setup", *cluster.place(), *options)
+    store.clock_error = 0
+
+    taken = cluster.set_up(*options[1:]).ready()["listen"]
+    token = cluster.token()
+    for code, words, wrong in [
+        (9, "cannot listen", ["--listen", taken]),
+        (3, "cannot reach this machine", ["--listen", cluster.site.address()]),
+        (2, "a new one needs --bucket", ["--region", "eu"]),
+        (9, "leave out --bucket", ["--region", "us", *store.bucket("other")]),
+    ]:
+        assert words in refusal(cluster, code, "join", *cluster.place(), *wrong, token=token)
+    assert "damaged" in refusal(cluster, 2, "join", *cluster.place(), token=token[:-9])
+    assert cluster.join(token).name == "us-2"
+
+
+def test_commands_that_are_killed_again_and_again_finish(cluster):
+    for command, region in [("setup", "us"), ("join", "eu")]:
+        node = cluster.blank(Node)
+        token = cluster.token() if cluster.nodes else ""
+        options = [*cluster.place(), "--region", region, *on_folder(cluster, region)]
+        for pattern in ["lock", "draft.toml", "machine.json", "accepting", "starting", "cluster.toml", "stamp"]:
+            node.start(command, *options, stdin=token)
+            while node.is_running() and not any(node.folder.rglob(pattern)) and not any(node.folder.glob("*/stamp")):
+                time.sleep(0.001)
+            assert node.is_running(), node.log.read_text()
+            node.kill()
+        node.start(command, *options, stdin=token)
+        cluster.adopt(node)
+
+    assert names(cluster) == ["eu-1", "us-1"]
+    assert all(group["regions"] == ["us", "eu"] for group in cluster.operator.ask("data list")["groups"])
+    cluster.operator.insist("doctor")
+
+
+def test_certificates_renew_themselves(cluster):
+    server = cluster.set_up("us", *on_folder(cluster, "us"))
+    mount = cluster.new_mount("app", "us", "cache_size=0")
+    certificates = [*server.folder.glob("tls/*.*.crt"), *mount.folder.glob("tls/*.*.crt")]
+    authority = ["-CA", server.folder / "tls/ca.crt", "-CAkey", server.folder / "tls/ca.key"]
+
+    def lasts(file):
+        return not subprocess.run(["openssl", "x509", "-in", file, "-checkend", "999999"], check=False).returncode
+
+    for file in certificates:
+        short = file.with_suffix(".short")
+        copy = ["-copy_extensions", "copy"]
+        key = file.with_suffix(".key")
+        request = subprocess.check_output(["openssl", "x509", "-x509toreq", "-in", file, "-key", key, *copy])
+        subprocess.check_output(["openssl", "x509", "-req", *copy, *authority, "-days", "1", "-out", short], input=request)
+        assert not lasts(short)
+    with writer(mount, "/work"):
+        for file in certificates:
+            file.with_suffix(".short").replace(file)
+        eventually("new certificates", lambda: all(map(lasts, certificates)))
+        server.run("identity renew", "--all")
+        time.sleep(2)
+    cluster.operator.insist("status")
