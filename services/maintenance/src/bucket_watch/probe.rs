@@ -38,6 +38,8 @@ impl Prober {
         let (bucket, device) = self.open(region, is_host).await?;
         let owner = cluster.owner_of_bucket(region)?;
         report.stamp = bucket.stamp_id(&owner).await?;
+        // The handle knows the probe that it could not delete. A new one would leave another each time.
+        self.kept = Some((region.bucket.clone(), bucket.clone()));
 
         let has_lost_stamp = was_stamped && report.stamp.is_none();
         if is_host
@@ -61,7 +63,6 @@ impl Prober {
             }
         }
 
-        self.kept = Some((region.bucket.clone(), bucket.clone()));
         Ok(bucket)
     }
 
