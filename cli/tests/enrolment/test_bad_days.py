@@ -31,7 +31,8 @@ def test_only_an_open_token_lets_a_machine_in(cluster):
     thief.run("join", "--dir", ".", "--name", "thief", stdin=tokens["revoked"]["token"])
     assert "on a server" in thief.run("token server", codes=(3,)).stderr
 
-    assert {"name": "thief", "kind": "client", "token": tokens["revoked"]["id"]} in ask("token list")["machines"]
+    listed = {"name": "thief", "kind": "client", "region": "us", "token": tokens["revoked"]["id"]}
+    assert listed in ask("token list")["machines"]
     cluster.operator.run("token revoke", tokens["revoked"]["id"])
     cluster.operator.run("identity revoke", "thief")
     for end, token in tokens.items():
