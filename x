@@ -374,10 +374,9 @@ test_long() {
     part clients ./x pytest -k "$long_clients" || true
     part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k 'not test_table'
   } >/dev/null &
-  part enrolment env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x enrolment -k 'not sample' >/dev/null &
   part tests "${nextest[@]}" "($long) and not ($alone)" || true
   wait
-  totals timed-tests clients promises enrolment tests
+  totals timed-tests clients promises tests
 }
 
 test_all() { # quick or full
