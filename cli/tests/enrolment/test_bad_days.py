@@ -206,3 +206,12 @@ def test_certificates_renew_themselves(cluster):
         server.run("identity renew", "--all")
         time.sleep(2)
     cluster.operator.insist("status")
+
+
+def test_server_still_gets_replicas_after_a_refused_drain(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    grow(cluster, 2)
+    cluster.operator.run("node drain", "us-3", codes=(4,))
+
+    cluster.operator.run("group create", "later", "--on", "us-1")
+    eventually("us-3 to vote", lambda: "us-3" in cluster.members("voter")["later"])

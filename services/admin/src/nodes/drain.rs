@@ -46,9 +46,12 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     let drained = command.run(drain_groups(operator, node, &targets, shrink, &before)).await;
     if drained.as_ref().is_err_and(|failure| !matches!(failure.kind, ErrorKind::Incomplete | ErrorKind::TimedOut)) {
         // A refused drain must not keep the planner from using the server.
-        let _unreachable =
+        let cleared =
             crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.remove(&node.name))
                 .await;
+        if cleared.is_err() {
+            operator.progress.warn(format!("{} gets no new replicas until you run `globalfs group auto`", node.name));
+        }
     }
     drained
 }
