@@ -182,7 +182,8 @@ impl Source {
 pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>) -> Result<T> {
     let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
     let done = process::runtime()?.block_on(async {
-        let (mut signals, is_cancelled) = (process::signals()?, plan.is_cancelled.clone());
+        let mut signals = process::signals()?;
+        let is_cancelled = plan.is_cancelled.clone();
         let signal = tokio::spawn(async move {
             signals.recv().await;
             is_cancelled.store(true, Ordering::Relaxed);

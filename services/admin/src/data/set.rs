@@ -221,7 +221,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
 
     let names = |numbers: &[u16]| region_names(cluster, numbers);
     let gone = names(&Vec::from_iter(dropped.regions));
-    let (regions, targets) = (names(&own.regions), change.targets());
+    let regions = names(&own.regions);
+    let targets = change.targets();
 
     Ok(Report {
         groups: policies,
