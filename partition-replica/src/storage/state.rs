@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use metadata::rows::keys::{FOREIGN_KIND_MIN, is_missed_once};
-use metadata::rows::sort_key::SortKey;
 use metadata::rows::store::{Row, Store, WriteSet};
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::{Mutex, RwLock};
@@ -346,7 +345,7 @@ impl GroupState {
         let Some(applied) = pending.applied() else { return Ok(()) };
         // Inserting in key order is faster.
         let mut rows: Vec<_> = pending.rows().collect();
-        rows.sort_by_cached_key(|(key, _)| SortKey::new(key));
+        rows.sort_unstable_by_key(|(key, _)| *key);
         self.write_batch(WriteBatch::with_capacity_bytes(pending.batch_bytes()), rows.into_iter(), applied)?;
         for (key, value) in pending.take() {
             if key.first() != Some(&ORDER) {

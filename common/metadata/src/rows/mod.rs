@@ -12,7 +12,6 @@ pub(crate) mod locks;
 pub(crate) mod pieces;
 pub mod registry;
 pub mod sessions;
-pub mod sort_key;
 pub mod store;
 pub mod subvolume;
 

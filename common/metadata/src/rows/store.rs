@@ -10,7 +10,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::Error;
 use crate::rows::keys;
-use crate::rows::sort_key::SortKey;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -139,7 +138,7 @@ impl StoreMut for MemStore {
 pub struct Overlay<'a> {
     base: &'a dyn Store,
     base_digest: u128,
-    cells: RefCell<BTreeMap<SortKey, Cell>>,
+    cells: RefCell<BTreeMap<Vec<u8>, Cell>>,
     /// Ranges that scans have found empty, though the base has many rows there: removal in steps always begins at the
     /// first.
     emptied: RefCell<Vec<Range<Vec<u8>>>>,
@@ -182,8 +181,8 @@ impl<'a> Overlay<'a> {
     #[must_use]
     pub fn into_writes(self) -> WriteSet {
         let digest = self.digest();
-        let changed = |(key, Cell { before, written }): (SortKey, Cell)| {
-            written.filter(|written| *written != before).map(|written| (key.to_vec(), written))
+        let changed = |(key, Cell { before, written }): (Vec<u8>, Cell)| {
+            written.filter(|written| *written != before).map(|written| (key, written))
         };
         let mut writes: WriteSet = self.cells.into_inner().into_iter().filter_map(changed).collect();
         if digest != self.base_digest {
@@ -208,17 +207,17 @@ impl<'a> Overlay<'a> {
     /// Records a write. `before` supplies the base's value if the key was not yet read or written.
     fn write(
         &mut self,
-        key: &[u8],
+        key: Vec<u8>,
         value: Option<Vec<u8>>,
         before: impl FnOnce(&dyn Store, &[u8]) -> Result<Option<Vec<u8>>, Error>,
     ) -> Result<(), Error> {
         if value.is_some() {
-            self.emptied.get_mut().retain(|range| !(&*range.start..&*range.end).contains(&key));
+            self.emptied.get_mut().retain(|range| !range.contains(&key));
         }
-        match self.cells.get_mut().entry(SortKey::new(key)) {
+        match self.cells.get_mut().entry(key) {
             Entry::Occupied(mut cell) => cell.get_mut().written = Some(value),
             Entry::Vacant(cell) => {
-                let before = before(self.base, key)?;
+                let before = before(self.base, cell.key())?;
                 cell.insert(Cell { before, written: Some(value) });
             }
         }
@@ -228,13 +227,12 @@ impl<'a> Overlay<'a> {
 
 impl Store for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let sort_key = SortKey::new(key);
-        if let Some(cell) = self.cells.borrow().get(&sort_key) {
+        if let Some(cell) = self.cells.borrow().get(key) {
             return Ok(cell.value().clone());
         }
         let before = self.base.get(key)?;
         if before.is_some() || !keys::is_rare(key) {
-            self.cells.borrow_mut().insert(sort_key, Cell { before: before.clone(), written: None });
+            self.cells.borrow_mut().insert(key.to_vec(), Cell { before: before.clone(), written: None });
         }
         Ok(before)
     }
@@ -251,9 +249,8 @@ impl Store for Overlay<'_> {
             let page_end = if page.len() < wanted { None } else { page.last().map(|(key, _)| key.clone()) };
             let cells = self.cells.borrow();
             let written = cells
-                .range(SortKey::new(&from)..)
-                .map(|(key, cell)| (key.to_vec(), cell))
-                .take_while(|(key, _)| key.starts_with(prefix) && page_end.as_ref().is_none_or(|end| key <= end))
+                .range(from..)
+                .take_while(|(key, _)| key.starts_with(prefix) && page_end.as_ref().is_none_or(|end| *key <= end))
                 .filter_map(|(key, cell)| Some((key, cell.written.as_ref()?)));
             rows.extend(merge(page, written));
             let Some(end) = page_end else { break };
@@ -272,22 +269,21 @@ impl Store for Overlay<'_> {
 
 impl StoreMut for Overlay<'_> {
     fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
-        self.write(&key, Some(value), |base, key| base.get(key))
+        self.write(key, Some(value), |base, key| base.get(key))
     }
 
     fn put_new(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
-        self.write(&key, Some(value), |_, _| Ok(None))
+        self.write(key, Some(value), |_, _| Ok(None))
     }
 
     fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
-        self.write(key, None, |base, key| base.get(key))
+        self.write(key.to_vec(), None, |base, key| base.get(key))
     }
 
     fn digest(&self) -> u128 {
         let mut digest = self.base_digest;
         for (key, cell) in self.cells.borrow().iter() {
             let Some(written) = &cell.written else { continue };
-            let key = &key.to_vec();
             if let Some(old) = &cell.before {
                 digest = digest.wrapping_sub(row_hash(key, old));
             }
@@ -342,16 +338,16 @@ pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
     xxh3_128(&[&(key.len() as u64).to_be_bytes(), key, value].concat())
 }
 
-fn merge<'w>(page: Vec<Row>, written: impl Iterator<Item = (Vec<u8>, &'w Option<Vec<u8>>)>) -> Vec<Row> {
+fn merge<'w>(page: Vec<Row>, written: impl Iterator<Item = (&'w Vec<u8>, &'w Option<Vec<u8>>)>) -> Vec<Row> {
     let mut merged = Vec::with_capacity(page.len());
     let mut page = page.into_iter().peekable();
     for (key, value) in written {
-        while let Some(row) = page.next_if(|row| row.0 < key) {
+        while let Some(row) = page.next_if(|row| row.0 < *key) {
             merged.push(row);
         }
-        page.next_if(|row| row.0 == key);
+        page.next_if(|row| row.0 == *key);
         if let Some(value) = value {
-            merged.push((key, value.clone()));
+            merged.push((key.clone(), value.clone()));
         }
     }
     merged.extend(page);
