@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use admin::history::clone::{self, Existing, Plan, Report};
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::counted;
 use fs_client::bookmark::parse_time;
 use fs_client::connect::refuse_tenant;
 use indicatif::HumanBytes;
@@ -104,6 +105,8 @@ fn copy(
         refuse_tenant(cluster)?;
         let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;
         let Report { files, directories, bytes, .. } = report;
-        Ok((json!(report), format!("{verb} {files} files in {directories} directories, {}\n", HumanBytes(bytes))))
+        let files = counted(files, "file");
+        let directories = counted(directories, "directory");
+        Ok((json!(report), format!("{verb} {files} in {directories}, {}\n", HumanBytes(bytes))))
     })
 }

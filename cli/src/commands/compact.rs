@@ -6,7 +6,7 @@ use admin::compact::{self, Plan, Report};
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
-use cluster::text::plain;
+use cluster::text::{counted, plain};
 use cluster::units::TimeSpan;
 use fs_client::connect::{self, ClientOptions};
 use indicatif::HumanBytes;
@@ -66,7 +66,13 @@ pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
         );
     } else {
         let verb = if args.dry_run { "would compact" } else { "compacted" };
-        say!("{verb} {compacted_files} of {files} files: {pieces} pieces into {blobs} blobs, {}", HumanBytes(bytes));
+        say!(
+            "{verb} {compacted_files} of {}: {} into {}, {}",
+            counted(files, "file"),
+            counted(pieces, "piece"),
+            counted(blobs, "blob"),
+            HumanBytes(bytes)
+        );
         for problem in problems.iter().take(PROBLEMS_SHOWN) {
             tell!("globalfs: {}", plain(problem));
         }

@@ -3,7 +3,7 @@
 use admin::fsck::{self, Plan, Problem, Repair, Report};
 use clap::Args;
 use cluster::error::Result;
-use cluster::text::plain;
+use cluster::text::{counted, plain};
 use cluster::units::{ByteSize, TimeSpan};
 use daemons::node;
 
@@ -98,7 +98,7 @@ fn show(report: &Report, as_json: bool) {
         say!("group {group}: {rows} rows of {node} at index {index}");
     }
     for bucket in &report.buckets {
-        say!("bucket of {}: {} blobs, {}", bucket.region, bucket.blobs, ByteSize(bucket.bytes));
+        say!("bucket of {}: {}, {}", bucket.region, counted(bucket.blobs, "blob"), ByteSize(bucket.bytes));
     }
     for note in &report.notes {
         say!("{note}");

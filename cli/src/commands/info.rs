@@ -6,7 +6,7 @@ use admin::info::{self, Info, Piece};
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
-use cluster::text::plain;
+use cluster::text::{counted, plain};
 use cluster::units::TimeSpan;
 use fs_client::connect::ClientOptions;
 use serde_json::json;
@@ -64,7 +64,10 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
             say!("own policy: contents are kept in {}", policy.join(", "));
         }
         if stored_bytes > 0 {
-            say!("contents: {} pieces; {used_bytes} bytes used of {stored_bytes} stored in blobs", pieces.len());
+            say!(
+                "contents: {}; {used_bytes} bytes used of {stored_bytes} stored in blobs",
+                counted(pieces.len(), "piece")
+            );
         }
         if !pieces.is_empty() {
             say_all(&format!("\n{}", table(pieces).render()));

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use admin::warmup::{self, Report};
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::counted;
 use datastore::Warm;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -71,7 +72,7 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
     } else {
         let share = if bytes == 0 { 100 } else { u128::from(cached) * 100 / u128::from(bytes) };
         let verb = if args.evict { "were evicted" } else { "are cached" };
-        say!("{} of {} in {} files {verb} ({share} %)", HumanBytes(cached), HumanBytes(bytes), files);
+        say!("{} of {} in {} {verb} ({share} %)", HumanBytes(cached), HumanBytes(bytes), counted(files, "file"));
         for problem in problems.iter().take(PROBLEMS_SHOWN) {
             tell!("globalfs: {problem}");
         }

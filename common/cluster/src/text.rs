@@ -1,4 +1,4 @@
-//! Makes names and URLs safe to show.
+//! Shows names, URLs and counts in messages.
 
 use std::path::Path;
 
@@ -36,6 +36,15 @@ pub fn shell_word(word: &str) -> String {
     format!("'{}'", String::from_iter(word.chars().map(quoted)))
 }
 
+/// Such as "1 blob" or "2 blobs", for a noun with a regular plural.
+pub fn counted(count: impl ToString, noun: &str) -> String {
+    match (count.to_string(), noun.strip_suffix("ry")) {
+        (count, _) if count == "1" => format!("1 {noun}"),
+        (count, Some(stem)) => format!("{count} {stem}ries"),
+        (count, None) => format!("{count} {noun}s"),
+    }
+}
+
 /// Removes user, password and query from each URL.
 pub fn without_secrets(text: &str) -> String {
     let mut parts = text.split("://");
@@ -52,6 +61,12 @@ pub fn without_secrets(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 21].map(|count| counted(count, "key")), ["0 keys", "1 key", "21 keys"]);
+        assert_eq!([1, 2].map(|count| counted(count, "directory")), ["1 directory", "2 directories"]);
+    }
 
     #[test]
     fn urls_lose_their_passwords_and_queries() {

@@ -9,7 +9,7 @@ use admin::place::{self, survive};
 use clap::Args;
 use cluster::config::Group;
 use cluster::error::Result;
-use cluster::text::plain;
+use cluster::text::{counted, plain};
 use fs_client::connect::ClientOptions;
 use fs_client::{Client, MoveProgress};
 use indicatif::HumanCount;
@@ -80,7 +80,7 @@ pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Durat
 
 /// Such as "12,400 inodes, 4 s".
 pub fn in_words(Estimate { inodes, is_whole, seconds, .. }: Estimate) -> String {
-    format!("{}{} inodes, {} s", if is_whole { "" } else { "over " }, HumanCount(inodes), seconds.ceil())
+    format!("{}{}, {} s", if is_whole { "" } else { "over " }, counted(HumanCount(inodes), "inode"), seconds.ceil())
 }
 
 fn say_estimate(takes: Estimate) {
@@ -114,7 +114,7 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
         say!("{document}");
         return Ok(());
     }
-    say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
+    say!("{} is placed on group {}; {} moved", plain(path), group.name, counted(moved, "inode"));
     if kept > 0 {
         say!(
             "{kept} inodes stay in their groups: they have names outside the directory or locks, or are too large to move"
@@ -152,7 +152,7 @@ async fn spread(
     let (path, voters) = (plain(path), voters.join(", "));
     match takes {
         Some(_) => say!("{path} would be placed on group {group}, with voters on {voters}"),
-        None => say!("{path} outlives any region: group {group} votes on {voters}; {moved} inodes moved"),
+        None => say!("{path} outlives any region: group {group} votes on {voters}; {} moved", counted(moved, "inode")),
     }
     let prices = Vec::from_iter(update_ms.iter().map(|(region, ms)| format!("{ms:.0} ms from {region}")));
     say!("each update of that group waits for a second region: {}", prices.join(", "));

@@ -7,6 +7,7 @@ use admin::region::failover::{self, Outcome};
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::Result;
+use cluster::text::counted;
 use fs_client::connect::ClientOptions;
 
 use super::risk;
@@ -65,8 +66,9 @@ pub async fn run(
         risk::show(&after, &region);
         tree.lines().for_each(|line| say!("{line}"));
         tell!(
-            "the cluster continues without {}; {rescued} blobs were rescued, and the list is in {}",
+            "the cluster continues without {}, and has rescued {}; the list is in {}",
             region.name,
+            counted(rescued, "blob"),
             list.display()
         );
         if plan.forced().any(|one| one.behind() != Some(0)) {

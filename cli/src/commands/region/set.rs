@@ -8,6 +8,7 @@ use admin::region::shown;
 use clap::{ArgGroup, Args};
 use cluster::config::{Access, Cluster, Follow, Region};
 use cluster::error::Result;
+use cluster::text::counted;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
 use serde_json::{Value, json};
@@ -140,7 +141,7 @@ async fn set_bucket(
         );
         return Ok(Exit::Done);
     }
-    say!("the bucket of {} is {}; {} blobs were copied there", names.join(", "), shown(&bucket), copied);
+    say!("the bucket of {} is {}; {} copied there", names.join(", "), shown(&bucket), counted(copied, "blob"));
     if requested > 0 {
         say!("replicators copy {requested} more: `globalfs data status --wait` returns when that is done");
     }

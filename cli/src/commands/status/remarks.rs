@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use admin::place::advise::Move;
 use cluster::config::{Cluster, Region};
+use cluster::text::counted;
 use cluster::units::{ByteSize, TimeSpan};
 use health::names::{node_name, region_name};
 use health::status::alarms::Alarm;
@@ -107,7 +108,11 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         let Some(collector) = &status.collector else { continue };
         if collector.waiting > 0 || collector.problem.is_some() {
             let (waiting, collected) = (collector.waiting, collector.collected);
-            text.push_str(&format!("\n{}: {waiting} blobs are waiting for deletion, {collected} deleted\n", node.name));
+            text.push_str(&format!(
+                "\n{}: {} waiting for deletion, {collected} deleted\n",
+                node.name,
+                counted(waiting, "blob")
+            ));
         }
         if let Some(problem) = &collector.problem {
             text.push_str(&yellow(&format!("{}: blob collection: {problem}\n", node.name)));
@@ -149,8 +154,10 @@ pub fn missing_copies(
     let line = |(group, missing): (&str, &MissingCopies)| {
         let (region, bytes, age) =
             (region_name(cluster, missing.region), HumanBytes(missing.bytes), copies::age(missing).as_secs());
-        let lacks =
-            format!("{region} lacks {} blobs ({bytes}) of group {group}, the oldest for {age} s", missing.blobs);
+        let lacks = format!(
+            "{region} lacks {} ({bytes}) of group {group}, the oldest for {age} s",
+            counted(missing.blobs, "blob")
+        );
         let Some((blob, reason)) = &missing.failure else { return format!("{lacks}\n") };
         let of = files.get(blob).and_then(|files| files.first()).map_or_else(String::new, |file| format!(" of {file}"));
         red(&format!("{lacks}; `globalfs data status` lists the failed copies, such as blob {blob}{of}: {reason}\n"))

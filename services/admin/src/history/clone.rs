@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use cluster::text::plain_path;
+use cluster::text::{counted, plain_path};
 use cluster::units::ByteSize;
 use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
@@ -426,14 +426,15 @@ impl Job<'_> {
             return Ok(None);
         }
         let (target, files, bytes) = (plain_path(self.plan.target), replaced.files, ByteSize(replaced.bytes));
+        let files = counted(files, "file");
         let kept = undo::keep(self.client, self.cluster, self.progress).await?;
         match &kept {
             Some(name) => self.progress.notice(format!(
-                "replacing {files} files of {bytes} at {target}; for a day, `globalfs restore` of that path with \
+                "replacing {files} of {bytes} at {target}; for a day, `globalfs restore` of that path with \
                  `--from {name} --replace` undoes this"
             )),
             None => self.progress.warn(format!(
-                "there are too many snapshots for another, so only the history window keeps the {files} files at {target}"
+                "there are too many snapshots for another, so only the history window keeps the {files} at {target}"
             )),
         }
         Ok(kept)

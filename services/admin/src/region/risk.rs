@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
-use cluster::text::escaped;
+use cluster::text::{counted, escaped};
 use datastore::{BlobStore, ListedObject};
 use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::{self, ClientOptions};
@@ -83,7 +83,7 @@ impl PastRisk {
             true => "the window of history".to_owned(),
             false => format!("the snapshots {}", self.snapshots.join(", ")),
         };
-        format!("{} blobs of changed or removed files in {holders}", self.blobs)
+        format!("{} of changed or removed files in {holders}", counted(self.blobs, "blob"))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use cluster::config::{Cluster, Region};
-use cluster::text::{plain, shell_word};
+use cluster::text::{counted, plain, shell_word};
 use maintenance_core::promise::{Finding, Promise};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
@@ -85,8 +85,8 @@ pub fn describe(cluster: &Cluster, promise: &Promise) -> String {
         _ if regions.is_empty() => "has no data policy of its own".into(),
         0 => format!("has copies in {regions}"),
         sync if usize::from(sync) >= promise.policy.regions.len() => format!(
-            "has copies in {regions} with --sync {sync}, but writers there wait for only {} other regions",
-            promise.policy.regions.len() - 1
+            "has copies in {regions} with --sync {sync}, but writers there wait for only {}",
+            counted(promise.policy.regions.len() - 1, "other region")
         ),
         sync => format!("has copies in {regions} with --sync {sync}"),
     }
