@@ -61,7 +61,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
         let learners = if learners.is_empty() { "none".into() } else { learners.join(", ") };
         say!("metadata: group {group}; voters: {}; learners: {learners}", voters.join(", "));
         if !policy.is_empty() {
-            say!("own policy: contents are kept in {}", policy.join(", "));
+            say!("own policy: contents are stored in {}", policy.join(", "));
         }
         if stored_bytes > 0 {
             say!(

@@ -37,7 +37,7 @@ group`.")]
     #[command(after_help = "Examples:
   globalfs node set eu-2 --address 10.0.1.9:4400
 
-Then start the node there. Running nodes and mounts follow, and files that still have the old address need no change. \
+Then start the node there. Running nodes and mounts switch over, and files that still have the old address need no change. \
 If the node was stopped before this command, give it the changed cluster.toml.")]
     Set(SetArgs),
     /// Move all replicas of a node elsewhere, one group after the other

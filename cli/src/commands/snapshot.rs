@@ -135,7 +135,7 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                     let _ = daemons::mount::sync::await_token(path, &token);
                 }
                 for group in &silent {
-                    tell!("globalfs: group {group} did not answer, so its part of the snapshot follows its own clock");
+                    tell!("globalfs: group {group} did not answer, so its part of the snapshot uses its own clock");
                 }
                 let seconds = expires.map(|span| span.0.as_secs());
                 (

@@ -64,7 +64,7 @@ Exit code 9 if the path exists. `globalfs clone --subvolume` converts a director
     #[command(after_help = "Examples:
   globalfs subvolume rekey /mnt/globalfs/eu/team
 
-Running mounts follow within 30 s. `globalfs key` rotates the master key.")]
+Running mounts switch over within 30 s. `globalfs key` rotates the master key.")]
     Rekey {
         /// Its root, in a mount or as an absolute path in the volume
         path: PathBuf,

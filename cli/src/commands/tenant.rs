@@ -221,7 +221,7 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
 /// Fails if some processes have not confirmed a change of tenants or keys.
 pub fn confirmed(late: &[String]) -> Result {
     let problem = format!(
-        "the change is stored, but these nodes have not confirmed it: {}. They follow the earlier rights and keys \
+        "the change is stored, but these nodes have not confirmed it: {}. They use the earlier rights and keys \
          until they reach group global; see `globalfs status`",
         late.join(", ")
     );

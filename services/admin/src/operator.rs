@@ -459,6 +459,6 @@ fn catch_up(name: &str, own: Option<&GroupStatus>, committed: u64) -> String {
         Some(copy) => {
             format!("{name} is receiving a state transfer: {}, about {} %", ByteSize(copy.bytes), copy.percent)
         }
-        None => format!("{name} lacks {} of {committed} entries", committed.saturating_sub(own.applied_index)),
+        None => format!("{name} lacks {} of {committed} log entries", committed.saturating_sub(own.applied_index)),
     }
 }

@@ -137,14 +137,14 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         say!("{}", json!({ "schema": 1, "groups": groups, "directories": directories }));
         return Ok(Exit::Done);
     }
-    let mut table = Table::new(["group", "contents are kept in"]);
+    let mut table = Table::new(["group", "contents are stored in"]);
     for GroupPolicy { group, regions } in groups {
         let kept = std::iter::once("the writer's region").chain(regions.iter().map(String::as_str));
         table.row(vec![group, kept.collect::<Vec<_>>().join(", ")]);
     }
     say_all(&table.render());
     if !directories.is_empty() {
-        let mut own = Table::new(["directory", "also kept in", "close waits for"]);
+        let mut own = Table::new(["directory", "also stored in", "close waits for"]);
         for DirectoryPolicy { path, regions, sync } in directories {
             let regions = if regions.is_empty() { "-".into() } else { regions.join(", ") };
             own.row(vec![cluster::text::plain(&path), regions, sync.to_string()]);

@@ -11,7 +11,7 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
         say!("{path}");
     }
     let mut table =
-        Table::new(["group", "without the region", "best replica elsewhere", "up to entry", "entries behind"])
+        Table::new(["group", "without the region", "best replica elsewhere", "log index", "log entries behind"])
             .right(&[3, 4]);
     for one in &risk.standings {
         let (fate, node, index) = match one.outside.first() {

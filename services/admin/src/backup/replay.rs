@@ -111,7 +111,7 @@ fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut Or
     };
     let first = name.entries().map_or(0, |(first, _)| first);
     let new = segment.records.get((order.applied().0 + 1 - first) as usize..).filter(|new| !new.is_empty());
-    for some in new.ok_or_else(|| failure(&"it has too few entries"))?.chunks(RECORDS_AT_ONCE) {
+    for some in new.ok_or_else(|| failure(&"it has too few log entries"))?.chunks(RECORDS_AT_ONCE) {
         let records: std::result::Result<Vec<Record>, _> = some.iter().map(|bytes| Record::decode(bytes)).collect();
         let records = records.map_err(|error| failure(&error))?;
         metadata::execute::restore::replay(state, order, &records).map_err(|error| match error {

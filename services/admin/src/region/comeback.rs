@@ -177,7 +177,7 @@ fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<
     let count = unread_entries(end, applied, lost.known_logs.get(&group.name));
     (count > 0).then(|| {
         format!(
-            "{} has not applied its last {count} entries of group {}: they may have been acknowledged, and their files \
+            "{} has not applied its last {count} log entries of group {}: they may have been acknowledged, and their files \
              are not listed. Keep a copy of its data directory if they matter",
             node.name, group.name
         )

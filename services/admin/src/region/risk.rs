@@ -137,7 +137,7 @@ impl<'a> Horizon<'a> {
             self.silence_seconds.map(|silence| format!(", and it has not heard from a primary for {silence} s"));
         let later = match self.later_entries {
             Some(0) => format!("{region} has no later one"),
-            Some(count) => format!("{region} has {count} later entries, whose files are not in the list"),
+            Some(count) => format!("{region} has {count} later log entries, whose files are not in the list"),
             None => format!("whatever {region} acknowledged after that is not in the list, and is lost with it"),
         };
         format!(
