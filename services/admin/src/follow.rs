@@ -69,6 +69,14 @@ pub async fn add_learners<'a>(
 /// files keep their policy when they leave its tree. Fails only for the learners of `groups`: the planner adds the others
 /// when their groups answer again.
 pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region], groups: &[GroupId]) -> Result {
+    // Also in up to three regions, which may become more.
+    let automatic = regions.iter().filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
+    let automatic = Vec::from_iter(automatic.map(|region| &region.name));
+    if automatic.is_empty() || operator.cluster.roster.is_none() {
+        return Ok(());
+    }
+    let file = load_without_override(operator, &automatic)?;
+
     let mut selective = regions.to_vec();
     selective.retain(|region| region.is_selective && region.is_in_use());
     let has_node = |region: &Region| operator.cluster.nodes.iter().any(|node| node.region == region.name);
@@ -89,17 +97,11 @@ pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region]
         operator.progress.warn(problem);
     }
 
-    follow_everything(operator, regions).await
+    follow_everything(operator, &file, &automatic).await
 }
 
-/// Also in up to three regions, which may become more.
-async fn follow_everything(operator: &Operator<'_>, regions: &[&Region]) -> Result {
-    let automatic = regions.iter().filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
-    let names = Vec::from_iter(automatic.map(|region| &region.name));
-    if names.is_empty() || operator.cluster.roster.is_none() {
-        return Ok(());
-    }
-
+/// The cluster's file, unless it would override a change of these regions' setting.
+fn load_without_override(operator: &Operator<'_>, names: &[&String]) -> Result<Cluster> {
     let file = Cluster::load(&operator.cluster.file)?;
     if let Some(name) = names.iter().find(|name| file.region(name).is_ok_and(|own| own.follow.is_some())) {
         let problem = format!(
@@ -110,13 +112,17 @@ async fn follow_everything(operator: &Operator<'_>, regions: &[&Region]) -> Resu
         return Err(Failure::new(ErrorKind::Config, problem));
     }
 
+    Ok(file)
+}
+
+async fn follow_everything(operator: &Operator<'_>, file: &Cluster, names: &[&String]) -> Result {
     let set = |next: &mut Topology, _| {
         for entry in next.regions.iter_mut().filter(|entry| names.contains(&&entry.name)) {
             entry.set_following(Follow::All);
         }
         Ok(())
     };
-    topology::change(operator.client, &file, set).await?;
+    topology::change(operator.client, file, set).await?;
 
     for name in names {
         operator.progress.step(format!("region {name} follows every group from now on, because writers wait for it"));
