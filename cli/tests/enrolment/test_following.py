@@ -85,7 +85,7 @@ def test_tree_outlives_a_region_although_its_writer_has_seen_a_far_group(cluster
     writer.local("/orders/file").write_bytes(content)
     assert "the losses in group ap are unknown" in " ".join(run("doctor", codes=(5,)).stdout.split())
 
-    run("region failover", "ap", "--yes")
+    assert "the servers add more" in run("region failover", "ap", "--yes").stderr
     writer.local("/far/seen").unlink()
     writer.local("/orders/later").write_bytes(content)
     run("data set", "/orders", "--tree", "--add", "af")
@@ -117,3 +117,8 @@ def test_only_an_accepted_promise_ends_auto_and_only_in_its_regions(cluster):
     operator.run(*promise)
     operator.run("region add", "ap", "--bucket", buckets["ap"])
     assert automatic() == ["ap"]
+
+    assert "writers in / wait for region eu" in operator.run("region set", "eu", "--follow", "auto").stderr
+    assert "writers" not in operator.run("region set", "ap", "--follow", "no").stderr
+    operator.run("region set", "eu", "--follow", "yes")
+    assert automatic() == []

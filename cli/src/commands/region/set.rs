@@ -57,10 +57,7 @@ pub async fn run(
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
     if let Some(follow) = args.follow {
-        set::follow(operator.client, file, region, follow).await?;
-        if follow == Follow::All && file.enrolment.is_none() {
-            operator.progress.warn("`globalfs place apply` adds the missing learners");
-        }
+        set::follow(operator, file, region, follow).await?;
         return Ok(show_setting(region, "follow", &json!(follow), args.json));
     }
     if let Some(cloud) = &args.cloud {

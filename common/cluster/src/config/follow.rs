@@ -35,8 +35,13 @@ impl std::str::FromStr for Follow {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Follow, Self::Err> {
-        let all = [Follow::Nothing, Follow::All, Follow::Auto];
-        all.into_iter().find(|one| one.name() == text).ok_or("expected true, false or auto")
+        // `region list` prints yes and no.
+        match text {
+            "true" | "yes" => Ok(Follow::All),
+            "false" | "no" => Ok(Follow::Nothing),
+            "auto" => Ok(Follow::Auto),
+            _ => Err("expected true, false or auto"),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use cluster::config::topology::{RegionEntry, Topology, portable};
 use cluster::config::{Access, Cluster, Follow, Region, located, place_of};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::plain;
 use datastore::{BlobStore, Bucket, BucketConfig};
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, topology};
@@ -42,7 +43,7 @@ pub async fn access(client: &Client, file: &Cluster, region: &Region, access: Ac
 }
 
 /// Sets the groups of which a region is to have replicas.
-pub async fn follow(client: &Client, file: &Cluster, region: &Region, follow: Follow) -> Result {
+pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, follow: Follow) -> Result {
     if follow == Follow::Auto && file.enrolment.is_none() {
         let problem = "--follow auto needs the planner, which only clusters of `globalfs setup` have: choose the groups \
                        with `globalfs region follow`";
@@ -54,7 +55,29 @@ pub async fn follow(client: &Client, file: &Cluster, region: &Region, follow: Fo
         entry.set_following(follow);
         Ok(())
     };
-    change(client, file, region, ("follow", is_overridden), set).await
+    if follow != Follow::All {
+        warn_of_waiting_writers(operator, region).await?;
+    }
+    change(operator.client, file, region, ("follow", is_overridden), set).await?;
+
+    if follow == Follow::All && file.enrolment.is_none() {
+        operator.progress.warn("`globalfs place apply` adds the missing learners");
+    }
+    Ok(())
+}
+
+async fn warn_of_waiting_writers(operator: &Operator<'_>, region: &Region) -> Result {
+    let registry = operator.client.registry().await.map_err(connect::client_failure)?;
+    let mut synced = registry.intents().filter(|intent| intent.policy.sync > 0);
+    let Some(intent) = synced.find(|intent| intent.policy.regions.contains(&region.number)) else { return Ok(()) };
+
+    operator.progress.warn(format!(
+        "writers in {} wait for region {name}, and can fail once it lacks a replica of a group that they use; \
+         `globalfs region set {name} --follow true` prevents that",
+        plain(&intent.path),
+        name = region.name
+    ));
+    Ok(())
 }
 
 /// Names a region's cloud. An empty name stands for none.
