@@ -1,5 +1,6 @@
 //! The steps of membership changes. After an interruption, each step is either found done or safely repeated.
 
+mod old_replicas;
 mod voters;
 
 use std::time::Duration;
@@ -287,6 +288,11 @@ impl Operator<'_> {
 
     /// Adds the node in the given role, without waiting for it to catch up.
     pub async fn add(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
+        if !self.check_old_replica(group, node.id).await? {
+            let problem = format!("node {} does not answer: see `globalfs status`", node.name);
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+
         let members = self.members(group).await?;
         let incarnation = self.host(group, node).await?;
         let replica = node.id;
@@ -433,6 +439,8 @@ impl Operator<'_> {
             let change = MemberChange::Remove { replica: node };
             // Do not query the membership again: a newly elected primary may still report an older one.
             members = self.change(group, change, |members| members.member(node).is_none()).await?;
+        } else if !self.check_old_replica(group, node).await? {
+            return Ok(false);
         }
         self.unhost(group, node, members).await
     }

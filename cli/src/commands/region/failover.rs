@@ -80,7 +80,7 @@ pub async fn run(
         if !names.is_empty() {
             let remedy = match operator.cluster.roster {
                 Some(_) => "the servers add more where they can, which `globalfs status` shows",
-                None => "give them more with `globalfs group add-voter`",
+                None => "give them more in the remaining regions with `globalfs group add-voter`",
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
             tell!("mounts that have seen lost updates may hang or show files that are gone: remount them");

@@ -102,6 +102,18 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
         let (code, said) = refusal(&cluster, "region return us --yes");
         (code == 9 && said.contains("3 files are not saved")).then_some(())
     });
+    for command in [
+        "group add-voter us us-1",
+        "group remove-learner us us-1",
+        "group replace us us-1 eu-1",
+        "group delete us",
+        "region follow us",
+        "node drain us-1 --shrink",
+        "data set /us --regions eu,us --sync 1",
+    ] {
+        let (code, said) = refusal(&cluster, command);
+        assert!(code == 9 && said.contains("`globalfs region return us` first"), "{command}: {said}");
+    }
     let [saved, aside] = ["saved", "aside"].map(|name| cluster.folder().join(name));
     let (code, said) = refusal(&cluster, &format!("region return us --save {}", cluster.folder().display()));
     assert!(code == 2 && said.contains("other users have access"), "{said}");

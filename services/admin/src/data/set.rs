@@ -404,9 +404,10 @@ pub(crate) fn require_replicas(
     let regions = regions.iter().filter(|region| !region.is_selective);
     for (region, &group) in regions.flat_map(|region| groups.iter().map(move |group| (&region.name, group))) {
         if !members.has_replica_in(group, region) {
+            let command = if cluster.region(region)?.lost.is_some() { "return" } else { "follow" };
             let problem = format!(
                 "with --sync, names and small files must reach {region} too, and it has no replica of group {}: run \
-                 `globalfs region follow {region}` first",
+                 `globalfs region {command} {region}` first",
                 cluster.group_name(group)
             );
             return Err(Failure::new(ErrorKind::Conflict, problem));

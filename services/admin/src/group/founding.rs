@@ -111,6 +111,8 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
             "group global cannot be deleted: it holds the root directory and the topology",
         ));
     }
+    operator.check_old_replicas(group).await?;
+
     let command = operator.unfinished(&format!("group {}", group.name), &["group", "delete", &group.name]).await;
     command.run(close(operator, file, group, is_empty(operator, client_options, group))).await?;
     await_deletion(operator, &file.clone().with_topology(&topology::fetch(operator.client).await?), group).await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::config::Group;
+use cluster::config::{Cluster, Group};
 use cluster::error::Result;
 use multicast::Membership;
 use multicast::ids::ReplicaId;
@@ -46,13 +46,14 @@ pub async fn list<'a>(operator: &Operator<'a>, only: Option<&str>) -> Result<Lis
         None => operator.cluster.groups.iter().collect(),
     };
     let nodes: BTreeMap<ReplicaId, NodeStatus> = operator.statuses().await.into_iter().collect();
-    let rows: Vec<(&Group, Vec<Row>)> = groups.into_iter().map(|group| (group, rows(group, &nodes))).collect();
+    let rows: Vec<(&Group, Vec<Row>)> =
+        groups.into_iter().map(|group| (group, rows(operator.cluster, group, &nodes))).collect();
     let is_well = rows.iter().all(|(_, rows)| !rows.is_empty() && rows.iter().all(|row| row.is_well));
     Ok(Listing { groups: rows, is_reachable: !nodes.is_empty(), is_well })
 }
 
 /// The members according to the primary or, without one, the most advanced replica.
-fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
+fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
     let replicas: BTreeMap<ReplicaId, &GroupStatus> = nodes
         .iter()
         .flat_map(|(node, status)| status.groups.iter().map(move |replica| (*node, replica)))
@@ -90,10 +91,13 @@ fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
         .collect();
     for (&node, own) in &replicas {
         if !is_late(node.0) && best.members.iter().all(|member| member.node != node.0) {
+            let known = cluster.nodes.iter().find(|known| known.id == node);
+            let is_lost = known.is_some_and(|known| cluster.region(&known.region).is_ok_and(|own| own.lost.is_some()));
+            let advice = if is_lost { "region return saves its files" } else { "remove-learner deletes it" };
             rows.push(Row {
                 node,
                 role: "none".into(),
-                state: "is no member: remove-learner deletes it".into(),
+                state: format!("is no member: {advice}"),
                 incarnation: own.incarnation.clone(),
                 applied: None,
                 lag: None,

@@ -9,6 +9,9 @@ use crate::operator::{Operator, TargetRole};
 
 /// Adds a member and, if `waits`, waits until it has caught up.
 pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: TargetRole, waits: bool) -> Result {
+    // Before the group is taken from the planner.
+    operator.check_old_replica(group, node.id).await?;
+
     if wanted == TargetRole::Voter {
         let voter =
             Member { node: node.id, region: operator.cluster.region_number(&node.region), is_voter: true, is_up: true };
@@ -63,6 +66,7 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
         }
         (Some(_), _) => {}
         (None, _) => {
+            operator.check_old_replica(group, node.id).await?;
             // An earlier command may have left a replica behind.
             if operator.replica(group.id, node.id).await.is_none() {
                 let problem = format!("{} is not a member of group {}", node.name, group.name);
@@ -91,6 +95,10 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
     if old.id == new.id {
         return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot replace itself"));
     }
+    for node in [old, new] {
+        operator.check_old_replica(group, node.id).await?;
+    }
+
     let members = operator.members(group).await?;
     // An interrupted run may have done half of the work.
     let known = members.member(new.id);

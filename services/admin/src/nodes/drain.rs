@@ -30,6 +30,14 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     for name in to {
         targets.push(operator.cluster.node(name)?);
     }
+
+    // A refusal must come before any group is drained.
+    if operator.cluster.region(&node.region)?.lost.is_some() && operator.node_status(node.id).await.is_some() {
+        for group in &operator.cluster.groups {
+            operator.check_old_replica(group, node.id).await?;
+        }
+    }
+
     let command = operator
         .unfinished(&format!("drain {}", node.id), &["node", "drain", &node.name])
         .await
@@ -98,7 +106,7 @@ async fn drain_group(
     let Some(member) = members.member(node.id) else {
         // An earlier command may have left a replica behind.
         return match operator.replica(group.id, node.id).await {
-            Some(_) => operator.unhost(group, node.id, members).await.map(|_| Some(format!("{}: deleted", group.name))),
+            Some(_) => operator.remove(group, node.id).await.map(|_| Some(format!("{}: deleted", group.name))),
             None => Ok(None),
         };
     };

@@ -1,0 +1,53 @@
+//! Protects the replicas that a failover has left behind. They may have updates that only `region return` can save.
+
+use cluster::config::Group;
+use cluster::error::{ErrorKind, Failure, Result};
+use multicast::ids::ReplicaId;
+
+use super::Operator;
+
+impl Operator<'_> {
+    /// Fails if the node has such a replica. Returns false if it may have one but does not answer: it must then get
+    /// no request that would delete or overwrite it.
+    pub(crate) async fn check_old_replica(&self, group: &Group, node: ReplicaId) -> Result<bool> {
+        let Some(node) = self.cluster.nodes.iter().find(|known| known.id == node) else { return Ok(true) };
+        let is_lost = self.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some());
+        if !is_lost && !self.cluster.is_topology_unknown {
+            return Ok(true);
+        }
+
+        let members = self.members(group).await?;
+        if !members.follows_force() || members.member(node.id).is_some() {
+            return Ok(true);
+        }
+
+        let Some(status) = self.node_status(node.id).await else { return Ok(false) };
+        if status.groups.iter().all(|hosted| hosted.group != group.id.0) {
+            return Ok(true);
+        }
+
+        let remedy = match is_lost {
+            true => format!("save or discard them with `globalfs region return {}` first", node.region),
+            false => "repeat the command when group global answers".to_owned(),
+        };
+        let problem = format!(
+            "the old replica of group {} on {} may have updates that no other node has: {remedy}",
+            group.name, node.name
+        );
+        Err(Failure::new(ErrorKind::Conflict, problem))
+    }
+
+    /// Nodes delete their replicas of a deleted group by themselves, also those that start much later.
+    pub(crate) async fn check_old_replicas(&self, group: &Group) -> Result {
+        let mut losses = Vec::new();
+        for node in &self.cluster.nodes {
+            if !self.check_old_replica(group, node.id).await? {
+                losses.push(format!(
+                    "`globalfs region return {}` will not be able to save the updates of group {} that only {} has",
+                    node.region, group.name, node.name
+                ));
+            }
+        }
+        self.progress.confirm(losses).await
+    }
+}
