@@ -149,6 +149,8 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
         Cluster::with(Options::default().separate().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
+    fs::create_dir(cluster.path("eu", "eu/synced")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/eu/synced", "--regions", "eu,ap", "--sync", "1"]);
     cluster.sync_all();
     // Only the region that takes the group over misses the move.
     cluster.cut("eu", "ap");
@@ -157,10 +159,11 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     let odd = Path::new(OsStr::from_bytes(b"eu/caf\xe9"));
     fs::write(cluster.path("eu", odd), "late").unwrap();
     let list = cluster.folder().join("lost.json");
-    eventually(PATIENCE, "the silence to be long enough", || {
+    let said = eventually(PATIENCE, "the silence to be long enough", || {
         let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
-        [Some(0), Some(6)].contains(&failover.status.code()).then_some(())
+        [Some(0), Some(6)].contains(&failover.status.code()).then(|| String::from_utf8(failover.stderr).unwrap())
     });
+    assert!(said.contains("in /eu/synced can fail"), "{said}");
     cluster.heal();
     eventually(PATIENCE, "the late file to be listed", || {
         let listed = cluster.globalfs(&["region", "return", "eu"]).stdout;

@@ -3,11 +3,13 @@
 //! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
 //! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use cluster::config::topology::{KnownLog, Topology};
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::plain;
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
 use multicast::ids::GroupId;
@@ -139,7 +141,32 @@ pub async fn run<'a>(
         "risk": after.as_json(region), "tree": tree,
     });
     keep(&report)?;
+
+    warn_of_blocked_trees(&Operator { cluster: &marked, ..*operator }, region).await;
     Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
+}
+
+/// Names the trees with `sync` whose policy is left with too few buckets for the writers in its own regions.
+async fn warn_of_blocked_trees(operator: &Operator<'_>, lost: &Region) {
+    let cluster = operator.cluster;
+    let Ok(registry) = operator.client.registry().await else {
+        return operator.progress.warn("the data policies cannot be read: check them with `globalfs doctor`");
+    };
+
+    let synced = registry.intents().filter(|intent| intent.policy.sync > 0);
+    for intent in synced.filter(|intent| intent.policy.regions.contains(&lost.number)) {
+        let regions = intent.policy.regions.iter().filter_map(|number| cluster.numbered_region(*number));
+        let remaining = regions.filter(|region| region.is_in_use());
+        let buckets = BTreeSet::from_iter(remaining.map(|region| cluster.sharing_bucket(region)));
+        if buckets.len() <= usize::from(intent.policy.sync) {
+            operator.progress.warn(format!(
+                "`fsync` and `close` in {} can fail, because they still wait for {}: `globalfs doctor` shows how to \
+                 change that policy",
+                plain(&intent.path),
+                lost.name
+            ));
+        }
+    }
 }
 
 fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
