@@ -48,12 +48,12 @@ pub async fn run(
         for problem in unread {
             tell!("globalfs: {problem}");
         }
-        show(region, &updates, returns);
+        show(operator.cluster, region, &updates, returns);
     }
     failure.map_or(Ok(Exit::Done), Err)
 }
 
-fn show(region: &Region, updates: &[Update], has_returned: bool) {
+fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bool) {
     for Update { path, kind, conflict, saved, problem } in updates {
         say!("{path}{}", if *kind == "directory" && path != "/" { "/" } else { "" });
         if *conflict {
@@ -68,11 +68,12 @@ fn show(region: &Region, updates: &[Update], has_returned: bool) {
     }
     let (name, saved) = (&region.name, updates.iter().filter(|update| update.saved.is_some()).count());
     tell!("{} files and directories have updates that only {name} has; {saved} files are saved", updates.len());
-    match has_returned {
-        true => tell!(
-            "{name} is back: start its mounts, run `globalfs data scrub {name}`, and move its groups back with \
-             `globalfs group move GROUP --to {name}`"
-        ),
-        false => tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return"),
+    if !has_returned {
+        return tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return");
+    }
+
+    tell!("{name} is back: start its mounts, and run `globalfs data scrub {name}`");
+    for group in comeback::displaced_groups(cluster, region) {
+        tell!("`globalfs group move {group} --to {name}` moves group {group} back");
     }
 }

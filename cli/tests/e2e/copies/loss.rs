@@ -170,7 +170,10 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
         String::from_utf8_lossy(&listed).contains(r"/eu/caf\xe9").then_some(())
     });
     let saved = cluster.folder().join("saved");
-    cluster.globalfs_ok(&["region", "return", "eu", "--yes", "--save", saved.to_str().unwrap()]);
+    let returned = cluster.globalfs(&["region", "return", "eu", "--yes", "--save", saved.to_str().unwrap()]);
+    let said = String::from_utf8_lossy(&returned.stderr);
+    assert!(returned.status.success() && said.contains("`globalfs group move eu --to eu`"), "{said}");
+    assert_eq!(said.matches("group move").count(), 1, "{said}");
     assert_eq!(text(&saved.join(odd)), "late");
 
     let garbage = cluster.second_mount("ap", &[]).join("ap/garbage");

@@ -20,6 +20,7 @@ use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
+use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -159,6 +160,14 @@ pub async fn run(
         unfinished.map(|problem| Failure::new(ErrorKind::Incomplete, problem))
     };
     Ok(Report { updates, unread, has_returned: returns, failure })
+}
+
+/// The groups that the failover has taken from a region. Those that must span regions are left out, because a move
+/// would put all their voters into one.
+pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a str> {
+    let was_forced = |name: &&str| region.lost.as_ref().is_some_and(|lost| lost.known_until_ns.contains_key(*name));
+    let regional = cluster.groups.iter().filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
+    regional.map(|group| group.name.as_str()).filter(was_forced).collect()
 }
 
 /// The old replica with the newest state, unless the survivor had all of that.
