@@ -82,6 +82,9 @@ as_root() {
 
 can_open_fuse() { [ -c /dev/fuse ] && (: <>/dev/fuse) 2>/dev/null; }
 
+can_list_files() { git ls-files --error-unmatch x >/dev/null; }
+without_git='the lints of scripts and fuzz targets, because git cannot list the files here'
+
 # Prints what the tests with mounts need and do not have here, if anything.
 missing_for_mounts() {
   local missing=
@@ -106,6 +109,12 @@ check_machine() {
     runnable+=" and not ($(tests_marked "Linux $version"))"
     omissions+=("the tests that need Linux $version")
   done
+
+  command -v git >/dev/null || packages git
+  can_list_files || omissions+=("$without_git")
+  [ -z "${GLOBALFS_BINARY:-}" ] || omissions+=("this clone's program, because GLOBALFS_BINARY names $GLOBALFS_BINARY")
+  [ -z "${GLOBALFS_TEST_REFERENCE+set}" ] || omissions+=("all clusters, because GLOBALFS_TEST_REFERENCE is set")
+  [ -z "${UPDATE_GOLDEN+set}" ] || omissions+=("the comparisons with golden files, because UPDATE_GOLDEN is set")
 
   report_omissions
   [ "${CI:-}" != true ] || [ ${#omissions[@]} -eq 0 ] || { say "with CI=true no test may be left out"; exit 3; }
@@ -185,7 +194,7 @@ setup_tests() {
   check_machine
   setup_build
   export PATH=$tools/bin:$PATH
-  packages git python3 python3-venv shellcheck
+  packages python3 python3-venv shellcheck
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version conda
   setup_promtool
   [ -z "$missing" ] || return 0
@@ -366,6 +375,7 @@ scripts() { # suffix, interpreter
 
 lint_scripts() {
   local shell python sources
+  can_list_files || say "left out: $without_git"
   mapfile -t shell < <(scripts sh 'sh|bash')
   mapfile -t python < <(scripts py python3)
   mapfile -t sources < <(scripts py python3 | grep -vE '(^|/)tests?[/_]'; git ls-files 'cli/tests/lifetime/*.py')
@@ -419,7 +429,7 @@ tests_marked() { sed -n "s/^filter = '\(.*\)' # $1\$/\1/p" .config/nextest.toml;
 # not hold inside a function.
 part() { # name, command
   local report=$CARGO_TARGET_DIR/reports/$1
-  "${@:2}" 2>&1 | tee "$report" && touch "$report.passed"
+  PY_COLORS=0 "${@:2}" 2>&1 | tee "$report" && touch "$report.passed"
 }
 
 # Prints the output of the parts that have failed, and one line of totals. A part that counts no tests counts as one. Every test
@@ -430,6 +440,9 @@ totals() { # names of parts
   for name in clients promises enrolment; do
     [[ " $* " = *" $name "* ]] || skipped=$((skipped + $(cat "cli/tests/$name"/test_*.py | grep -c '^ *def test_')))
   done
+  for name in alerts lints life; do
+    [[ " $* " = *" $name "* ]] || skipped=$((skipped + 1))
+  done
   for name in "$@"; do
     report=$CARGO_TARGET_DIR/reports/$name
     summary=$(grep -aE '^ +Summary \[|^=+ [0-9]+ (passed|failed|error).* in [0-9]|^test result: ' "$report" || true)
@@ -438,6 +451,7 @@ totals() { # names of parts
       *'Summary ['*) skipped=$((skipped - good - bad)) ;;
       *) skipped=$((skipped + $(count 'skipped|deselected|ignored'))) ;;
     esac
+    [[ -n $summary || $name =~ ^(alerts|lints|life)$ ]] || rm -f "$report.passed"
     if [ -e "$report.passed" ]; then
       [ -n "$summary" ] || good=1
     else
@@ -460,8 +474,6 @@ totals() { # names of parts
 
 # Compiles all tests, and sets the caller's `nextest` to a command that takes a filter, and `rust_tests` to their number.
 prepare_parts() { # options of nextest
-  # With these, tests return early or accept whatever they find.
-  unset GLOBALFS_TEST_REFERENCE UPDATE_GOLDEN
   say "building"
   # All at once, so that no processor waits for the last crate of a step.
   dev build --locked --workspace --lib --bins --tests --examples
@@ -484,11 +496,12 @@ test_long() {
   part timed-tests "${nextest[@]}" "($long) and ($alone)" || true
   {
     part clients ./x pytest -k "$long_clients" || true
-    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k 'not test_table'
+    part promises env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x promises -k 'not test_table' || true
+    part enrolment env "GLOBALFS_BINARY=${GLOBALFS_BINARY:-$dev_binary}" ./x enrolment -k 'not sample'
   } >/dev/null &
   part tests "${nextest[@]}" "($long) and not ($alone)" || true
   wait
-  totals timed-tests clients promises tests
+  totals timed-tests clients promises enrolment tests
 }
 
 test_slice() { # number from 0 to 15
@@ -497,7 +510,7 @@ test_slice() { # number from 0 to 15
   # The package cannot be built from a binary with conda-forge's RocksDB.
   part tests "${nextest[@]}" "$runnable and not test(_empty_debian_tree)" || true
 
-  mapfile -t files < <(git ls-files 'cli/tests/*/test_*.py' | grep -E "${long_clients// or /|}|/promises/" | grep -v test_table)
+  mapfile -t files < <(printf '%s\n' cli/tests/*/test_*.py | LC_ALL=C sort | grep -E "${long_clients// or /|}|/promises/|/enrolment/" | grep -v test_table)
   [ ${#files[@]} -le 16 ] || { say "there are more long scenarios than slices: give a slice several in ./x"; exit 1; }
   if [ "$1" -lt ${#files[@]} ]; then
     parts+=("$(cut -d / -f 3 <<<"${files[$1]}")")
@@ -554,6 +567,8 @@ run_tests() {
     say "./x test $1 needs $(missing_for_mounts); ./x test runs the tests that do not"
     exit 3
   fi
+  # With these, tests return early, accept whatever they find, or do not run.
+  [[ ! $* =~ ^(|--full|--long|--slice.*)$ ]] || unset GLOBALFS_TEST_REFERENCE UPDATE_GOLDEN PYTEST_ADDOPTS
   setup_tests
   case ${1:-} in
     --full)
@@ -588,6 +603,14 @@ run_tests() {
   local filter=(-E "$runnable")
   [[ " $* " != *" -E "* ]] || filter=()
   dev nextest run --locked "${crates[@]}" "${tier[@]}" "${filter[@]}" "$@"
+}
+
+# All clones share the compiled tests and their reports, so two runs at once would mix their results.
+test_exclusively() {
+  local lock=$CARGO_TARGET_DIR.lock
+  mkdir -p "$(dirname "$lock")"
+  flock --nonblock "$lock" true || say "waiting for another ./x test that uses $CARGO_TARGET_DIR"
+  exec flock --close "$lock" ./x test-locked "$@"
 }
 
 soak() {
@@ -688,9 +711,10 @@ case $command in
     run_pytest "cli/tests/$command" "$@"
     ;;
   conformance) setup_tests; dev nextest run --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
-  test) run_tests "$@" ;;
+  test) test_exclusively "$@" ;;
   sim) setup_build; dev build --locked --workspace --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;
   # Parts of ./x test and of CI.
+  test-locked) run_tests "$@" ;;
   lint-release) lint_release ;;
   lint-quickly) lint_quickly ;;
   pytest) test_clients "$@" ;;
