@@ -55,6 +55,14 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     eventually(PATIENCE, "older mounts to write there", || create(&cluster.path("ap", "us/after"), &seed).ok());
     assert_eq!(json(&cluster, "explain /us/kept/copied").1["content"], json!([["eu"]]));
     assert_eq!(json(&cluster, "status").0, Some(5));
+
+    assert!(refusal(&cluster, "group delete us").1.contains("may have updates of group us"));
+    assert!(refusal(&cluster, "region return us").1.contains("us-1 does not answer"));
+    cluster.globalfs_ok(&["group", "remove-voter", "global", "us-1"]);
+    cluster.globalfs_ok(&["node", "drain", "us-1"]);
+    let said = |words: &[&str]| String::from_utf8(cluster.globalfs(words).stderr).unwrap();
+    assert!(said(&["node", "remove", "us-1", "--lost"]).contains("cannot save the updates that only us-1 has"));
+    assert!(said(&["region", "return", "us"]).contains("no node of us has an old replica of group us"));
 }
 
 #[test]

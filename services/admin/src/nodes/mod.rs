@@ -231,6 +231,14 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 }
 
 async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node) -> Result {
+    // No refusal, because a stolen server must be locked out.
+    if operator.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some()) {
+        operator.progress.warn(format!(
+            "`globalfs region return {}` cannot save the updates that only {} has, once that node is removed",
+            node.region, node.name
+        ));
+    }
+
     if topology::is_supported(operator.client).await? {
         let mark = |next: &mut Topology, _| {
             for known in next.nodes.iter_mut().filter(|known| known.name == node.name) {

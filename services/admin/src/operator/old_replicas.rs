@@ -39,15 +39,18 @@ impl Operator<'_> {
 
     /// Nodes delete their replicas of a deleted group by themselves, also those that start much later.
     pub(crate) async fn check_old_replicas(&self, group: &Group) -> Result {
-        let mut losses = Vec::new();
         for node in &self.cluster.nodes {
             if !self.check_old_replica(group, node.id).await? {
-                losses.push(format!(
-                    "`globalfs region return {}` will not be able to save the updates of group {} that only {} has",
-                    node.region, group.name, node.name
-                ));
+                let problem = format!(
+                    "{name} does not answer, and may have updates of group {} that no other node has: save them with \
+                     `globalfs region return {}`, or give them up with `globalfs node remove {name} --lost`",
+                    group.name,
+                    node.region,
+                    name = node.name
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
-        self.progress.confirm(losses).await
+        Ok(())
     }
 }

@@ -92,6 +92,14 @@ pub async fn run(
         sleep(APPLY_TIME / 10).await;
         (standings, members) = replicas(operator, region).await?;
     }
+    for one in standings.iter().filter(|one| one.inside.is_empty() && lost.known_until_ns.contains_key(&one.group.name))
+    {
+        operator.progress.warn(format!(
+            "no node of {} has an old replica of group {}, so its last updates cannot be listed or saved",
+            region.name, one.group.name
+        ));
+    }
+
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = plan.save.map(|path| SaveDirectory::open(path, &store, cluster.key_file())).transpose()?;
@@ -213,9 +221,13 @@ fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&Kno
 
 /// The groups with their present members. Only replicas that are no longer members are left as `inside`.
 async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
+    let statuses = operator.statuses().await;
     for node in operator.cluster.nodes.iter().filter(|node| node.region == region.name) {
-        if operator.node_status(node.id).await.is_none() {
-            let problem = format!("{0} does not answer: start it, or run `globalfs node remove {0} --lost`", node.name);
+        if statuses.iter().all(|(id, _)| *id != node.id) {
+            let problem = format!(
+                "{0} does not answer: start it, or give up its last updates with `globalfs node remove {0} --lost`",
+                node.name
+            );
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
     }
