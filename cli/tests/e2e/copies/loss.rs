@@ -189,3 +189,23 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     fs::remove_file(garbage).unwrap();
     eventually(PATIENCE, "its blob to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
 }
+
+#[test]
+fn commands_avoid_a_region_that_was_given_up() {
+    let cluster = Cluster::with(Options::default().separate(), &[]);
+    fs::create_dir(cluster.path("eu", "eu/synced")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/eu/synced", "--regions", "us", "--sync", "1"]);
+    cluster.cut("us", "eu");
+    cluster.cut("us", "ap");
+    let failover = format!("region failover us --yes --list {}", cluster.folder().join("lost.json").display());
+    eventually(PATIENCE, "the silence to be long enough", || {
+        cluster.globalfs(&Vec::from_iter(failover.split(' '))).status.success().then_some(())
+    });
+
+    cluster.heal();
+    eventually(PATIENCE, "its old primary to stand by", || {
+        cluster.globalfs(&["region", "return", "us"]).status.success().then_some(())
+    });
+    let (code, drained) = json(&cluster, "node drain ap-1 --shrink");
+    assert!(code == Some(0) && drained.to_string().contains("ap: eu-1 votes in place of ap-1"), "{drained}");
+}

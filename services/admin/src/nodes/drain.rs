@@ -186,7 +186,9 @@ async fn target<'a>(
     if !named.is_empty() {
         return named.iter().find(is_free).copied();
     }
-    let all: Vec<&Node> = operator.cluster.nodes.iter().filter(|node| keeps_spread(node)).collect();
+
+    let is_in_use = |node: &Node| operator.cluster.region(&node.region).is_ok_and(Region::is_in_use);
+    let all: Vec<&Node> = operator.cluster.nodes.iter().filter(|node| is_in_use(node) && keeps_spread(node)).collect();
     let is_mirror = |free: &Node| operator.cluster.region(&free.region).is_ok_and(Region::is_read_only);
     let order =
         |free: &&&Node| (!is_joining(free.id), free.region != node.region, is_mirror(free), replicas(free.id), free.id);
