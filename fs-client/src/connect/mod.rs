@@ -94,7 +94,8 @@ impl ClientOptions {
             Some(name) => cluster.region(name)?.name.clone(),
             None => {
                 let own = cluster.enrolment.as_ref().and_then(|own| cluster.region(&own.region).ok());
-                own.unwrap_or(&cluster.regions[0]).name.clone()
+                let first = cluster.regions.iter().find(|region| region.lost.is_none());
+                own.or(first).unwrap_or(&cluster.regions[0]).name.clone()
             }
         };
         Ok(ClientOptions {

@@ -202,6 +202,8 @@ fn commands_avoid_a_region_that_was_given_up() {
         cluster.globalfs(&Vec::from_iter(failover.split(' '))).status.success().then_some(())
     });
 
+    cluster.globalfs_ok(&["data", "set", "/eu/synced", "--tree", "--remove", "us"]);
+
     cluster.heal();
     eventually(PATIENCE, "its old primary to stand by", || {
         cluster.globalfs(&["region", "return", "us"]).status.success().then_some(())
