@@ -73,6 +73,7 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     }
 
     tell!("{name} is back: start its mounts, and run `globalfs data scrub {name}`");
+    tell!("if you have taken {name} out of data policies or ended a --survive, set them again: see `globalfs doctor`");
     for group in comeback::displaced_groups(cluster, region) {
         tell!("`globalfs group move {group} --to {name}` moves group {group} back");
     }
