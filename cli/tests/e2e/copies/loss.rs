@@ -194,7 +194,7 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
 fn commands_avoid_a_region_that_was_given_up() {
     let cluster = Cluster::with(Options::default().separate(), &[]);
     fs::create_dir(cluster.path("eu", "eu/synced")).unwrap();
-    cluster.globalfs_ok(&["data", "set", "/eu/synced", "--regions", "us", "--sync", "1"]);
+    cluster.globalfs_ok(&["data", "set", "/eu/synced", "--regions", "us,eu", "--sync", "1"]);
     cluster.cut("us", "eu");
     cluster.cut("us", "ap");
     let failover = format!("region failover us --yes --list {}", cluster.folder().join("lost.json").display());

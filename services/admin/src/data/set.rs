@@ -189,7 +189,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         }
     }
     let mut concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
-    let sync = if matches!(change, Change::Edit { .. }) { own.sync } else { plan.sync };
+    let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
     if sync > 0 {
         concerned.extend(groups_of_units(client, cluster, path).await);
     }
