@@ -39,13 +39,20 @@ pub async fn run(
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
     let plan = Plan { region, save: args.save.as_deref(), discards: args.discard, is_confirmed: args.yes };
-    let Report { updates, unread, has_returned: returns, failure } =
+    let Report { updates, problems, has_returned: returns, failure } =
         comeback::run(operator, file, client_options, &plan).await?;
     if args.json {
-        let name = &region.name;
-        say!("{}", json!({ "schema": 1, "region": name, "returned": returns, "updates": updates, "problems": unread }));
+        let report = json!({
+            "schema": 1,
+            "region": region.name,
+            "returned": returns,
+            "updates": updates,
+            "problems": problems,
+            "displaced_groups": comeback::displaced_groups(operator.cluster, region),
+        });
+        say!("{report}");
     } else {
-        for problem in unread {
+        for problem in problems {
             tell!("globalfs: {problem}");
         }
         show(operator.cluster, region, &updates, returns);

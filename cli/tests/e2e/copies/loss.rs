@@ -63,6 +63,10 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     let said = |words: &[&str]| String::from_utf8(cluster.globalfs(words).stderr).unwrap();
     assert!(said(&["node", "remove", "us-1", "--lost"]).contains("cannot save the updates that only us-1 has"));
     assert!(said(&["region", "return", "us"]).contains("no node of us has an old replica of group us"));
+
+    let (_, report) = json(&cluster, "region return us");
+    assert!(report["problems"].to_string().contains("an old replica of group us"), "{report}");
+    assert_eq!(report["displaced_groups"].to_string(), r#"["us"]"#);
 }
 
 #[test]

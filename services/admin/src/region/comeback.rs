@@ -65,8 +65,8 @@ pub struct Plan<'a> {
 pub struct Report {
     /// The updates that only the region has.
     pub updates: Vec<Update>,
-    /// A message for each group with log entries that could not be listed.
-    pub unread: Vec<String>,
+    /// A message for each group whose last updates could not be listed.
+    pub problems: Vec<String>,
     /// The old replicas are deleted, and the region is in use again.
     pub has_returned: bool,
     /// Why a confirmed return was refused, or is incomplete.
@@ -91,13 +91,6 @@ pub async fn run(
     while standings.iter().any(|one| unread(one, lost).is_some()) && Instant::now() < deadline {
         sleep(APPLY_TIME / 10).await;
         (standings, members) = replicas(operator, region).await?;
-    }
-    for one in standings.iter().filter(|one| one.inside.is_empty() && lost.known_until_ns.contains_key(&one.group.name))
-    {
-        operator.progress.warn(format!(
-            "no node of {} has an old replica of group {}, so its last updates cannot be listed or saved",
-            region.name, one.group.name
-        ));
     }
 
     let changed = changed(operator, client_options, lost, &standings).await?;
@@ -167,7 +160,11 @@ pub async fn run(
     } else {
         unfinished.map(|problem| Failure::new(ErrorKind::Incomplete, problem))
     };
-    Ok(Report { updates, unread, has_returned: returns, failure })
+
+    // These need no `--discard`, because the return destroys nothing there.
+    let missing = standings.iter().filter_map(|one| missing_replica(one, region, lost));
+    let problems = unread.into_iter().chain(missing).collect();
+    Ok(Report { updates, problems, has_returned: returns, failure })
 }
 
 /// The groups that the failover has taken from a region. Those that must span regions are left out, because a move
@@ -183,6 +180,16 @@ fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
     let (node, replica) = one.inside.iter().max_by_key(|(_, replica)| replica.applied_index)?;
     let known = lost.known_logs.get(&one.group.name);
     known.is_none_or(|known| replica.applied_index > known.committed).then_some(*node)
+}
+
+/// Returns a warning if the failover has taken the group from the region, and none of its old replicas is left.
+fn missing_replica(Standing { group, inside, .. }: &Standing<'_>, region: &Region, lost: &Lost) -> Option<String> {
+    (inside.is_empty() && lost.known_until_ns.contains_key(&group.name)).then(|| {
+        format!(
+            "no node of {} has an old replica of group {}, so its last updates cannot be listed or saved",
+            region.name, group.name
+        )
+    })
 }
 
 /// Returns a warning if the old replicas have entries that they have not applied and the survivor lacked. After a crash
