@@ -105,10 +105,8 @@ async fn drain_group(
     let members = operator.members(group).await?;
     let Some(member) = members.member(node.id) else {
         // An earlier command may have left a replica behind.
-        return match operator.replica(group.id, node.id).await {
-            Some(_) => operator.remove(group, node.id).await.map(|_| Some(format!("{}: deleted", group.name))),
-            None => Ok(None),
-        };
+        let is_deleted = operator.replica(group.id, node.id).await.is_some() && operator.remove(group, node.id).await?;
+        return Ok(is_deleted.then(|| format!("{}: deleted", group.name)));
     };
     if member.role == MemberRole::Learner {
         operator.remove(group, node.id).await?;
