@@ -40,16 +40,22 @@ impl Operator<'_> {
     /// Nodes delete their replicas of a deleted group by themselves, also those that start much later.
     pub(crate) async fn check_old_replicas(&self, group: &Group) -> Result {
         for node in &self.cluster.nodes {
-            if !self.check_old_replica(group, node.id).await? {
-                let problem = format!(
-                    "{name} does not answer, and may have updates of group {} that no other node has: save them with \
-                     `globalfs region return {}`, or give them up with `globalfs node remove {name} --lost`",
-                    group.name,
-                    node.region,
-                    name = node.name
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
+            if self.check_old_replica(group, node.id).await? {
+                continue;
             }
+
+            let remedy = match self.cluster.is_topology_unknown {
+                true => "repeat the command when group global answers".to_owned(),
+                false => format!(
+                    "save them with `globalfs region return {}`, or give them up with `globalfs node remove {} --lost`",
+                    node.region, node.name
+                ),
+            };
+            let problem = format!(
+                "{} does not answer, and may have updates of group {} that no other node has: {remedy}",
+                node.name, group.name
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         Ok(())
     }
