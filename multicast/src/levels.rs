@@ -1,8 +1,8 @@
 //! What each [`Level`] adds. The table is in this crate, the lowest that needs it, although most entries concern the
 //! crates above.
 //!
-//! Levels 1 to 6 are released and frozen: a change to what one of them does would make replicas diverge. All that is
-//! new until the next release shares level 7. The first entry of a level also raises [`Level::NEWEST`], and with it
+//! Levels 1 to 7 are released and frozen: a change to what one of them does would make replicas diverge. All that is
+//! new until the next release shares level 8. The first entry of a level also raises [`Level::NEWEST`], and with it
 //! the newest dialect and the newest format of node data.
 
 use crate::ids::Level;
@@ -11,7 +11,7 @@ impl Level {
     /// The level of the first release, commit 9ab002d.
     pub const FIRST: Level = Level(1);
     /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(7);
+    pub const NEWEST: Level = Level(8);
 }
 
 // Level 2, released by commit 6f1e936.
@@ -88,7 +88,7 @@ pub const MOVES_LEVEL: Level = Level(6);
 /// The topology marks the groups of `place set --survive`, which older programs would drop.
 pub const SURVIVAL_LEVEL: Level = Level(6);
 
-// Level 7, not released yet.
+// Level 7, released by commit 9f7c643c.
 
 /// A log may hold [`Record::Yield`](crate::Record::Yield), and a new directory may choose the counter of its number.
 pub const YIELD_LEVEL: Level = Level(7);
@@ -101,3 +101,5 @@ pub const FILE_TRANSFER_LEVEL: Level = Level(7);
 pub const REPAIR_LEVEL: Level = Level(7);
 /// The global group has the registry of promises, buckets and unfinished commands, and groups sample their blobs.
 pub const REGISTRY_LEVEL: Level = Level(7);
+
+// Level 8, not released yet.

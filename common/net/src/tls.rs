@@ -23,7 +23,7 @@ use crate::{
 
 /// The newest dialect (set of messages) that this program speaks. Each side offers all its dialects in the handshake,
 /// so agreeing on the highest common one costs no round trip.
-pub const NEWEST_DIALECT: u16 = 7;
+pub const NEWEST_DIALECT: u16 = 8;
 
 const ALPN: &[u8] = b"globalfs/";
 const TUNNEL_ALPN: &[u8] = b"globalfs-tunnel/1";

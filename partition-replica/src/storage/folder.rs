@@ -23,7 +23,7 @@ use crate::storage::wal;
 /// read.
 const FORMAT: u32 = 5;
 /// The newest format that this program opens.
-const FORMAT_MAX: u32 = 11;
+const FORMAT_MAX: u32 = 12;
 const _: () = assert!(
     matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, row_codec::ROW_VERSION), (5, 2, 2, 4, 1))
         && matches!((codec::VERSION, codec::OUTCOME_VERSION, codec::CONTRIBUTION_VERSION), (1, 2, 2)),
