@@ -16,3 +16,6 @@ pub fn pick<T>(quick: T, full: T) -> T {
 pub fn scaled<T: From<u8> + std::ops::Div<Output = T>>(full: T) -> T {
     full / T::from(pick(4, 1))
 }
+
+/// A limit of time that only a hang reaches, however busy the machine is.
+pub const HANG: std::time::Duration = std::time::Duration::from_secs(180);
