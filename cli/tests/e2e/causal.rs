@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use test_tier::{pick, scaled};
+use test_tier::{HANG, pick, scaled};
 
 use crate::common::cluster::{Cluster, Options, REGIONS, is_reference};
 use crate::common::files::{StopAtEnd, create, exists, names, text};
@@ -225,10 +225,7 @@ fn causality_passes_through_other_mounts() {
                         let awaited = if step > 0 { Some(file(step - 1)) } else { None };
                         let awaited = awaited.or_else(|| Some(directories[2].join(round.checked_sub(1)?.to_string())));
                         while awaited.as_ref().is_some_and(|awaited| !exists(awaited)) {
-                            assert!(
-                                started.elapsed() < Duration::from_secs(20),
-                                "{region}, round {round}: {awaited:?}"
-                            );
+                            assert!(started.elapsed() < HANG, "{region}, round {round}: {awaited:?}");
                         }
                         // Everything before what it has seen is there, and has its content.
                         for before in round.saturating_sub(if round + 1 == rounds { rounds } else { 2 })..=round {

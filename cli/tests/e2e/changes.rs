@@ -13,13 +13,12 @@ use std::time::Duration;
 use fs_client::{ChangeKind, Client, ConnectOptions, Errno, User};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, Part};
 use crate::common::files::{create, text};
 use crate::common::tree::summary;
 use crate::history::{catch_up, failure, json};
-
-const PATIENCE: Duration = Duration::from_secs(40);
 
 /// `globalfs watch` on a machine with a region's certificate.
 struct Watcher(Child, Receiver<Value>);
@@ -40,7 +39,7 @@ impl Watcher {
 
     /// The next changes, each in words and with its cursor.
     fn take(&self, count: usize) -> (Vec<String>, Vec<String>) {
-        let lines = std::iter::repeat_with(|| self.1.recv_timeout(PATIENCE).unwrap());
+        let lines = std::iter::repeat_with(|| self.1.recv_timeout(HANG).unwrap());
         let word = |line: &Value, key: &str| line[key].as_str().unwrap().to_owned();
         let changes = lines.filter(|line| line["change"] != "batch").take(count);
         changes

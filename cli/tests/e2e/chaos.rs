@@ -39,8 +39,6 @@ const JOURNALED: [&str; 2] = ["us", "eu"];
 const ROUND: Duration = Duration::from_secs(40);
 /// One in so many rounds loses a disk, the first one too. Another one only when all groups are whole again.
 const ROUNDS_PER_LOST_DISK: u32 = 4;
-/// A dead mount's locks end with its session, and that a minute after its death.
-const LOCKS_LAST: Duration = Duration::from_secs(100);
 
 /// Runs commands in a process that was started before anybody worked on the mounts. A child of this one would have its
 /// open files, and when it closes them, waits for what they have not written yet: until a cut is mended that it was to
@@ -179,7 +177,7 @@ impl Fate<'_> {
     fn ends_journaled_mount(&mut self, region: &str, how: Signal) {
         let pid = self.journaled.remove(region).unwrap();
         signal(pid, how);
-        eventually(Duration::from_secs(60), "a journaled mount to end", || (!is_running(pid)).then_some(()));
+        eventually("a journaled mount to end", || (!is_running(pid)).then_some(()));
         let _unmounted_already = unmount(journaled_point(self.cluster, region), UnmountFlags::DETACH);
     }
 
@@ -191,7 +189,7 @@ impl Fate<'_> {
         // In a subshell, so that the shell's `wait` leaves it out.
         let start = format!("({mount} </dev/null >>{}.log 2>&1 & echo $!)", point.display());
         // It gives up if the groups are without a quorum for too long.
-        eventually(Duration::from_secs(120), "a journaled mount to answer", || {
+        eventually("a journaled mount to answer", || {
             if !self.journaled.get(region).is_some_and(|pid| is_running(*pid)) {
                 self.journaled.insert(region, self.shell.line_of(&start).parse().unwrap());
             }
@@ -236,7 +234,7 @@ impl Fate<'_> {
         assert_eq!(self.shell.line_of("wait; echo ended"), "ended");
         let cluster = self.cluster;
         // Whoever is down may have a replica that nobody speaks of.
-        eventually(Duration::from_secs(60), "all nodes to answer", || {
+        eventually("all nodes to answer", || {
             let status = cluster.status();
             status["nodes"].as_array()?.iter().all(|node| node["status"].is_object()).then_some(())
         });
@@ -245,7 +243,7 @@ impl Fate<'_> {
                 "global" => REGIONS.map(|region| format!("{region}-1")),
                 region => ["1", "2", "3"].map(|number| format!("{region}-{number}")),
             };
-            eventually(Duration::from_secs(90), &format!("the founders of {group} to be its members again"), || {
+            eventually(&format!("the founders of {group} to be its members again"), || {
                 let members = members(cluster, group)?;
                 let Some((change, node)) = out_of_place(&members, &founders) else { return Some(()) };
                 let output = cluster.globalfs(&["group", change, group, &node, "--timeout", "30s"]);
@@ -279,7 +277,7 @@ impl Fate<'_> {
         assert!(line.starts_with("ready"), "{name} on its new disk: {line}");
         let process = self.cluster.process(&Part::Node(name.into()));
         signal(process.pid, Signal::TERM);
-        eventually(Duration::from_secs(10), "the new disk's first node to end", || (!process.is_alive()).then_some(()));
+        eventually("the new disk's first node to end", || (!process.is_alive()).then_some(()));
     }
 }
 
@@ -347,7 +345,7 @@ fn check_with_fsck(cluster: &Cluster, how: &[&str]) {
 
 fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
     let healed = Instant::now();
-    eventually(Duration::from_secs(90), "all groups to be whole again", || cluster.is_whole());
+    eventually("all groups to be whole again", || cluster.is_whole());
     eprintln!("all groups are whole after {:?}", healed.elapsed());
     check_all(cluster, workers);
 }
@@ -357,7 +355,8 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     let asked = std::env::var("GLOBALFS_CHAOS_SECONDS").ok().map(|text| text.parse().unwrap());
     let (seconds, is_quick) = (asked.unwrap_or(120), asked.is_none() && !is_full());
     let mut random = Random::fresh();
-    let options = Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().limit(seconds * 2 + 300);
+    let options =
+        Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().longer_by(asked.unwrap_or(0) * 2);
     let mut cluster = Cluster::up(options);
     let deaths = RefCell::new(BTreeMap::new());
     let mut workers = workers_that_expect(&cluster, &mut random, |region| {
@@ -409,7 +408,7 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     assert!(journal_workers.iter().all(has_synced), "a journaled mount has hardly worked");
     check_trees(&cluster);
     check_with_fsck(&cluster, &["--online"]);
-    check_locks(&cluster, &workers, LOCKS_LAST);
+    check_locks(&cluster, &workers);
     for worker in &workers {
         assert!(has_worked(worker), "{} got only {} operations done", worker.name, worker.acknowledged);
     }

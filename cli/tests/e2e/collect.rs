@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use datastore::{BlobId, Region};
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::Random;
@@ -31,12 +32,7 @@ fn wait_for_blobs(cluster: &Cluster, count: usize) {
         if found.len() == count {
             return;
         }
-        assert!(
-            started.elapsed() < Duration::from_secs(60),
-            "{} blobs instead of {count}; {}",
-            found.len(),
-            cluster.status()["nodes"]
-        );
+        assert!(started.elapsed() < HANG, "{} blobs instead of {count}; {}", found.len(), cluster.status()["nodes"]);
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -114,7 +110,7 @@ fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
     std::thread::sleep(GRACE - Duration::from_secs(1));
     let removed = Instant::now();
     ["eu/up", "us/down"].iter().for_each(|path| fs::remove_file(cluster.path("us", path)).unwrap());
-    eventually(Duration::from_secs(60), "the first deletion", || (blobs(&cluster).len() < 2).then_some(()));
+    eventually("the first deletion", || (blobs(&cluster).len() < 2).then_some(()));
     assert!(removed.elapsed() >= GRACE, "deleted after {:?}", removed.elapsed());
     wait_for_blobs(&cluster, 0);
 }
@@ -156,12 +152,12 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
     let foreign = put_blob(&cluster, "bare", in_first_shard, Duration::from_secs(7200));
     let old = [("us", 5), ("bare", 6), ("dark", 7)]
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
-    eventually(Duration::from_secs(150), "the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
+    eventually("the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
     assert!(young.exists() && foreign.exists());
     let stored = BLOB as u64 + fs::metadata(&young).unwrap().len();
     let wanted =
         [format!("bucket_stored_bytes{{region=\"us\"}} {stored}\n"), format!("used_bytes{{group=\"us\"}} {BLOB}\n")];
-    eventually(Duration::from_secs(60), "the metrics of used and stored bytes", || {
+    eventually("the metrics of used and stored bytes", || {
         let metrics = cluster.globalfs(&["status", "--metrics", "--timeout", "1s"]).stdout;
         wanted.iter().all(|line| String::from_utf8_lossy(&metrics).contains(line)).then_some(())
     });

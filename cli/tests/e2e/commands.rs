@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use test_tier::HANG;
 
 use crate::common::cluster::binary;
 
@@ -354,7 +355,7 @@ fn interrupted_sweep_keeps_what_is_done() {
     let begun = Instant::now();
     // Written when the first experiment is done; the second one takes minutes.
     while !report.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(120) && sweep.try_wait().unwrap().is_none());
+        assert!(begun.elapsed() < HANG && sweep.try_wait().unwrap().is_none());
         std::thread::sleep(Duration::from_millis(100));
     }
     std::thread::sleep(Duration::from_secs(2));

@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -88,16 +87,14 @@ fn nodes_compact_a_file_by_themselves_although_they_are_killed() {
     }
     database.commit(1);
     let changed = fs::metadata(&path).unwrap().modified().unwrap();
-    eventually(Duration::from_secs(90), "the file to be stored in few pieces, without much waste", || {
+    eventually("the file to be stored in few pieces, without much waste", || {
         let info = json(&cluster, &["info"], &path);
         let is_small = info["stored_bytes"].as_u64().unwrap() < info["used_bytes"].as_u64().unwrap() * 3 / 2;
         (is_small && info["pieces"].as_array().unwrap().len() <= 32).then_some(())
     });
     // A killed compactor may leave two blobs, which only the sweep finds.
     let most = database.model.len() * 3 / 2 + 3 * 2 * (4 << 20);
-    eventually(Duration::from_secs(60), "the old blobs to go", || {
-        (stored_bytes(&cluster) < most && blobs(&cluster).len() < 32).then_some(())
-    });
+    eventually("the old blobs to go", || (stored_bytes(&cluster) < most && blobs(&cluster).len() < 32).then_some(()));
     database.is_everywhere(&cluster, "us/db");
     assert_eq!(fs::metadata(cluster.path("eu", "us/db")).unwrap().modified().unwrap(), changed);
     cluster.globalfs_ok(&["fsck", "--online"]);

@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use test_tier::{is_full, pick, scaled};
+use test_tier::{HANG, is_full, pick, scaled};
 
-use crate::common::cluster::{Cluster, Options, is_reference, run};
+use crate::common::cluster::{Cluster, Options, TEST_LIMIT, is_reference, run};
 use crate::common::files::StopAtEnd;
 
 /// Test cases of pjdfstest that fail on GlobalFS, each with its reason. There are none; keep it so.
@@ -68,7 +68,7 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
     let started = Instant::now();
     let mut command = Command::new(tool("GLOBALFS_PJDFSTEST", "pjdfstest"));
     command.arg("-c").arg(&config).arg("-p").arg(&directory).current_dir("/").env("NO_COLOR", "1");
-    let output = run(command, Duration::from_secs(420));
+    let output = run(command, TEST_LIMIT);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let summary = text.lines().find(|line| line.starts_with("Summary")).unwrap_or("no summary").to_owned();
     eprintln!("{}: {summary} ({:?})", parent.display(), started.elapsed());
@@ -88,7 +88,7 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
 
 #[test]
 fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
-    let cluster = short_cluster("p", Options::default().needs(&["us"]).limit(500));
+    let cluster = short_cluster("p", Options::default().needs(&["us"]));
     if is_full() || is_reference() {
         pjdfstest(&cluster, &cluster.path("us", "us"));
     }
@@ -100,7 +100,7 @@ fn pjdfstest_passes_in_a_placed_subtree_and_in_a_mounted_subvolume() {
 
 #[test]
 fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
-    let cluster = short_cluster("r", Options::default().needs(&["us", "eu"]).limit(800));
+    let cluster = short_cluster("r", Options::default().needs(&["us", "eu"]));
     pjdfstest(&cluster, &cluster.path("eu", ""));
     if is_full() {
         pjdfstest(&cluster, &cluster.path("us", "ap"));
@@ -110,7 +110,7 @@ fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
 #[test]
 fn pjdfstest_and_fsx_pass_with_journals() {
     let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
-    let cluster = short_cluster("j", Options { extra, ..Options::default().needs(&["us", "eu"]).limit(600) });
+    let cluster = short_cluster("j", Options { extra, ..Options::default().needs(&["us", "eu"]) });
     pjdfstest(&cluster, &cluster.path("us", "eu"));
     fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
     fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
@@ -159,7 +159,7 @@ fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, 
     let mut command = Command::new(tool("GLOBALFS_FSX", "fsx"));
     command.arg("-f").arg(&config).args(["-N", &operations.to_string(), "-S", &seed.to_string(), "-P"]);
     command.arg(&artifacts).arg(&file).current_dir("/");
-    let output = run(command, Duration::from_secs(120));
+    let output = run(command, TEST_LIMIT);
     let told = [output.stdout, output.stderr].concat();
     let told = String::from_utf8_lossy(&told);
     let tail: Vec<_> = told.lines().rev().take(60).collect();
@@ -174,7 +174,7 @@ fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, 
 
 #[test]
 fn fsx_finds_no_difference() {
-    let cluster = short_cluster("x", Options::default().needs(&["us", "eu"]).limit(600));
+    let cluster = short_cluster("x", Options::default().needs(&["us", "eu"]));
     for seed in 1..=pick(1, 3) {
         fsx(&cluster, "us", "us", seed, 3000, (262_144, 65_536));
     }
@@ -189,8 +189,7 @@ fn fsx_finds_no_difference() {
 
 #[test]
 fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
-    let (cluster, stop) =
-        (short_cluster("c", Options::default().needs(&["us", "eu"]).limit(400)), AtomicBool::new(false));
+    let (cluster, stop) = (short_cluster("c", Options::default().needs(&["us", "eu"])), AtomicBool::new(false));
     let compact = || {
         let mut blobs = 0;
         while !stop.load(Ordering::Relaxed) {
@@ -216,7 +215,7 @@ fn suites_of_the_pinned_versions_are_here() {
     for (variable, name, version) in [("GLOBALFS_PJDFSTEST", "pjdfstest", "0.2.2"), ("GLOBALFS_FSX", "fsx", "0.3.2")] {
         let mut command = Command::new(tool(variable, name));
         command.arg("--version");
-        let output = run(command, Duration::from_secs(10));
+        let output = run(command, HANG);
         let told = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(told.contains(version), "{name}: {told}");
     }

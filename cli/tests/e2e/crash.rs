@@ -15,7 +15,7 @@ use crate::common::journal::{OF_DEAD_MOUNTS, Worker, check_all, work_while, work
 
 #[test]
 fn killed_nodes_lose_nothing_and_their_clients_wait() {
-    let cluster = Cluster::up(Options::wan("geo3-fast").limit(400));
+    let cluster = Cluster::up(Options::wan("geo3-fast"));
     let mut workers = workers(&cluster, &[], &[]);
     let mut random = Random::new(30);
     let has_worked = |worker: &Worker| worker.acknowledged > 50;
@@ -42,7 +42,7 @@ fn killed_nodes_lose_nothing_and_their_clients_wait() {
 
 #[test]
 fn killed_mounts_lose_nothing_acknowledged() {
-    let cluster = Cluster::up(Options::default().limit(400));
+    let cluster = Cluster::up(Options::default());
     let mut workers = workers(&cluster, &["us", "ap"], OF_DEAD_MOUNTS);
     let mut random = Random::new(31);
     for round in 0..pick(1, 3) {
@@ -60,7 +60,7 @@ fn killed_mounts_lose_nothing_acknowledged() {
 
 #[test]
 fn killing_everything_at_once_loses_nothing_acknowledged() {
-    let mut cluster = Cluster::up(Options::default().limit(400));
+    let mut cluster = Cluster::up(Options::default());
     let mut workers = workers(&cluster, &REGIONS, OF_DEAD_MOUNTS);
     let mut random = Random::new(32);
     for round in 0..pick(2, 4) {
@@ -78,7 +78,7 @@ fn killing_everything_at_once_loses_nothing_acknowledged() {
 
 #[test]
 fn killed_followers_hold_up_nobody_and_three_nodes_survive_kills() {
-    let cluster = Cluster::up(Options::default().nodes_per_region(3).limit(400));
+    let cluster = Cluster::up(Options::default().nodes_per_region(3));
     let mut workers = workers(&cluster, &[], &[]);
     // The preferred primary is a group's first voter: the other two go, one after the other.
     for follower in ["us-2", "eu-3"] {
@@ -151,7 +151,7 @@ fn a_client_waits_for_its_node_and_goes_on() {
         });
         let process = cluster.process(&us);
         let stopper = scope.spawn(|| cluster.kill_for(&us, waited));
-        eventually(Duration::from_secs(5), "the kill", || (!process.is_alive()).then_some(()));
+        eventually("the kill", || (!process.is_alive()).then_some(()));
         killed.store(true, Ordering::Relaxed);
         let elapsed = other.join().unwrap().unwrap();
         assert!(elapsed < Duration::from_secs(2), "an operation elsewhere took {elapsed:?}");
@@ -178,7 +178,7 @@ fn a_client_gives_up_at_its_deadline_and_recovers_by_itself() {
     let process = cluster.process(&part);
     thread::scope(|scope| {
         let killer = scope.spawn(|| cluster.kill_for(&part, Duration::from_secs(9)));
-        eventually(Duration::from_secs(5), "the kill", || (!process.is_alive()).then_some(()));
+        eventually("the kill", || (!process.is_alive()).then_some(()));
         let started = Instant::now();
         let error = create(&fresh, b"fresh").unwrap_err();
         let waited = started.elapsed();
@@ -191,7 +191,7 @@ fn a_client_gives_up_at_its_deadline_and_recovers_by_itself() {
         killer.join().unwrap();
     });
     // A write, because the region's learner has answered reads all along.
-    eventually(Duration::from_secs(10), "the mount to recover", || fs::write(&known, b"again").ok());
+    eventually("the mount to recover", || fs::write(&known, b"again").ok());
     // What timed out may have happened or not, once.
     match create(&fresh, b"fresh") {
         Ok(()) => {}

@@ -118,7 +118,7 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
         let output = cluster.globalfs(arguments);
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
-    let shown = eventually(Duration::from_secs(20), "the cut to be shown", || {
+    let shown = eventually("the cut to be shown", || {
         let (code, shown) = look(&["status"]);
         (code == Some(5) && shown.contains("regions us and eu cannot reach each other")).then_some(shown)
     });
@@ -127,7 +127,7 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
     // Also what waits behind it, and for whom, in figures.
     let same_file = beside.join(old.file_name().unwrap());
     let behind = thread::spawn(move || fs::set_permissions(same_file, Permissions::from_mode(0o640)));
-    eventually(Duration::from_secs(10), "a command that waits for the rename to be shown", || {
+    eventually("a command that waits for the rename to be shown", || {
         let (_, figures) = look(&["status", "--metrics"]);
         let begin = "globalfs_commands_waiting{group=\"us\",waits_for=\"eu\",client=\"us\"";
         figures.lines().any(|line| line.starts_with(begin) && line.contains("second-us")).then_some(())
@@ -141,7 +141,7 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
     // Before the rename or after it: then the file is not there any more.
     let _either = behind.join().unwrap();
     eprintln!("finished {:?} after the healing", healed.elapsed());
-    eventually(Duration::from_secs(20), "all commands to finish", || unfinished(&cluster).is_empty().then_some(()));
+    eventually("all commands to finish", || unfinished(&cluster).is_empty().then_some(()));
     cluster.sync_all();
     for region in ["us", "eu", "ap"] {
         let there = |path: &Path| cluster.seen(region, path);
@@ -167,10 +167,10 @@ fn a_region_that_was_cut_off_works_alone_and_catches_up() {
     create(&cluster.path("us", "made-without-eu"), b"us").unwrap();
     eprintln!("median in the lonely region: {:?}", median(durations));
     cluster.heal();
-    eventually(Duration::from_secs(30), "the lonely region to see what happened", || {
+    eventually("the lonely region to see what happened", || {
         exists(&cluster.path("eu", "made-without-eu")).then_some(())
     });
-    eventually(Duration::from_secs(30), "the others to see what the lonely region did", || {
+    eventually("the others to see what the lonely region did", || {
         exists(&cluster.path("us", "eu/alone/kept")).then_some(())
     });
     create(&cluster.path("eu", "us/alone/again"), b"again").unwrap();
@@ -206,12 +206,10 @@ fn files_stay_open_over_a_cut_that_is_longer_than_a_session_without_their_locks_
     fs::remove_file(near.join("removed")).unwrap();
     cluster.cut("us", "eu");
     // Locks and removed files are given back: the session has ended.
-    eventually(Duration::from_secs(20), "the lock to be given back", || {
-        flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).ok()
-    });
-    eventually(Duration::from_secs(30), "the removed file to go", || (free_inodes() > free_before).then_some(()));
+    eventually("the lock to be given back", || flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).ok());
+    eventually("the removed file to go", || (free_inodes() > free_before).then_some(()));
     cluster.heal();
-    eventually(Duration::from_secs(20), "the region to be seen again", || fs::metadata(far.join("plain")).ok());
+    eventually("the region to be seen again", || fs::metadata(far.join("plain")).ok());
     plain.write_all(b"after").unwrap();
     plain.sync_all().unwrap();
     append.write_all(b", and more").unwrap();

@@ -69,7 +69,7 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
     // Whoever writes it anew mends it.
     fs::write(reader.join("us/altered"), &content).unwrap();
     let mended = cluster.path("ap", "us/altered");
-    eventually(Duration::from_secs(10), "the mended file", || (fs::read(&mended).ok()? == content).then_some(()));
+    eventually("the mended file", || (fs::read(&mended).ok()? == content).then_some(()));
 }
 
 /// What every replica of a group says, by its node.
@@ -100,7 +100,7 @@ fn replica_whose_state_is_not_its_groups_is_rebuilt_from_the_others() {
         std::fs::write(cluster.path("us", format!("us/file-{number}")), b"x").unwrap();
     }
     let log = cluster.data().join("log/us-1.log");
-    eventually(Duration::from_secs(60), "the damaged replica to be found out and rebuilt", || {
+    eventually("the damaged replica to be found out and rebuilt", || {
         let log = text(&log);
         let is_rebuilt = log.contains("it is quarantined") && log.contains("a state transfer has replaced the state");
         let is_sound = replicas(&cluster, us.into()).iter().all(|(_, replica)| replica["quarantine"].is_null());
@@ -140,7 +140,7 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
     }
     cluster.start();
     for node in ["us-1", "eu-2"] {
-        eventually(Duration::from_secs(90), "the damaged node to be a member again", || {
+        eventually("the damaged node to be a member again", || {
             let status = cluster.status();
             let seen = objects_with(&status, &["node", "groups", "pid"]);
             let (_, of_node) =
@@ -193,7 +193,7 @@ fn damaged_node_that_is_needed_does_not_begin_anew() {
     fs::write(node.join("damaged"), "the state store is damaged: a sector could not be read").unwrap();
     cluster.start();
     // Only the node itself can take an update; learners would answer reads without it.
-    eventually(Duration::from_secs(60), "an update", || create(&cluster.path("us", "us/after"), b"after").ok());
+    eventually("an update", || create(&cluster.path("us", "us/after"), b"after").ok());
     assert_eq!(text(&cluster.path("us", "us/file-7")), "x");
     assert!(!node.join("damaged").exists());
 }
@@ -216,7 +216,7 @@ fn exhaust_cookies(cluster: &Cluster, nodes: &[&str], ino: u64) {
 
 /// The learners of group `us` must be following before its voter halts, or they never get the entry.
 fn await_learners(cluster: &Cluster) {
-    eventually(Duration::from_secs(60), "the learners to follow", || {
+    eventually("the learners to follow", || {
         let us = &cluster.status()["groups"][1];
         (us["primary"].is_string() && us["lag"].as_object()?.is_empty()).then_some(())
     });
@@ -224,7 +224,7 @@ fn await_learners(cluster: &Cluster) {
 
 /// Waits until so many replicas of group `us` are halted. Returns the entry's index, and what `status` prints.
 fn await_halt(cluster: &Cluster, count: usize) -> (String, String) {
-    let halted = eventually(Duration::from_secs(60), "replicas to halt", || {
+    let halted = eventually("replicas to halt", || {
         cluster.status()["groups"][1]["halted"].as_array().filter(|halted| halted.len() == count).cloned()
     });
     assert_eq!(halted[0]["operation"], "Create");
@@ -276,7 +276,7 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
     cluster.start();
     await_learners(&cluster);
     let delayed = mkdir(&cluster, "us/on-the-voter/new");
-    let (entry, learner) = eventually(Duration::from_secs(60), "the advice to recover", || {
+    let (entry, learner) = eventually("the advice to recover", || {
         let (entry, said) = await_halt(&cluster, 1);
         Some((entry, said.split_once("group recover us --from ")?.1.split_once('`')?.0.to_owned()))
     });
@@ -287,7 +287,5 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
     let _ = delayed.join().unwrap();
     cluster.check_digests();
     assert!(cluster.path("us", "us/on-the-voter/new").is_dir());
-    eventually(Duration::from_secs(60), "all to be well", || {
-        cluster.globalfs(&["status"]).status.success().then_some(())
-    });
+    eventually("all to be well", || cluster.globalfs(&["status"]).status.success().then_some(()));
 }

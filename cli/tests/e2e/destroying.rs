@@ -4,19 +4,18 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use test_tier::HANG;
 
 use crate::collect::blobs;
 use crate::common::cluster::{Cluster, Options, Part, Service, binary, eventually, run, run_ok};
 use crate::common::files::{create, exists, names, refused, text};
 use crate::history::{catch_up, failure};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
 
 /// A cluster, and commands as lines in which `@` stands for its folder.
@@ -62,7 +61,7 @@ impl Site {
             "/dev/null",
         ]);
         script.current_dir(self.0.mount("us")).stdin(File::open(input).unwrap());
-        let output = run(script, PATIENCE);
+        let output = run(script, HANG);
         (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).contains("[y/N]"))
     }
 
@@ -94,13 +93,13 @@ impl Site {
         fs::write(&token, self.0.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
         join.args(["join", "--name", "one"]).env("GLOBALFS_TENANTS", self.0.folder().join("tenants"));
         join.stdin(File::open(token).unwrap());
-        run_ok(join, PATIENCE);
+        run_ok(join, HANG);
     }
 }
 
 fn shows(dir: &Path, expected: &[&str]) {
     let list = || Some(Vec::from_iter(fs::read_dir(dir).ok()?.map(|entry| entry.unwrap().file_name())));
-    eventually(Duration::from_secs(20), &format!("{} has {expected:?}", dir.display()), || {
+    eventually(&format!("{} has {expected:?}", dir.display()), || {
         list().filter(|found| found.len() == expected.len() && expected.iter().all(|name| found.contains(&name.into())))
     });
 }
@@ -152,7 +151,7 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
     // A source that is over the quota.
     site.ok("quota set /us/all/team --bytes 1MiB");
     fs::remove_dir_all(team.join("src")).unwrap();
-    eventually(PATIENCE, "the room is free", || {
+    eventually("the room is free", || {
         (site.json("subvolume list")["subvolumes"][0]["bytes"].as_u64() < Some(MIB as u64)).then_some(())
     });
     site.ok("restore /us/all/team --from v1 --replace");
@@ -243,7 +242,7 @@ fn killed_restore_is_completed_by_the_next_which_lowers_the_quota_again() {
     let mut restore = Command::new(binary());
     restore.arg("restore").arg(site.at("team")).args(["--from", "v1", "--replace"]).stdin(Stdio::null());
     let mut restore = restore.spawn().unwrap();
-    eventually(PATIENCE, "the copy has begun", || (names(&site.at("team")).len() == 2).then_some(()));
+    eventually("the copy has begun", || (names(&site.at("team")).len() == 2).then_some(()));
     restore.kill().unwrap();
     restore.wait().unwrap();
     far.signal(Signal::CONT);

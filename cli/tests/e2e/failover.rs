@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, Part, Process, binary, eventually};
 use crate::common::files::{Random, StopAtEnd, names};
@@ -29,12 +30,11 @@ const FILES: u64 = 10_000;
 const FILES_MANY: u64 = 60_000;
 /// So long the normal rate is measured.
 const NORMAL: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
 fn up() -> Cluster {
-    let cluster = Cluster::up(Options::default().nodes_per_region(3).no_follow().limit(900));
+    let cluster = Cluster::up(Options::default().nodes_per_region(3).no_follow());
     fs::create_dir(cluster.path("us", "us/files")).unwrap();
     cluster
 }
@@ -53,7 +53,7 @@ fn primary(cluster: &Cluster) -> Option<String> {
 
 /// A voter of the group `us` that does not lead it.
 fn follower(cluster: &Cluster) -> String {
-    let primary = eventually(PATIENCE, "a primary", || primary(cluster));
+    let primary = eventually("a primary", || primary(cluster));
     ["us-2", "us-3"].into_iter().find(|name| *name != primary).unwrap().to_owned()
 }
 
@@ -77,7 +77,7 @@ fn create_many(cluster: &Cluster, count: u64) {
 
 /// The longest that a create took, from shortly before until a while after the primary was sent this. None may fail.
 fn pause(cluster: &Cluster, signal: Signal) -> Duration {
-    let leader = eventually(PATIENCE, "a primary", || primary(cluster));
+    let leader = eventually("a primary", || primary(cluster));
     pause_without(cluster, &leader, signal)
 }
 
@@ -117,9 +117,9 @@ fn catch_up(cluster: &Cluster) -> Duration {
     cluster.kill(&cluster.nodes()[&name]);
     create_many(cluster, MISSED);
     send(&up, Signal::CONT);
-    eventually(PATIENCE, "the node to run", || cluster.nodes().get(&name).cloned());
+    eventually("the node to run", || cluster.nodes().get(&name).cloned());
     let began = Instant::now();
-    eventually(PATIENCE, "the voter to have everything", || primary(cluster));
+    eventually("the voter to have everything", || primary(cluster));
     began.elapsed()
 }
 
@@ -137,7 +137,7 @@ fn rate(cluster: &Cluster, what: &str, mut until: impl FnMut() -> bool) -> f64 {
         }
         // Asking costs something, too: as often in all cases.
         while !until() {
-            assert!(began.elapsed() < PATIENCE, "waited in vain for {what}");
+            assert!(began.elapsed() < HANG, "waited in vain for {what}");
             thread::sleep(Duration::from_millis(200));
         }
         (NUMBER.load(Ordering::Relaxed) - before) as f64 / began.elapsed().as_secs_f64()
@@ -160,7 +160,7 @@ fn rate_while_rebuilding(cluster: &Cluster) -> (f64, f64, Duration) {
 /// From the start of a node on a new disk until all its groups have it as a voter that has everything.
 fn rebuild(cluster: &Cluster) -> Duration {
     rebuild_while(cluster, || {
-        eventually(PATIENCE, "the voter to be rebuilt", || cluster.is_whole().and_then(|()| primary(cluster)));
+        eventually("the voter to be rebuilt", || cluster.is_whole().and_then(|()| primary(cluster)));
     })
 }
 
@@ -213,7 +213,7 @@ fn no_call_fails_and_nothing_is_lost_in_either_durability_when_a_primary_ends() 
         JournalWorker::new(region, &mount, vec![parent], random.branch(), Vec::new())
     });
     for signal in [Signal::KILL, Signal::TERM] {
-        let leader = eventually(PATIENCE, "a primary", || primary(&cluster));
+        let leader = eventually("a primary", || primary(&cluster));
         journal_while(&mut workers, || _ = pause_without(&cluster, &leader, signal));
     }
     let third = cluster.mount("ap");
@@ -263,7 +263,7 @@ fn serving_while_rebuilding() {
     let runs: usize = std::env::var("GLOBALFS_RUNS").map_or(5, |text| text.parse().unwrap());
     let mut parts = Vec::new();
     for _ in 0..runs {
-        eventually(PATIENCE, "a whole cluster", || cluster.is_whole().and_then(|()| primary(&cluster)));
+        eventually("a whole cluster", || cluster.is_whole().and_then(|()| primary(&cluster)));
         let (normal, meanwhile, took) = rate_while_rebuilding(&cluster);
         println!("{normal:.0} creates/s, while a voter is rebuilt in {took:?} {meanwhile:.0}");
         parts.push(meanwhile / normal);

@@ -220,7 +220,7 @@ fn replica_with_a_wrong_row_is_rebuilt_from_its_group_when_told_to() {
         assert_eq!(disk::rows(&node, 1, &key).len(), 1);
         disk::set_row(&node, 1, &key, None);
         cluster.start();
-        eventually(Duration::from_secs(30), "a whole cluster", || cluster.is_whole());
+        eventually("a whole cluster", || cluster.is_whole());
         let is_wrong = |said: &Value| problems(said).iter().any(|(what, _)| what.contains(&format!("(on {name})")));
         let (code, said) = fsck(&cluster, &["--online", "--repair"]);
         assert!(code == 5 && is_wrong(&said), "{said}");
@@ -231,7 +231,7 @@ fn replica_with_a_wrong_row_is_rebuilt_from_its_group_when_told_to() {
         assert_eq!(code, 5, "it says what it found: {said}");
         let done = format!("the replica of group us on {name} was rebuilt from its group");
         assert!(said["repairs"].to_string().contains(&done), "{said}");
-        eventually(Duration::from_secs(30), "a whole cluster", || cluster.is_whole());
+        eventually("a whole cluster", || cluster.is_whole());
         let (code, said) = fsck(&cluster, &["--online"]);
         assert_eq!((code, problems(&said)), (0, vec![]), "{said}");
         assert_eq!(fs::read_to_string(&path).unwrap(), "inline");

@@ -2,18 +2,16 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::Value;
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, binary, run, run_ok};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn globalfs(arguments: &[&str]) -> String {
     let mut command = Command::new(binary());
     command.args(arguments);
-    run_ok(command, PATIENCE)
+    run_ok(command, HANG)
 }
 
 /// `--help` hides the commands from clap, in order to list them in groups.
@@ -46,7 +44,7 @@ fn history_off_asks_only_on_a_terminal() {
             "/dev/null",
         ]);
         script.current_dir(cluster.mount("us")).stdin(fs::File::open(input).unwrap());
-        let output = run(script, PATIENCE);
+        let output = run(script, HANG);
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(said.contains("whole volume"), "{said}");
         (output.status.code().unwrap(), said.contains("[y/N]"))

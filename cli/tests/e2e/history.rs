@@ -127,8 +127,8 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     };
     assert!(has_blobs());
     cluster.globalfs_ok(&["history", "off", "/"]);
-    eventually(Duration::from_secs(60), "the blobs are deleted", || (!has_blobs()).then_some(()));
-    eventually(Duration::from_secs(30), "no past row is left", || {
+    eventually("the blobs are deleted", || (!has_blobs()).then_some(()));
+    eventually("no past row is left", || {
         let status = json(&cluster, &["history", "status", "/"]);
         status["groups"]
             .as_array()
@@ -159,7 +159,7 @@ fn second_before_a_deletion_can_be_copied_back_and_named() {
     assert_eq!(names(&home.join(".snapshots/rescued/app")), ["data"]);
     assert!(!exists(&home.join("app/.snapshots/rescued")), "the copy is a new directory");
     cluster.globalfs_ok(&["snapshot", "schedule", "/", "--keep", "hourly=2"]);
-    eventually(Duration::from_secs(10), "the first scheduled snapshot", || {
+    eventually("the first scheduled snapshot", || {
         names(&home.join(".snapshots")).iter().any(|name| name.starts_with("hourly-")).then_some(())
     });
 }
@@ -350,7 +350,7 @@ fn new_group_keeps_history_and_cannot_be_deleted_with_it() {
     fs::write(dir.join("file"), "kept").unwrap();
     cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
     fs::remove_dir_all(&dir).unwrap();
-    eventually(Duration::from_secs(60), "history to be all that the group has", || {
+    eventually("history to be all that the group has", || {
         let (code, message) = failure(&cluster, &["group", "delete", "late"]);
         assert_eq!(code, 9, "{message}");
         message.contains("history").then_some(())

@@ -6,13 +6,12 @@ use std::process::{Command, Output};
 use std::time::{Duration, SystemTime};
 
 use rustix::process::Signal;
+use test_tier::HANG;
 
 use crate::collect::blobs;
 use crate::common::cluster::machines::{Machine, free_address};
 use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
 use crate::common::files::{Random, create, names, text};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn us(nodes: u32) -> Options {
     Options::wan("none").separate().regions(&["us"]).nodes_per_region(nodes)
@@ -27,7 +26,7 @@ fn clone_of_first(cluster: &Cluster) -> Machine {
     let machine = cluster.machine("clone", &["node.us-1"]);
     let mut copy = Command::new("cp");
     copy.arg("-a").arg(cluster.node_data("us-1").parent().unwrap()).arg(machine.config().parent().unwrap());
-    run_ok(copy, PATIENCE);
+    run_ok(copy, HANG);
     machine
 }
 
@@ -45,7 +44,7 @@ fn assert_refused(output: &Output, reason: &str) {
 }
 
 fn await_log(log: &Path, words: &str) {
-    eventually(PATIENCE, words, || text(log).contains(words).then_some(()));
+    eventually(words, || text(log).contains(words).then_some(()));
 }
 
 #[test]
@@ -118,14 +117,14 @@ fn old_blob(cluster: &Cluster) -> (PathBuf, PathBuf) {
 
     let bucket = cluster.bucket("us");
     let claim = || names(&bucket).into_iter().find(|name| name.starts_with("globalfs-claim-"));
-    (blob, bucket.join(eventually(PATIENCE, "the claim", claim)))
+    (blob, bucket.join(eventually("the claim", claim)))
 }
 
 #[test]
 fn clone_of_the_only_server_sweeps_nothing_that_its_original_has_written() {
     let cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
     let original = cluster.process(&node("us-1"));
-    eventually(PATIENCE, "the claim", || {
+    eventually("the claim", || {
         names(&cluster.bucket("us")).into_iter().find(|name| name.starts_with("globalfs-claim-"))
     });
     original.signal(Signal::STOP);
@@ -177,5 +176,5 @@ fn new_founding_sweeps_a_used_bucket_without_a_claim_only_when_told_to() {
     let log = text(&cluster.log("us-1"));
     let id = log.split("write `").nth(1).unwrap().split('`').next().unwrap();
     fs::write(&claim, id).unwrap();
-    eventually(PATIENCE, "the sweep", || (!blob.exists()).then_some(()));
+    eventually("the sweep", || (!blob.exists()).then_some(()));
 }

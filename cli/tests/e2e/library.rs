@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use fs_client::{Client, ConnectOptions, Errno, Error, OpenOptions, User};
+use test_tier::HANG;
 use tokio::runtime::Runtime;
 
 use crate::common::cluster::{Cluster, Options, eventually, run_ok};
@@ -119,7 +120,7 @@ fn user_is_held_to_modes_acls_and_sticky_bits() {
     }
     let mut setfacl = Command::new("setfacl");
     setfacl.args(["-m", "u:1000:rw,m::r"]).arg(path("listed"));
-    run_ok(setfacl, Duration::from_secs(30));
+    run_ok(setfacl, HANG);
     runtime.block_on(async {
         let root = connect(&cluster, "us").await;
         let (user, member) = (root.as_user(User::new(1000, 100)), root.as_user(User::new(1001, 100).with_groups([50])));
@@ -138,7 +139,7 @@ fn user_is_held_to_modes_acls_and_sticky_bits() {
         assert_eq!(errno(user.rename("/us/tmp/mine", "/us/mine").await), Some(Errno::EACCES));
         user.rename("/us/tmp/mine", "/us/tmp/renamed").await.unwrap();
     });
-    let made = eventually(Duration::from_secs(30), "the new file", || fs::metadata(path("tmp/renamed")).ok());
+    let made = eventually("the new file", || fs::metadata(path("tmp/renamed")).ok());
     assert_eq!((made.uid(), made.gid(), made.mode() & 0o777), (1000, 100, 0o644));
 }
 

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::common::cluster::{Cluster, Options, Part, Service, eventually, objects_with, succeeded};
+use crate::common::cluster::{Cluster, Options, Part, Service, eventually, objects_with, run, succeeded};
 use crate::common::files::{create, exists, names, text};
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
 fn cluster(wan: &str) -> Cluster {
-    Cluster::up(Options::wan(wan).separate().nodes_per_region(2).no_follow().limit(120))
+    Cluster::up(Options::wan(wan).separate().nodes_per_region(2).no_follow())
 }
 
 /// A writer makes so many at least.
@@ -94,7 +94,7 @@ fn roles(expected: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 /// Replicas that have applied the same have the same state; all of a group get there.
 fn check_digests(cluster: &Cluster) {
-    eventually(Duration::from_secs(30), "all members to be equal", || {
+    eventually("all members to be equal", || {
         let status = cluster.status();
         let mut states: BTreeMap<u64, Vec<(u64, String)>> = BTreeMap::new();
         let mut digests: BTreeMap<(u64, String), String> = BTreeMap::new();
@@ -136,9 +136,9 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
     let made = writer.end();
     let newest = mount_as(&cluster, "ap", made.last().unwrap());
-    eventually(Duration::from_secs(10), "the newest file in ap", || exists(&newest).then_some(()));
+    eventually("the newest file in ap", || exists(&newest).then_some(()));
     // The mount learns of the learner by itself; from then on its reads need nobody far away.
-    eventually(Duration::from_secs(15), "the mount in ap to follow the learner", || {
+    eventually("the mount in ap to follow the learner", || {
         let subscribers = replica(&cluster, "ap-2", "us")?["subscribers"].as_u64()?;
         (subscribers > 0).then_some(())
     });
@@ -155,9 +155,7 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     cluster.start();
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
     create(&cluster.mount("us").join("us/after"), b"after").unwrap();
-    eventually(Duration::from_secs(10), "the learner to follow again", || {
-        exists(&cluster.mount("ap").join("us/after")).then_some(())
-    });
+    eventually("the learner to follow again", || exists(&cluster.mount("ap").join("us/after")).then_some(()));
     check_digests(&cluster);
     let (code, why) = refused(&cluster, &["group", "remove-voter", "us", "ap-2"]);
     assert!(code == 9 && why.contains("remove-learner"), "{code} {why}");
@@ -196,7 +194,7 @@ fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
 
 #[test]
 fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
-    let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(2).limit(180));
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(2));
     let everything = [["eu", "ap"], ["us", "ap"], ["us", "eu"]];
     assert_eq!(followed(&cluster), everything);
     let explained: Value = serde_json::from_str(&cluster.globalfs_ok(&["explain", "/us", "--json"])).unwrap();
@@ -205,7 +203,7 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     // What the mount in ap has never seen is read there without any other region.
     create(&cluster.path("us", "us/file"), b"nearby").unwrap();
     cluster.sync("us", "ap");
-    eventually(Duration::from_secs(15), "the mount in ap to use the learner", || {
+    eventually("the mount in ap to use the learner", || {
         exists(&cluster.path("ap", "us/absent"));
         let learner = replica(&cluster, "ap-2", "us")?;
         let has_all = learner["applied_index"] == replica(&cluster, "us-1", "us")?["applied_index"];
@@ -291,7 +289,7 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     cluster.globalfs_ok(&["group", "remove-voter", "eu", "eu-2"]);
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
     cluster.release_supervisor();
-    eventually(Duration::from_secs(20), "eu-2 to be back", || replica(&cluster, "eu-2", "eu").map(drop));
+    eventually("eu-2 to be back", || replica(&cluster, "eu-2", "eu").map(drop));
     // It comes back as nobody; the same command again deletes what it has.
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
@@ -323,7 +321,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter")]));
     check(&in_eu);
     let folder = cluster.mount("eu").join("us/work");
-    eventually(Duration::from_secs(20), "the group to take updates again", || create(&folder.join("after"), b"x").ok());
+    eventually("the group to take updates again", || create(&folder.join("after"), b"x").ok());
     // The region is built anew, and takes part again.
     cluster.globalfs_ok(&["group", "add-voter", "us", "ap-2"]);
     assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter"), ("ap-2", "voter")]));
@@ -365,10 +363,10 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     damage_log(&cluster, "eu-2");
     cluster.start();
     for (node, group) in [("us-1", "global"), ("eu-2", "us")] {
-        eventually(Duration::from_secs(60), "the damaged node to vote again", || is_voter_anew(&cluster, node, group));
+        eventually("the damaged node to vote again", || is_voter_anew(&cluster, node, group));
     }
     assert_eq!(members(&cluster, "us"), roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")]));
-    eventually(Duration::from_secs(10), "us-1 to end what only the configuration gives it", || {
+    eventually("us-1 to end what only the configuration gives it", || {
         replica(&cluster, "us-1", "us").is_none().then_some(())
     });
     check(&made);
@@ -408,7 +406,7 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     for (group, role, before) in
         [("us", "learner", &before[0]), ("eu", "voter", &before[1]), ("late", "learner", &before[2])]
     {
-        eventually(Duration::from_secs(60), "the new disk to be what the old one was", || {
+        eventually("the new disk to be what the old one was", || {
             let replica = replica(&cluster, "eu-2", group)?;
             let is_it = |member: &Value| member["incarnation"] == replica["incarnation"] && member["role"] == role;
             (replica["incarnation"] != *before && replica["members"].as_array()?.iter().any(is_it)).then_some(())
@@ -416,7 +414,7 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     }
     cluster.globalfs_ok(&["group", "remove-voter", "eu", "eu-1"]);
     let first = start_on_new_disk(&cluster, "eu-1");
-    eventually(Duration::from_secs(60), "eu-1 to vote in what it is a member of, and in that alone", || {
+    eventually("eu-1 to vote in what it is a member of, and in that alone", || {
         let status = cluster.status();
         let groups =
             status["nodes"].as_array()?.iter().find(|node| node["name"] == "eu-1")?["status"]["groups"].clone();
@@ -426,15 +424,13 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     });
     for node in ["eu-1", "eu-2"] {
         let is_on_its_way = cluster.node_data(node).join("anew");
-        eventually(Duration::from_secs(20), "all groups to have spoken", || (!is_on_its_way.exists()).then_some(()));
+        eventually("all groups to have spoken", || (!is_on_its_way.exists()).then_some(()));
     }
     let made = writer.end();
     drop((first, second));
     cluster.release_supervisor();
     for node in ["eu-1", "eu-2"] {
-        eventually(Duration::from_secs(20), "it to be back", || {
-            replica(&cluster, node, "global").or(replica(&cluster, node, "us"))
-        });
+        eventually("it to be back", || replica(&cluster, node, "global").or(replica(&cluster, node, "us")));
     }
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("eu-2", "learner")]));
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter"), ("us-2", "voter")]));
@@ -477,7 +473,7 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
 
 #[test]
 fn voter_is_replaced_in_a_group_that_cannot_have_more() {
-    let cluster = Cluster::up(Options::default().separate().nodes_per_region(3).no_follow().limit(240));
+    let cluster = Cluster::up(Options::default().separate().nodes_per_region(3).no_follow());
     let writer = Writer::start(cluster.path("us", "us/full"));
     for node in ["eu-1", "eu-2", "ap-1", "ap-2"] {
         cluster.globalfs_ok(&["group", "add-voter", "us", node]);
@@ -501,7 +497,7 @@ fn voter_is_replaced_in_a_group_that_cannot_have_more() {
 
 #[test]
 fn region_is_added_while_the_mounts_of_the_others_go_on() {
-    let cluster = Cluster::up(Options::wan("lan3").limit(180));
+    let cluster = Cluster::up(Options::wan("lan3"));
     let writers = ["us", "eu", "ap"].map(|region| Writer::start(cluster.mount(region).join(region).join("work")));
     let file = cluster.data().join("cluster.toml");
     let added = "\n[[region]]\nname = \"sa\"\nbucket = { url = \"buckets/sa\", create = true }\n\
@@ -514,7 +510,7 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
     let _node = start_node(&cluster, "sa-1");
     // The group begins there. Nobody else starts anew.
     cluster.kill(&cluster.process(&Part::Node("us-1".into())));
-    eventually(Duration::from_secs(30), "the new group", || replica(&cluster, "us-1", "sa"));
+    eventually("the new group", || replica(&cluster, "us-1", "sa"));
     cluster.globalfs_ok(&["place", "apply"]);
     cluster.globalfs_ok(&["group", "replace", "sa", "us-1", "sa-1"]);
     let new = cluster.second_mount("sa", &["-o", "identity=us"]).join("sa");
@@ -522,7 +518,7 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
     create(&new.join("long"), &long).unwrap();
     for region in ["us", "eu", "ap"] {
         let folder = cluster.mount(region).join("sa");
-        eventually(Duration::from_secs(10), "the new region's file", || exists(&folder.join("long")).then_some(()));
+        eventually("the new region's file", || exists(&folder.join("long")).then_some(()));
         assert!(fs::read(folder.join("long")).unwrap() == long, "{region} reads it");
         create(&folder.join(region), region.as_bytes()).unwrap();
         fs::rename(folder.join(region), cluster.mount(region).join(region).join("moved")).unwrap();
@@ -531,16 +527,16 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
     check(&made);
     for region in ["us", "eu", "ap"] {
         let moved = new.with_file_name(region).join("moved");
-        eventually(Duration::from_secs(10), "what came from the new region", || exists(&moved).then_some(()));
+        eventually("what came from the new region", || exists(&moved).then_some(()));
         assert_eq!(text(&moved), region);
     }
-    eventually(Duration::from_secs(10), "nothing else to be left there", || (names(&new) == ["long"]).then_some(()));
+    eventually("nothing else to be left there", || (names(&new) == ["long"]).then_some(()));
     check_digests(&cluster);
 }
 
 #[test]
 fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
-    let cluster = Cluster::up(Options::wan("none").separate().limit(300));
+    let cluster = Cluster::up(Options::wan("none").separate());
     let writers = ["us", "eu", "ap"].map(|region| Writer::start(cluster.mount(region).join(region).join("work")));
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", cluster.bucket("sa").to_str().unwrap()]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
@@ -562,7 +558,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     create(&new.join("long"), &long).unwrap();
     for region in ["us", "eu", "ap"] {
         let seen = cluster.path(region, "sa/long");
-        eventually(Duration::from_secs(10), "the new region's file", || exists(&seen).then_some(()));
+        eventually("the new region's file", || exists(&seen).then_some(()));
         assert!(fs::read(seen).unwrap() == long, "{region} reads it");
     }
     // Nodes that start anew know of the group, though their file does not.
@@ -572,14 +568,14 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     cluster.kill_for_good(&["us-1"]);
     cluster.start_node("us-1");
     drop(paused);
-    eventually(Duration::from_secs(30), "us-1 to vote again", || replica(&cluster, "us-1", "sa"));
+    eventually("us-1 to vote again", || replica(&cluster, "us-1", "sa"));
 
     let (code, why) = refused(&cluster, &["group", "delete", "sa"]);
     assert!(code == 9 && why.contains("/sa is placed on group sa"), "{code} {why}");
     cluster.globalfs_ok(&["place", "set", "/sa", "--group", "eu"]);
     // Killed at one moment after another: the group is what it was once it is created again, until it is gone.
     let mut patience = Duration::from_millis(250);
-    while cluster.globalfs_within(patience, &["group", "delete", "sa"]).status.code().is_none() {
+    while run(cluster.command(&["group", "delete", "sa"]), patience).status.code().is_none() {
         let again = cluster.globalfs(&["group", "create", "sa", "--on", "sa-1,us-1"]);
         if again.status.code() == Some(9) {
             break;
@@ -588,7 +584,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         assert_eq!(members(&cluster, "sa"), of_sa);
         patience += (patience / 2).max(Duration::from_millis(250));
     }
-    eventually(Duration::from_secs(15), "the group to be gone", || {
+    eventually("the group to be gone", || {
         of_sa.keys().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())
     });
     let (code, why) = refused(&cluster, &["region", "remove", "sa"]);
@@ -602,7 +598,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     create(&copy, &fs::read(&old).unwrap()).unwrap();
     fs::rename(&copy, &old).unwrap();
     // Killed while the region's mounts end. Given again, the command goes on.
-    let killed = cluster.globalfs_within(Duration::from_secs(8), &["region", "remove", "sa"]);
+    let killed = run(cluster.command(&["region", "remove", "sa"]), Duration::new(8, 0));
     assert_eq!(killed.status.code(), None, "it was to be waiting still");
     assert!(cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)"));
     cluster.globalfs_ok(&["region", "remove", "sa"]);

@@ -12,7 +12,7 @@ use std::{io, thread};
 
 use rustix::fs::RenameFlags;
 use serde_json::Value;
-use test_tier::scaled;
+use test_tier::{HANG, scaled};
 
 use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually, is_reference};
 use crate::common::files::{Random, StopAtEnd, create, exists, names, open_append, rename_with, text};
@@ -125,7 +125,7 @@ fn slow_moves_show_one_name_to_who_knew_the_old_state() {
                             if exists(&new) {
                                 assert!(!exists(&old), "{what}: both names");
                             }
-                            assert!(started.elapsed() < Duration::from_secs(20), "{what}: no end");
+                            assert!(started.elapsed() < HANG, "{what}: no end");
                         }
                     });
                 }
@@ -568,9 +568,7 @@ fn placing_a_tree_in_use_disturbs_nobody() {
             let before = written.load(Ordering::Relaxed);
             cluster.globalfs_ok(&["place", "set", tree.to_str().unwrap(), "--group", group]);
             io::Write::write_all(&mut open_append(&log).unwrap(), group.as_bytes()).unwrap();
-            eventually(Duration::from_secs(20), "others to go on", || {
-                (written.load(Ordering::Relaxed) > before + 6).then_some(())
-            });
+            eventually("others to go on", || (written.load(Ordering::Relaxed) > before + 6).then_some(()));
         }
     });
     eprintln!("{written:?} rounds while the tree was placed four times");
@@ -632,7 +630,7 @@ fn placing_a_big_directory_in_use_loses_no_name() {
             let mut mover = Command::new(binary());
             mover.args(["place", "set", big.to_str().unwrap(), "--group", to]);
             let mut mover = mover.env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml")).spawn().unwrap();
-            eventually(Duration::from_secs(40), "the directory to live in its new group", || {
+            eventually("the directory to live in its new group", || {
                 assert!(mover.try_wait().unwrap().is_none_or(|status| status.success()), "the mover failed");
                 (home_of(&cluster, "/big") == to).then_some(())
             });

@@ -222,7 +222,7 @@ fn calls_that_need_a_cut_off_region_fail_in_time() {
         work_at_home(&home);
     }
     cluster.heal();
-    eventually(Duration::from_secs(20), "the region to be there again", || create(&far.join("after"), b"after").ok());
+    eventually("the region to be there again", || create(&far.join("after"), b"after").ok());
     assert_eq!(text(&far.join("after")), "after");
     fs::rename(far.join("file"), home.join("file")).unwrap();
     cluster.check_digests();
@@ -255,7 +255,7 @@ fn calls_that_need_a_cut_off_region_wait_for_it_or_for_ctrl_c() {
     assert!(!interrupted.wait().unwrap().success());
     assert!(!maker.is_finished() && !ends_within(&mut lister, Duration::ZERO), "the others wait on");
     cluster.heal();
-    eventually(Duration::from_secs(20), "what waited to go on", || maker.is_finished().then_some(()));
+    eventually("what waited to go on", || maker.is_finished().then_some(()));
     maker.join().unwrap().unwrap();
     assert!(ends_within(&mut lister, Duration::from_secs(10)) && lister.wait().unwrap().success());
     assert_eq!(names(&far.join("made")), ["during"], "once");
@@ -290,7 +290,7 @@ fn ctrl_c_ends_the_wait_of_a_program_that_the_mount_cannot_see() {
         .spawn()
         .unwrap();
     let far = point.join("eu");
-    eventually(Duration::from_secs(20), "the mount", || exists(&far.join("listed")).then_some(()));
+    eventually("the mount", || exists(&far.join("listed")).then_some(()));
     cluster.cut("us", "eu");
     thread::sleep(Duration::from_millis(500));
     let mut lister = list(&far.join("listed"));
@@ -300,8 +300,6 @@ fn ctrl_c_ends_the_wait_of_a_program_that_the_mount_cannot_see() {
     mount.kill().unwrap();
     mount.wait().unwrap();
 }
-
-const SOON: Duration = Duration::from_secs(10);
 
 /// Waits until the mount has inode numbers to give away: until then new files are created at once.
 fn await_late_creation(mount: &Path, elsewhere: &Path) {
@@ -332,16 +330,16 @@ fn files_that_are_created_late_are_there_for_their_mount_and_whole_for_others() 
         file.write_all(content.as_bytes()).unwrap();
         drop(file);
         // The other mount is causal, and has seen nothing that depends on the close.
-        eventually(SOON, "the name", || exists(&there.join(&name)).then_some(()));
+        eventually("the name", || exists(&there.join(&name)).then_some(()));
         assert_eq!(text(&there.join(&name)), content, "closed, so it is whole");
     }
     // One that stays open.
     let mut log = File::create(here.join("log")).unwrap();
     log.write_all(b"line").unwrap();
-    eventually(SOON, "the log", || exists(&there.join("log")).then_some(()));
+    eventually("the log", || exists(&there.join("log")).then_some(()));
     log.sync_all().unwrap();
     // The other mount has looked at it before, and may trail behind what nothing that it has seen since depends on.
-    eventually(SOON, "the line", || (text(&there.join("log")) == "line").then_some(()));
+    eventually("the line", || (text(&there.join("log")) == "line").then_some(()));
     let number = log.metadata().unwrap().ino();
     drop(log);
     assert_eq!(fs::metadata(there.join("log")).unwrap().ino(), number);
@@ -391,7 +389,7 @@ fn late_files_of_one_name_are_one_file() {
         assert_eq!(names(&plain).iter().filter(|found| **found == name).count(), 1);
         assert!((11..=31).contains(&left.len()), "{left:?}");
         for mount in &mounts {
-            eventually(SOON, "the same content", || (text(&mount.join(&name)) == left).then_some(()));
+            eventually("the same content", || (text(&mount.join(&name)) == left).then_some(()));
         }
     }
     cluster.check_digests();

@@ -10,8 +10,6 @@ use std::time::Duration;
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::{create, text};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
 fn inodes_used(path: &Path) -> u64 {
     let statfs = rustix::fs::statvfs(path).unwrap();
     statfs.f_files - statfs.f_ffree
@@ -37,11 +35,10 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
     let all = inodes_used(&dir) - 1;
     // The idle mounts lose their streams, and the node what it knew of them.
     cluster.kill_for(&Part::Node("us-1".into()), Duration::ZERO);
-    eventually(PATIENCE, "the group to answer", || fs::remove_file(dir.join("0")).ok());
+    eventually("the group to answer", || fs::remove_file(dir.join("0")).ok());
     let mut file = File::open(cluster.seen("eu", &dir.join("open-file"))).unwrap();
     let directory = File::open(cluster.seen("eu", &dir.join("open-directory"))).unwrap();
-    let await_inodes =
-        |count| eventually(PATIENCE, "removed files to go", || (inodes_used(&dir) == count).then_some(()));
+    let await_inodes = |count| eventually("removed files to go", || (inodes_used(&dir) == count).then_some(()));
     await_inodes(all);
 
     let before = commands(&cluster);

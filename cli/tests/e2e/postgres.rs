@@ -8,13 +8,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use test_tier::pick;
+use test_tier::{HANG, pick};
 
 use crate::common::cluster::{Cluster, Options, eventually, run, run_ok};
 use crate::common::files::{Random, text};
 use crate::workers::crash;
 
-const PATIENCE: Duration = Duration::from_secs(180);
 /// The server refuses to run as root.
 const NOBODY: u32 = 65534;
 /// With so few buffers, and no background writer, the clients' processes write pages that others read and sync.
@@ -43,10 +42,7 @@ impl Postgres {
         for own in [&postgres.data, postgres.folder.path()] {
             chown(own, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        run_ok(
-            postgres.command("initdb", &["--no-sync", "--no-locale", "--wal-segsize=1", "-U", "postgres"]),
-            PATIENCE,
-        );
+        run_ok(postgres.command("initdb", &["--no-sync", "--no-locale", "--wal-segsize=1", "-U", "postgres"]), HANG);
         postgres
     }
 
@@ -63,14 +59,14 @@ impl Postgres {
 
     /// Starts the server whenever it has stopped, as a service manager would, until it answers.
     fn ask(&mut self, query: &str) -> String {
-        eventually(PATIENCE, "PostgreSQL's answer", || {
+        eventually("PostgreSQL's answer", || {
             if self.server.as_mut().is_none_or(|server| server.try_wait().unwrap().is_some()) {
                 let mut server = self.command("postgres", &["-k", self.folder.path().to_str().unwrap()]);
                 server.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
                 server.stderr(File::options().create(true).append(true).open(self.log()).unwrap());
                 self.server = Some(server.spawn().unwrap());
             }
-            let answer = run(self.command("psql", &["-Atc", query]), PATIENCE);
+            let answer = run(self.command("psql", &["-Atc", query]), HANG);
             if !answer.status.success() {
                 std::thread::sleep(Duration::from_millis(300));
             }
@@ -111,12 +107,12 @@ impl Drop for Postgres {
 
 #[test]
 fn pgbench_loses_no_commit_while_workers_are_killed() {
-    let cluster = Cluster::up(Options::default().regions(&["us"]).limit(pick(400, 1800)));
+    let cluster = Cluster::up(Options::default().regions(&["us"]).longer_by(pick(0, 960)));
     fs::set_permissions(cluster.folder(), fs::Permissions::from_mode(0o755)).unwrap();
     let point = cluster.second_mount("us", &[]);
     let mut postgres = Postgres::create(point.join("us/postgres"));
     postgres.ask("select 1");
-    run_ok(postgres.command("pgbench", &["--initialize", "--scale=1", "--quiet"]), PATIENCE);
+    run_ok(postgres.command("pgbench", &["--initialize", "--scale=1", "--quiet"]), HANG);
     let (mut random, mut committed) = (Random::fresh(), 0);
     let kills = pick(2, 50);
     for kill in 1..=kills {

@@ -5,18 +5,15 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use datastore::Keyring;
 use fs_client::{Client, ConnectOptions};
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
 
-use crate::common::cluster::{Cluster, Options, Part, eventually, succeeded};
+use crate::common::cluster::{Cluster, Options, Part, TEST_LIMIT, eventually, run, succeeded};
 use crate::common::files::{Random, create, exists};
 use crate::history::{catch_up, failure};
-
-const PATIENCE: Duration = Duration::from_secs(240);
 
 /// The files below a folder, without those in mounts.
 fn files(folder: &Path, device: u64, found: &mut Vec<PathBuf>) {
@@ -55,10 +52,10 @@ fn is_in(cluster: &Cluster, secret: &[u8], places: &[&str]) -> Option<()> {
 
 #[test]
 fn no_file_of_the_cluster_has_a_purged_secret() {
-    let options = Options::wan("none").separate().regions(&["us", "eu"]).limit(600);
+    let options = Options::wan("none").separate().regions(&["us", "eu"]);
     let cluster = Cluster::with(options, &[("collect", "\"1s\""), ("session", "\"8s\"")]);
     let purge = |code| {
-        let output = cluster.globalfs_within(PATIENCE, &["purge"]);
+        let output = run(cluster.command(&["purge"]), TEST_LIMIT);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         output
     };
@@ -78,7 +75,7 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
     // A node that stops writes its states.
     cluster.terminate(&Part::Node("eu-1".into()));
     cluster.start_node("eu-1");
-    eventually(PATIENCE, "the secrets to spread", || {
+    eventually("the secrets to spread", || {
         is_in(&cluster, &small, &["us-1/log/", "eu-1/log/", "eu-1/state/", "meta/"])?;
         is_in(&cluster, &large, &["us/blobs/", "eu/blobs/", "mount-eu/cache/"])
     });

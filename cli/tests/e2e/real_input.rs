@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use test_tier::pick;
+use test_tier::{HANG, pick};
 
-use crate::common::cluster::{Cluster, Options, is_reference, run_ok};
+use crate::common::cluster::{Cluster, Options, TEST_LIMIT, is_reference, run_ok};
 use crate::common::files::{StopAtEnd, exists, names};
 use crate::common::tree::summary;
 
@@ -46,15 +46,15 @@ fn command(folder: &Path, program: &str, arguments: &[&str]) -> String {
         command.env(format!("GIT_{name}_NAME"), value).env(format!("GIT_{name}_EMAIL"), "tester@example.com");
     }
     let started = Instant::now();
-    let output = run_ok(command, Duration::from_secs(300));
+    let output = run_ok(command, TEST_LIMIT);
     eprintln!("{:>8.2?}  {program} {}", started.elapsed(), arguments.join(" "));
     output
 }
 
 fn sqlite(database: &Path, statements: &str) -> String {
     let mut command = Command::new("sqlite3");
-    command.args(["-batch", "-cmd", ".timeout 10000"]).arg(database).arg(statements);
-    run_ok(command, Duration::from_secs(60)).trim().to_owned()
+    command.args(["-batch", "-cmd", &format!(".timeout {}", HANG.as_millis())]).arg(database).arg(statements);
+    run_ok(command, HANG).trim().to_owned()
 }
 
 fn unpack(cluster: &Cluster, source: &Path) {
@@ -211,7 +211,7 @@ fn move_there_and_back(cluster: &Cluster, source: &Path) {
 
 #[test]
 fn real_programs_work_on_three_mounts() {
-    let cluster = Cluster::up(Options::wan("geo3-fast").limit(800));
+    let cluster = Cluster::up(Options::wan("geo3-fast"));
     let source = cluster.path("eu", "eu/src");
     fs::create_dir(&source).unwrap();
     unpack(&cluster, &source);

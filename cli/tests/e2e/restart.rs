@@ -109,7 +109,7 @@ fn open_files_and_working_directories_do_not_keep_the_cluster_from_ending() {
     let held = File::create(cluster.path("us", "us/held")).unwrap();
     std::io::Write::write_all(&mut &held, b"not closed").unwrap();
     let mut command = std::process::Command::new("sleep");
-    let mut inside = Ended(command.arg("60").current_dir(cluster.path("eu", "eu")).spawn().unwrap());
+    let mut inside = Ended(command.arg("3600").current_dir(cluster.path("eu", "eu")).spawn().unwrap());
     let processes = cluster.processes();
     let node = processes.iter().find(|process| matches!(process.part, crate::common::cluster::Part::Node(_))).unwrap();
     cluster.kill(node);

@@ -13,6 +13,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use test_tier::HANG;
 
 use crate::common::cluster::machines::free_address;
 use crate::common::cluster::{Cluster, Options, Part, Service, binary, eventually, run};
@@ -22,7 +23,6 @@ const CLIENT_CHANNEL: ChannelKind = ChannelKind::new(CLIENT_CHANNEL_KIND, CLIENT
 /// What nodes talk to each other on.
 const PEER_CHANNEL: ChannelKind = ChannelKind::new(2, 1);
 const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The nodes' names and addresses, as the configuration has them.
 fn nodes(cluster: &Cluster) -> Vec<(String, SocketAddr)> {
@@ -107,7 +107,7 @@ async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Sho
         let answered = receive.read(&mut answer).await.map_err(|error| explain(error.to_string()))?;
         Ok(answered.unwrap_or(0))
     };
-    match tokio::time::timeout(Duration::from_secs(8), talk).await {
+    match tokio::time::timeout(HANG, talk).await {
         Ok(answered) => answered,
         Err(_) => Err("no answer".into()),
     }
@@ -181,7 +181,7 @@ fn strangers_get_nothing() {
     fs::create_dir(&point).unwrap();
     let mut command = std::process::Command::new(binary());
     command.args(["mount", "--region", "us", "--deadline", "3s", "--config"]).arg(&copy).arg(&point);
-    let output = run(command, Duration::from_secs(40));
+    let output = run(command, HANG);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
     eprintln!("mount with foreign certificates: {}: {told}", output.status);
     assert!(!output.status.success() && !told.trim().is_empty(), "{}: {told}", output.status);
@@ -282,7 +282,7 @@ fn garbage_hurts_nobody() {
     });
     let after: Vec<_> = cluster.nodes().values().map(|process| process.pid).collect();
     assert_eq!(pids, after, "a node has crashed");
-    let grown = eventually(Duration::from_secs(10), "memory to be released", || {
+    let grown = eventually("memory to be released", || {
         let grown = memory(&cluster).saturating_sub(before) >> 10;
         (grown < 128).then_some(grown)
     });
@@ -311,7 +311,7 @@ fn knock(cluster: &Cluster, (name, address, channel): &Server, (chain, key): &Sh
 
 fn await_admission(cluster: &Cluster, servers: &[Server], shown: &Shown) {
     for server in servers {
-        eventually(PATIENCE, &format!("{} to admit a certificate", server.0), || {
+        eventually(&format!("{} to admit a certificate", server.0), || {
             knock(cluster, server, shown).ok().filter(|bytes| *bytes > 0)
         });
     }
@@ -319,7 +319,7 @@ fn await_admission(cluster: &Cluster, servers: &[Server], shown: &Shown) {
 
 fn await_refusal(cluster: &Cluster, servers: &[Server], shown: &Shown, reason: &str) {
     for server in servers {
-        eventually(PATIENCE, &format!("{} to refuse a certificate as {reason}", server.0), || {
+        eventually(&format!("{} to refuse a certificate as {reason}", server.0), || {
             knock(cluster, server, shown).err().filter(|error| error.contains(reason))
         });
     }
@@ -335,7 +335,7 @@ fn revocation_ends_connections(cluster: &Cluster, servers: &[Server]) -> Shown {
     let connections: Vec<_> = servers.iter().map(connect).collect();
     assert!(cluster.globalfs_ok(&["identity", "revoke", "laptop", "--json"]).contains("\"published\":true"));
     for connection in connections {
-        let ended = runtime.block_on(async { tokio::time::timeout(PATIENCE, connection.closed()).await }).unwrap();
+        let ended = runtime.block_on(async { tokio::time::timeout(HANG, connection.closed()).await }).unwrap();
         assert!(ended.to_string().contains("was revoked"), "{}: {ended}", connection.peer());
     }
     await_refusal(cluster, servers, &laptop, "was revoked");
@@ -355,10 +355,10 @@ fn removed_node_is_refused_while_it_runs(cluster: &Cluster, servers: &[Server]) 
     cluster.add_node("us-2", "us");
     let removed = certificate(cluster, "node.us-2");
     let link = || cluster.status()["nodes"][0]["status"]["peers"]["us-2"].clone();
-    eventually(PATIENCE, "a link to the new node", || (link()["connected"] == true).then_some(()));
+    eventually("a link to the new node", || (link()["connected"] == true).then_some(()));
     cluster.globalfs_ok(&["node", "remove", "us-2"]);
     await_refusal(cluster, servers, &removed, "was removed");
-    eventually(PATIENCE, "its link to be dropped", || link().is_null().then_some(()));
+    eventually("its link to be dropped", || link().is_null().then_some(()));
     assert!(cluster.nodes().contains_key("us-2"));
     removed
 }
@@ -379,24 +379,22 @@ fn name_of_a_removed_cache_node_returns_without_its_certificate(cluster: &Cluste
 fn mount_drops_a_revoked_cache_node(cluster: &Cluster) {
     let file = cluster.path("us", "us/blob");
     create(&file, &[7; 100_000]).unwrap();
-    eventually(PATIENCE, "the mount to use the cache node", || {
+    eventually("the mount to use the cache node", || {
         cluster.globalfs(&["warmup", file.to_str().unwrap()]);
         let list = cluster.globalfs(&["cache", "list", "--json"]).stdout;
         (serde_json::from_slice::<serde_json::Value>(&list).ok()?["caches"][0]["usage"]["blobs"] == 1).then_some(())
     });
     cluster.globalfs_ok(&["identity", "revoke", "node.c1"]);
-    eventually(PATIENCE, "the mount to end its connection", || {
+    eventually("the mount to end its connection", || {
         text(&cluster.log("mount-us")).contains("node.c1.globalfs: the certificate").then_some(())
     });
     let saved = cluster.machine("mount-us", &[]).config().with_file_name("tls/denied.json");
-    eventually(PATIENCE, "the mount to save its list", || {
-        fs::read_to_string(&saved).ok()?.contains("us-2").then_some(())
-    });
+    eventually("the mount to save its list", || fs::read_to_string(&saved).ok()?.contains("us-2").then_some(()));
 }
 
 #[test]
 fn revocations_and_removals_reach_every_machine_and_outlast_restarts() {
-    let mut cluster = Cluster::up(Options::wan("none").regions(&["us", "eu"]).separate().limit(600));
+    let mut cluster = Cluster::up(Options::wan("none").regions(&["us", "eu"]).separate());
     let address = free_address();
     cluster.globalfs_ok(&["cache", "add", "c1", "--region", "us", "--address", &address]);
     let cache = Service::start(&cluster, "c1", &["cache", "--name", "c1"]);

@@ -5,7 +5,6 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::thread::scope;
-use std::time::Duration;
 
 use rustix::io::Errno;
 use serde_json::json;
@@ -87,8 +86,7 @@ fn three_regions_fill_a_quota_to_the_byte() {
     fs::rename(team.join("eu/1"), team.join("us/moved")).unwrap();
     fs::remove_file(team.join("us/moved")).unwrap();
     write(&team.join("ap/new"), MIB / 8).unwrap();
-    let endless =
-        eventually(Duration::from_secs(30), "a writer hears of the quota", || file.write_all(&[1; 65536]).err());
+    let endless = eventually("a writer hears of the quota", || file.write_all(&[1; 65536]).err());
     refused(Err::<(), _>(endless), Errno::DQUOT);
     drop(file);
     REGIONS.iter().for_each(|region| sync_reports_loss(&cluster, region));
@@ -107,7 +105,7 @@ fn region_that_is_cut_off_keeps_its_share_and_no_more() {
     [&ap, &eu].iter().for_each(|dir| write(&dir.join("first"), 0).unwrap());
     ["eu", "us"].iter().for_each(|other| cluster.cut("ap", other));
     write(&ap.join("share"), 3 * MIB).unwrap();
-    eventually(Duration::from_secs(30), "the others share the rest", || write(&eu.join("rest"), 8 * MIB).ok());
+    eventually("the others share the rest", || write(&eu.join("rest"), 8 * MIB).ok());
     for dir in [&ap, &eu] {
         let error = Errno::from_io_error(&write(&dir.join("first"), 2 * MIB).unwrap_err());
         assert!(matches!(error, Some(Errno::TIMEDOUT | Errno::HOSTUNREACH)), "{error:?}");
@@ -115,7 +113,7 @@ fn region_that_is_cut_off_keeps_its_share_and_no_more() {
     assert_eq!(df(&ap).0, 12 * MIB);
     fails(&cluster, "quota set /team --bytes 1MiB", 4, "nothing was changed");
     cluster.heal();
-    eventually(Duration::from_secs(40), "the last room comes over", || write(&ap.join("last"), MIB).ok());
+    eventually("the last room comes over", || write(&ap.join("last"), MIB).ok());
     refused(write(&ap.join("byte"), 1), Errno::DQUOT);
 }
 

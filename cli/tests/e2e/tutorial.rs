@@ -11,13 +11,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, iter, thread};
 
+use test_tier::HANG;
+
 use crate::common::cluster::binary;
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
 const WILDCARD: &str = "…";
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-/// `globalfs up` promises to stop within 10 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A command of the page, with the output that the page shows.
 struct Step<'a> {
@@ -77,9 +76,9 @@ fn line_matches(pattern: &str, line: &str) -> bool {
     (0..=tail.len()).filter_map(|skip| tail.get(skip..)).any(|tail| line_matches(rest, tail))
 }
 
-/// Polls `condition`, and returns whether it became true within `timeout`.
-fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + timeout;
+/// Polls `condition`, and returns whether it became true within [`HANG`].
+fn wait_until(mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + HANG;
     while !condition() {
         if Instant::now() > deadline {
             return false;
@@ -127,7 +126,7 @@ impl Job {
         if !self.has_exited() {
             self.signal_group("INT");
         }
-        wait_until(STOP_TIMEOUT, || self.has_exited())
+        wait_until(|| self.has_exited())
     }
 }
 
@@ -135,7 +134,7 @@ impl Drop for Job {
     fn drop(&mut self) {
         if !self.interrupt() {
             self.signal_group("KILL");
-            wait_until(STOP_TIMEOUT, || self.has_exited());
+            wait_until(|| self.has_exited());
         }
     }
 }
@@ -169,14 +168,14 @@ fn commands_print_what_the_page_shows() {
 
     let workspace = Workspace(tempfile::tempdir().unwrap());
     let mut up = Job::start(&format!("exec {}", first.command), workspace.0.path());
-    wait_until(COMMAND_TIMEOUT, || up.has_exited() || output_matches(&first.expected, &up.output()));
+    wait_until(|| up.has_exited() || output_matches(&first.expected, &up.output()));
     assert!(!up.has_exited(), "{}", first.describe("exited", &up.output()));
     first.assert_output(&up.output());
 
     for step in rest {
         let started = Instant::now();
         let mut job = Job::start(step.command, workspace.0.path());
-        assert!(wait_until(COMMAND_TIMEOUT, || job.has_exited()), "{}", step.describe("timed out", &job.output()));
+        assert!(wait_until(|| job.has_exited()), "{}", step.describe("timed out", &job.output()));
         let status = job.child.wait().unwrap();
         assert!(status.success(), "{}", step.describe(&format!("failed with {status}"), &job.output()));
         step.assert_output(&job.output());

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use test_tier::HANG;
 
-use crate::common::cluster::{Cluster, Options, Part, Process, binary, eventually, is_reference, run, succeeded};
-
-const TEN_SECONDS: Duration = Duration::from_secs(10);
+use crate::common::cluster::{
+    Cluster, Options, Part, Process, TEST_LIMIT, binary, eventually, is_reference, run, succeeded,
+};
 
 #[test]
 fn what_one_mount_writes_the_others_read_and_find_again_after_a_restart() {
@@ -41,7 +42,7 @@ fn ordinary_user_can_write_in_all_directories_of_a_new_cluster() {
     command.args(["bash", "-c", include_str!("up_as_user.sh"), "up_as_user.sh", binary()]);
 
     command.current_dir(folder.path());
-    let output = run(command, Duration::from_secs(200));
+    let output = run(command, HANG);
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -55,11 +56,11 @@ fn killed_processes_come_back_and_a_stopped_one_does_not_hold_up_the_end() {
     for part in [Part::Node("eu-1".into()), Part::Mount("ap".into())] {
         let old = cluster.process(&part);
         cluster.kill(&old);
-        eventually(Duration::from_secs(30), "a killed process to come back", || {
+        eventually("a killed process to come back", || {
             cluster.processes().into_iter().find(|process| process.part == part && process.pid != old.pid)
         });
     }
-    eventually(Duration::from_secs(40), "the mount to work again", || {
+    eventually("the mount to work again", || {
         fs::read(cluster.path("ap", "us/kept")).ok().filter(|bytes| bytes == b"kept")
     });
     let stopped = cluster.process(&Part::Node("us-1".into()));
@@ -76,7 +77,7 @@ fn a_killed_supervisor_takes_its_children_along_and_leaves_usable_data() {
     let mut cluster = Cluster::up(Options::default());
     fs::write(cluster.path("eu", "eu/kept"), "kept").unwrap();
     cluster.kill(&cluster.process(&Part::Up));
-    eventually(TEN_SECONDS, "the children to end", || cluster.processes().is_empty().then_some(()));
+    eventually("the children to end", || cluster.processes().is_empty().then_some(()));
     cluster.kill_all();
     cluster.start();
     assert_eq!(fs::read(cluster.path("ap", "eu/kept")).unwrap(), b"kept");
@@ -90,7 +91,7 @@ fn a_second_up_on_the_same_data_is_refused() {
     let cluster = Cluster::up(Options::default());
     let mut command = Command::new(binary());
     command.args(["up", "--json", "--data"]).arg(cluster.data());
-    let output = run(command, TEN_SECONDS);
+    let output = run(command, HANG);
     assert_eq!(output.status.code(), Some(9));
     let message = String::from_utf8(output.stderr).unwrap();
     let pid = cluster.process(&Part::Up).pid;
@@ -115,7 +116,7 @@ fn up_tells_its_layout_as_json() {
         let _ = std::io::BufRead::read_line(&mut std::io::BufReader::new(stdout), &mut line);
         let _ = sender.send(line);
     });
-    let line = line.recv_timeout(Duration::from_secs(60));
+    let line = line.recv_timeout(HANG);
     // End it before anything is asserted: nothing may be left mounted.
     let point = data.join("mnt/here");
     let seen = fs::read_dir(&point).map(Iterator::count);
@@ -195,7 +196,7 @@ fn a_file_describes_distances_jitter_and_loss() {
     for n in 0..10 {
         assert_eq!(fs::read_to_string(cluster.path("ap", format!("eu/file-{n}"))).unwrap(), n.to_string());
     }
-    eventually(6 * TEN_SECONDS, "a loss on the link", || {
+    eventually("a loss on the link", || {
         let status: Value = serde_json::from_slice(&cluster.globalfs(&["status", "--json"]).stdout).ok()?;
         let links = status["nodes"].as_array()?.iter().map(|node| &node["status"]["peers"]["eu-1"]);
         links
@@ -240,7 +241,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     cluster.globalfs_ok(&["mount", "--region", "eu", shown]);
     assert!(point.join("eu").is_dir());
     // The mount opens its log after it has let the command return.
-    eventually(TEN_SECONDS, "the mount's first line in the log", || {
+    eventually("the mount's first line in the log", || {
         logged().strip_prefix(&before).unwrap().contains(shown).then_some(())
     });
     assert_eq!(code(&["mount", "--region", "eu", shown]), Some(9));
@@ -249,7 +250,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     assert_eq!(code(&["umount", shown]), Some(9));
     drop(busy);
     // The kernel lets go of a closed file a moment later.
-    eventually(TEN_SECONDS, "the unmount", || (code(&["umount", shown]) == Some(0)).then_some(()));
+    eventually("the unmount", || (code(&["umount", shown]) == Some(0)).then_some(()));
     assert_eq!(fs::read_dir(&point).unwrap().count(), 0);
     assert_eq!(code(&["umount", shown]), Some(1));
     if before.is_empty() {
@@ -263,7 +264,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     fs::rename(&own_log, cluster.folder().join("point.log.1")).unwrap();
     let is_ours = |process: &Process| process.part == Part::Mount("eu".into()) && process.mentions(&own_log);
     cluster.processes().into_iter().find(is_ours).unwrap().signal(Signal::HUP);
-    eventually(TEN_SECONDS, "the log to be opened anew", || own_log.exists().then_some(()));
+    eventually("the log to be opened anew", || own_log.exists().then_some(()));
     let refused = File::create(point.join("eu/refused")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(rustix::io::Errno::ROFS.raw_os_error()));
     let _busy = File::open(point.join("eu/open")).unwrap();
@@ -280,7 +281,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
         let options =
             format!("rw,noexec,_netdev,nofail,x-systemd.automount,deadline=10s,only_me,log={}", own_log.display());
         command.args([&source, shown, "-s", "-o", &options]);
-        run(command, Duration::from_secs(30)).status.code()
+        run(command, HANG).status.code()
     };
     assert_eq!(mount(), Some(0));
     assert_eq!(mount(), Some(32), "mounted already");
@@ -289,7 +290,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     let line = table.lines().find(|line| line.contains(shown)).unwrap();
     assert!(line.starts_with(&source) && line.contains("fuse.globalfs") && line.contains("noexec"), "{line}");
     assert!(!line.contains("allow_other"), "only for the user who mounts: {line}");
-    eventually(TEN_SECONDS, "the unmount", || (code(&["umount", shown]) == Some(0)).then_some(()));
+    eventually("the unmount", || (code(&["umount", shown]) == Some(0)).then_some(()));
 
     // Mistakes about paths name the path.
     let output = cluster.globalfs(&["place", "set", "/nowhere", "--group", "eu"]);
@@ -309,7 +310,7 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
     let asked = ["--rtt", "geo3", "--voters", "1", "--ops", "write,stat", "--duration", "1s", "--out", place];
     let arguments = [&["bench", "geo", "--no-follow", "--real", &mounts], &asked[..]].concat();
     // It lets everything come to rest several times.
-    succeeded(&arguments, &cluster.globalfs_within(Duration::from_secs(300), &arguments));
+    succeeded(&arguments, &run(cluster.command(&arguments), TEST_LIMIT));
     let report: Value = serde_json::from_slice(&fs::read(out.join("report.json")).unwrap()).unwrap();
     let lines = report["validation"].as_array().unwrap();
     assert!(lines.len() >= 8, "{report}");

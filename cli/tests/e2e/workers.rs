@@ -12,11 +12,10 @@ use std::time::Duration;
 use fs_fuse::ProcessReport;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, binary, eventually, run, run_ok};
 use crate::common::files::{SharedMap, create, refused, text};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn ask(point: &Path, what: &str) -> rustix::io::Result<Vec<u8>> {
     let mut value = [0; 4096];
@@ -24,7 +23,7 @@ fn ask(point: &Path, what: &str) -> rustix::io::Result<Vec<u8>> {
 }
 
 fn settled_worker(point: &Path, generation: u64) -> ProcessReport {
-    eventually(PATIENCE, "the mount's worker", || {
+    eventually("the mount's worker", || {
         let report: ProcessReport = serde_json::from_slice(&ask(point, "process").ok()?).unwrap();
         (report.is_settled && report.generation >= generation).then_some(report)
     })
@@ -109,7 +108,7 @@ fn a_mapping_whose_pages_are_lost_after_it_was_unmapped_fails_the_next_fsync() {
     // Reading the pages may need the node. They change only without it, or the mount could commit them in time.
     assert!(mapping.bytes().iter().all(|byte| *byte == 1));
     node.signal(Signal::STOP);
-    eventually(PATIENCE, "the node to stop", || {
+    eventually("the node to stop", || {
         fs::read_to_string(format!("/proc/{}/stat", node.pid)).unwrap().contains(") T ").then_some(())
     });
 
@@ -139,7 +138,7 @@ fn an_interrupted_sync_uses_up_no_report() {
     interrupted
         .args(["1", "python3", "-c", "import os, sys; os.getxattr(sys.argv[1], 'system.globalfs.sync')"])
         .arg(&point);
-    assert_eq!(run(interrupted, PATIENCE).status.code(), Some(124));
+    assert_eq!(run(interrupted, HANG).status.code(), Some(124));
     node.signal(Signal::CONT);
     assert_eq!([ask(&point, "sync"), ask(&point, "sync")], [Err(Errno::IO), Ok(Vec::new())]);
 }
@@ -152,7 +151,7 @@ fn neither_a_child_nor_a_reload_uses_up_the_error_of_a_full_quota() {
     cluster.globalfs_ok(&["subvolume", "create", team.to_str().unwrap(), "--bytes", "1MiB"]);
     let mut file = File::create_new(team.join("large")).unwrap();
     file.write_all(&vec![7; 2 << 20]).unwrap();
-    run_ok(Command::new("true"), PATIENCE);
+    run_ok(Command::new("true"), HANG);
     reload(&point);
     refused(file.sync_all(), Errno::DQUOT);
     file.sync_all().unwrap();
@@ -174,16 +173,16 @@ fn no_worker_continues_a_mount_of_another_cluster_but_its_own_may_replace_its_au
     let (other, tls) = (cluster.folder().join("other"), cluster.data().join("tls"));
     let mut init = Command::new(binary());
     init.args(["init", "--regions", "us"]).arg(&other);
-    run_ok(init, PATIENCE);
+    run_ok(init, HANG);
     fs::rename(&tls, other.join("old")).unwrap();
     fs::rename(other.join("tls"), &tls).unwrap();
     let mut reloading = Command::new(binary());
     reloading.arg("reload").arg(&point);
-    let refusal = run(reloading, PATIENCE);
+    let refusal = run(reloading, HANG);
     assert!(String::from_utf8_lossy(&refusal.stderr).contains("began with another cluster"), "{refusal:?}");
     assert!(!refusal.status.success());
 
     kill(&settled_worker(&point, 0));
-    eventually(PATIENCE, "the mount's end", || (ask(&point, "process") == Err(Errno::NOTCONN)).then_some(()));
+    eventually("the mount's end", || (ask(&point, "process") == Err(Errno::NOTCONN)).then_some(()));
     assert!(text(&cluster.folder().join("second-us.log")).contains("began with another cluster"));
 }

@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::RenameFlags;
 use rustix::process::Signal;
 use serde_json::Value;
+use test_tier::HANG;
 
-use super::{PATIENCE, RESTORE, await_backup, fails, objects, switch_on};
+use super::{RESTORE, await_backup, fails, objects, switch_on};
 use crate::collect::blobs;
 use crate::common::cluster::machines::free_address;
 use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
@@ -29,7 +30,7 @@ fn content(seed: u64) -> Vec<u8> {
 fn copy_tree(from: &Path, to: &Path) {
     let mut command = Command::new("cp");
     command.arg("-a").args([from, to]);
-    run_ok(command, PATIENCE);
+    run_ok(command, HANG);
 }
 
 /// A new folder, as the value of `--bucket`.
@@ -65,7 +66,7 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
     fs::copy(&keys, &of_node).unwrap();
     cluster.globalfs_ok(&["key", "activate", "--key-saved"]);
     fs::copy(&first_keys, &of_node).unwrap();
-    eventually(PATIENCE, "status to name the key", || {
+    eventually("status to name the key", || {
         let (code, said) = outcome(&cluster, &["status"]);
         (code == 5 && said.contains("us-1 lacks the master key")).then_some(())
     });
@@ -100,7 +101,7 @@ fn region_that_is_down_costs_the_other_nothing_and_is_named() {
     create(&cluster.path("us", "us/late"), &content(1)).unwrap();
     let segments = || [0, 1].map(|group| objects(&cluster.bucket("us"), group, ".log").len());
     let before = segments();
-    eventually(PATIENCE, "the logs of us to go on", || {
+    eventually("the logs of us to go on", || {
         segments().iter().zip(before).all(|(now, before)| *now >= before + 3).then_some(())
     });
     assert_eq!(outcome(&cluster, &["region", "risk", "eu"]).0, 5, "nobody knows what it has acknowledged");
@@ -131,7 +132,7 @@ fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_ot
     fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
     fs::rename(cluster.path("eu", "us/old"), cluster.path("eu", "eu/old")).unwrap();
     fs::hard_link(cluster.path("eu", "eu/linked"), cluster.path("eu", "us/linked")).unwrap();
-    eventually(PATIENCE, "verify to notice the age", || {
+    eventually("verify to notice the age", || {
         let (code, said) = outcome(&cluster, &["backup", "verify"]);
         (code == 5 && said.contains("the cluster runs, but")).then_some(())
     });
@@ -164,7 +165,7 @@ fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
     fs::rename(&image, &disk).unwrap();
 
     cluster.start_node("us-1");
-    eventually(PATIENCE, "the sweep to refuse", || {
+    eventually("the sweep to refuse", || {
         assert_eq!(blobs(&cluster).len(), 1);
         text(&cluster.log("us-1")).contains("no stray is deleted").then_some(())
     });
@@ -172,7 +173,7 @@ fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
     let segments = objects(&cluster.bucket("us"), 1, ".log");
     cluster.terminate(&node);
     cluster.start_node("us-1");
-    eventually(PATIENCE, "the advice to restore", || {
+    eventually("the advice to restore", || {
         let (code, said) = outcome(&cluster, &["backup", "status"]);
         (code == 5 && said.contains("group us") && said.contains("globalfs backup restore")).then_some(())
     });
@@ -190,11 +191,11 @@ fn backup_that_was_deleted_is_reported_and_written_again() {
     switch_on(&cluster);
     let is_reported = || outcome(&cluster, &["backup", "status"]).1.contains("no bucket has a checkpoint of group us");
     // The writer may mend it at any time.
-    eventually(PATIENCE, "the report", || {
+    eventually("the report", || {
         objects(&cluster.bucket("us"), 1, ".checkpoint").iter().for_each(|object| fs::remove_file(object).unwrap());
         is_reported().then_some(())
     });
-    eventually(PATIENCE, "a new checkpoint", || (!is_reported()).then_some(()));
+    eventually("a new checkpoint", || (!is_reported()).then_some(()));
     await_backup(&cluster);
     cluster.globalfs_ok(&["backup", "verify"]);
 }
@@ -205,7 +206,7 @@ fn rehearsal_takes_no_bucket_of_the_running_cluster() {
     cluster.globalfs_ok(&["region", "add", "cloud", "--bucket", &new_bucket(&cluster, "cloud"), "--no-follow"]);
     switch_on(&cluster);
     let record = |region| cluster.bucket(region).join("meta/buckets");
-    eventually(PATIENCE, "the records", || (exists(&record("us")) && exists(&record("cloud"))).then_some(()));
+    eventually("the records", || (exists(&record("us")) && exists(&record("cloud"))).then_some(()));
     let stamps = || ["us", "cloud"].map(|region| text(&cluster.bucket(region).join("globalfs-bucket")));
     let (before, trial) = (stamps(), cluster.machine("trial", &["node.us-1"]));
     // Objects appear by renames, which a copy of a directory may trip over.
@@ -277,7 +278,7 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
 
 #[test]
 fn removed_node_and_lost_region_leave_nothing_unaccounted() {
-    let mut cluster = Cluster::up(in_regions(&["us"]).limit(400));
+    let mut cluster = Cluster::up(in_regions(&["us"]));
     switch_on(&cluster);
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", &new_bucket(&cluster, "sa"), "--no-follow"]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
@@ -295,7 +296,7 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     fs::write(cluster.path("us", "us/rewritten"), "small").unwrap();
     cluster.globalfs_ok(&["umount", far.to_str().unwrap()]);
     cluster.globalfs_ok(&["data", "status", "--wait"]);
-    eventually(PATIENCE, "only the snapshot to be at risk", || {
+    eventually("only the snapshot to be at risk", || {
         let (code, said) = outcome(&cluster, &["region", "risk", "sa", "--json"]);
         let risk: Value = serde_json::from_str(&said).unwrap();
         assert!(code == 5 && risk["files"] == serde_json::json!([]), "{code} {risk}");

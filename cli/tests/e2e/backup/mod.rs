@@ -23,7 +23,6 @@ use crate::common::files::{Random, StopAtEnd, create, exists, names, refused, te
 use crate::common::tree::full_summary;
 use crate::history::{catch_up, failure, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const RESTORE: [&str; 3] = ["backup", "restore", "--yes"];
 
 fn switch_on(cluster: &Cluster) {
@@ -33,7 +32,7 @@ fn switch_on(cluster: &Cluster) {
 /// Waits until the backup has all that was acknowledged so far.
 fn await_backup(cluster: &Cluster) {
     let now = fs_client::bookmark::format_time(std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as i64);
-    eventually(PATIENCE, "the backup to pass the present", || {
+    eventually("the backup to pass the present", || {
         let output = cluster.globalfs(&["backup", "status", "--json"]);
         let status: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
         (status["restorable_to"].as_str()? > now.as_str()).then_some(())
@@ -99,7 +98,7 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
             cluster.start_node(node);
         }
         clouds[2].state.is_full.store(true, Ordering::Relaxed);
-        eventually(PATIENCE, "a warning about the full bucket", || {
+        eventually("a warning about the full bucket", || {
             cluster.status()["alarms"].to_string().contains("ap-1 cannot write the backup").then_some(())
         });
         clouds[2].state.is_full.store(false, Ordering::Relaxed);
@@ -244,7 +243,7 @@ fn restore_keeps_later_groups_quotas_and_inode_numbers_and_can_itself_be_restore
         assert!(full_summary(&team) == before);
         if round == 1 {
             let size = || rustix::fs::statvfs(&team).map(|space| space.f_blocks * space.f_frsize).unwrap();
-            eventually(PATIENCE, "df to show the quota", || (size() == 1 << 20).then_some(()));
+            eventually("df to show the quota", || (size() == 1 << 20).then_some(()));
         }
         refused(create(&team.join("too-much"), &[1; 600_000]), Errno::DQUOT);
         fs::remove_file(team.join("too-much")).unwrap();
@@ -265,7 +264,7 @@ fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
     await_backup(&cluster);
     let stalled = cluster.process(&Part::Node("ap-1".into()));
     stalled.signal(Signal::STOP);
-    eventually(PATIENCE, "an alarm about the backup", || {
+    eventually("an alarm about the backup", || {
         cluster.status()["alarms"].to_string().contains("the backup is").then_some(())
     });
     stalled.signal(Signal::CONT);
@@ -277,9 +276,7 @@ fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
     cluster.start_anew();
     assert!(!exists(&cluster.path("us", "us/large")));
     fails(&cluster, &["backup", "on", "--key-saved"], 9, "globalfs backup restore");
-    eventually(PATIENCE, "the sweep to refuse", || {
-        text(&cluster.log("us-1")).contains("no stray is deleted").then_some(())
-    });
+    eventually("the sweep to refuse", || text(&cluster.log("us-1")).contains("no stray is deleted").then_some(()));
     cluster.lose_machines();
     cluster.globalfs_ok(&RESTORE);
     cluster.start_anew();
@@ -322,7 +319,7 @@ fn policy_of_two_regions_survives_a_failover_and_the_loss_of_one_bucket_with_all
     cluster.check_digests();
     cluster.kill(&cluster.process(&Part::Node("eu-1".into())));
     let failover = ["region", "failover", "eu"];
-    eventually(PATIENCE, "eu to count as down", || cluster.globalfs(&failover).status.success().then_some(()));
+    eventually("eu to count as down", || cluster.globalfs(&failover).status.success().then_some(()));
     let list = cluster.folder().join("lost.json");
     cluster.globalfs_ok(&[&failover[..], &["--yes", "--list", list.to_str().unwrap()]].concat());
     fs::write(cluster.path("us", "eu/later"), "later").unwrap();

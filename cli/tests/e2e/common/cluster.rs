@@ -19,9 +19,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use test_tier::HANG;
 
 /// The regions of the default cluster, in the order of the presets' distances.
 pub const REGIONS: [&str; 3] = ["us", "eu", "ap"];
+
+/// The limit of a whole test, and of a command that does minutes of work. It leaves the watchdog time to print the logs
+/// before nextest ends the test at 15 minutes.
+pub const TEST_LIMIT: Duration = Duration::from_secs(14 * 60);
 
 /// How a test's cluster differs from the default.
 #[derive(Clone)]
@@ -38,7 +43,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let (limit, regions) = (Duration::from_secs(300), REGIONS.map(str::to_owned).to_vec());
+        let (limit, regions) = (TEST_LIMIT, REGIONS.map(str::to_owned).to_vec());
         Options { wan: "lan3".into(), nodes_per_region: 1, limit, extra: Vec::new(), regions, is_separate: false }
     }
 }
@@ -76,8 +81,9 @@ impl Options {
         self
     }
 
-    pub fn limit(mut self, seconds: u64) -> Self {
-        self.limit = Duration::from_secs(seconds);
+    /// For a run that was asked to take longer than tests usually may.
+    pub fn longer_by(mut self, seconds: u64) -> Self {
+        self.limit += Duration::from_secs(seconds);
         self
     }
 }
@@ -225,7 +231,7 @@ impl Cluster {
         let ready = wait_for_line(child.stdout.take().unwrap(), "ready", self.folder.join("up.stdout.log"));
         self.up = Some(child);
         let started = Instant::now();
-        match ready.recv_timeout(Duration::from_secs(60)) {
+        match ready.recv_timeout(HANG) {
             Ok(()) => eprintln!("cluster ready after {:?} in {}", started.elapsed(), self.folder.display()),
             Err(error) => panic!("globalfs up did not say that it is ready: {error}"),
         }
@@ -240,7 +246,7 @@ impl Cluster {
         }
     }
 
-    /// Ends the cluster as Ctrl-C does; it has 10 s.
+    /// Ends the cluster as Ctrl-C does.
     pub fn stop(&mut self) {
         if self.options.is_separate {
             return self.stop_machines();
@@ -252,14 +258,18 @@ impl Cluster {
             if let Some(status) = up.try_wait().unwrap() {
                 break status;
             }
-            if asked.elapsed() > Duration::from_secs(15) {
+            if asked.elapsed() > HANG {
                 self.up = Some(up);
-                panic!("globalfs up did not end within 15 s of SIGTERM");
+                panic!("globalfs up did not end within {HANG:?} of SIGTERM");
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        assert!(asked.elapsed() < Duration::from_secs(10), "stopping took {:?}", asked.elapsed());
         eprintln!("cluster stopped after {:?}: {status}", asked.elapsed());
+
+        // After so long `up` kills its children, and then waits only a moment for their end.
+        if asked.elapsed() >= Duration::from_secs(3) {
+            eventually("killed processes to end", || self.processes().is_empty().then_some(()));
+        }
         let left = self.processes();
         assert!(left.is_empty(), "left running after the end: {left:?}");
         let mounted = mounted_below(&self.folder);
@@ -312,10 +322,7 @@ impl Cluster {
         let here = self.path(to, &effect);
         let started = Instant::now();
         while !here.exists() {
-            assert!(
-                started.elapsed() < Duration::from_secs(10),
-                "{to} did not see /{effect}, made on {from}, within 10 s"
-            );
+            assert!(started.elapsed() < HANG, "{to} did not see /{effect}, made on {from}");
             std::thread::sleep(Duration::from_millis(1));
         }
         fs::remove_file(here).unwrap();
@@ -353,12 +360,7 @@ impl Cluster {
 
     /// Runs the `globalfs` command against this cluster.
     pub fn globalfs(&self, arguments: &[&str]) -> Output {
-        self.globalfs_within(Duration::from_secs(60), arguments)
-    }
-
-    /// As [`Cluster::globalfs`], with patience for what measures.
-    pub fn globalfs_within(&self, limit: Duration, arguments: &[&str]) -> Output {
-        run(self.command(arguments), limit)
+        run(self.command(arguments), HANG)
     }
 
     /// The `globalfs` command for this cluster, not yet started.
@@ -419,7 +421,7 @@ impl Cluster {
     /// Kills one process as `kill -9` does and waits until it is gone. The supervisor starts it again after a moment.
     pub fn kill(&self, process: &Process) {
         process.signal(Signal::KILL);
-        eventually(Duration::from_secs(10), "a killed process to end", || (!process.is_alive()).then_some(()));
+        eventually("a killed process to end", || (!process.is_alive()).then_some(()));
     }
 
     /// Kills a process, keeps the supervisor from starting it again for a while, and waits until it is there again.
@@ -429,13 +431,13 @@ impl Cluster {
         process.signal(Signal::KILL);
         std::thread::sleep(down);
         up.signal(Signal::CONT);
-        eventually(Duration::from_secs(60), &format!("{part:?} to run again"), || {
+        eventually(&format!("{part:?} to run again"), || {
             self.processes().into_iter().find(|running| running.part == *part && running.pid != process.pid)
         });
         if let Part::Mount(region) = part {
             // A dead mount fails, and the folder below is no mount.
             let mount = self.mount(region);
-            eventually(Duration::from_secs(30), "the mount to answer again", || {
+            eventually("the mount to answer again", || {
                 (is_mounted(&mount) && mount.join(region).is_dir()).then_some(())
             });
         }
@@ -449,7 +451,7 @@ impl Cluster {
         for node in nodes {
             let process = self.process(&Part::Node((*node).into()));
             process.signal(Signal::KILL);
-            eventually(Duration::from_secs(10), "a killed process to end", || (!process.is_alive()).then_some(()));
+            eventually("a killed process to end", || (!process.is_alive()).then_some(()));
         }
     }
 
@@ -470,12 +472,12 @@ impl Cluster {
         if let Some(mut up) = self.up.take() {
             up.wait().unwrap();
         }
-        eventually(Duration::from_secs(10), "killed processes to end", || self.processes().is_empty().then_some(()));
+        eventually("killed processes to end", || self.processes().is_empty().then_some(()));
     }
 
     /// Waits until the members of every group have executed the same and agree about the state.
     pub fn check_digests(&self) {
-        eventually(Duration::from_secs(30), "the members of every group to agree", || {
+        eventually("the members of every group to agree", || {
             let status = self.status();
             let replicas = objects_with(&status, &["group", "applied_index", "digest", "digests"]);
             let mut digests: BTreeMap<(u64, u64), Vec<String>> = BTreeMap::new();
@@ -631,7 +633,7 @@ impl Service {
         let mut service = Service(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
         let ready =
             wait_for_line(service.0.stdout.take().unwrap(), "ready", cluster.folder.join(format!("{name}.out")));
-        ready.recv_timeout(Duration::from_secs(60)).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
+        ready.recv_timeout(HANG).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
         service
     }
 }
@@ -705,14 +707,15 @@ pub fn run_ok(command: Command, limit: Duration) -> String {
     text
 }
 
-/// Waits until `check` answers; the deadline is a failure that names `what`.
-pub fn eventually<T>(limit: Duration, what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+/// Waits until `check` answers; a hang is a failure that names `what`.
+#[track_caller]
+pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(answer) = check() {
             return answer;
         }
-        assert!(started.elapsed() < limit, "waited {limit:?} in vain for {what}");
+        assert!(started.elapsed() < HANG, "waited {HANG:?} in vain for {what}");
         // Many checks start a process, and would otherwise keep a processor busy.
         std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }

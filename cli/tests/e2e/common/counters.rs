@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -81,7 +81,7 @@ impl Counters {
     }
 
     /// Waits until every lock can be had: those of the dead end with their sessions.
-    pub fn check_locks(&self, mount: &Path, patience: Duration) {
+    pub fn check_locks(&self, mount: &Path) {
         let (started, mut locks, mut refused) = (Instant::now(), 0, 0);
         for home in HOMES {
             let generations = self.with(home, |counter| {
@@ -90,8 +90,7 @@ impl Counters {
             });
             for generation in 0..=generations {
                 let file = open(mount, home, generation).unwrap();
-                let left = patience.saturating_sub(started.elapsed());
-                eventually(left, &format!("the lock of counter {generation} in /{home}"), || {
+                eventually(&format!("the lock of counter {generation} in /{home}"), || {
                     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()
                 });
                 locks += 1;

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, RenameFlags, SeekFrom, Timespec, Timestamps};
 use rustix::io::Errno;
+use test_tier::HANG;
 
 use super::cluster::run;
 
@@ -103,7 +104,7 @@ pub fn as_user(uid: u32, script: &str, argument: &Path) -> (bool, String) {
     use std::os::unix::process::CommandExt;
     let mut command = Command::new("sh");
     command.args(["-c", script, "sh"]).arg(argument).uid(uid).gid(uid).current_dir("/");
-    let output = run(command, Duration::from_secs(30));
+    let output = run(command, HANG);
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }

@@ -389,7 +389,7 @@ fn check_logs(cluster: &Cluster, region: &str, workers: &mut [Worker]) {
 /// Waits until everything has finished, then compares every journal with every mount, and the replicas with each other.
 pub fn check_all(cluster: &Cluster, workers: &mut [Worker]) {
     // What a dead client has begun over several groups is finished without it.
-    eventually(Duration::from_secs(30), "all commands to finish", || {
+    eventually("all commands to finish", || {
         objects_with(&cluster.status(), &["destinations", "waiting_for"]).is_empty().then_some(())
     });
     cluster.sync_all();
@@ -409,8 +409,8 @@ pub fn check_all(cluster: &Cluster, workers: &mut [Worker]) {
 }
 
 /// Waits until every lock that the workers took is free.
-pub fn check_locks(cluster: &Cluster, workers: &[Worker], patience: Duration) {
-    workers[0].counters.check_locks(&cluster.mount("us"), patience);
+pub fn check_locks(cluster: &Cluster, workers: &[Worker]) {
+    workers[0].counters.check_locks(&cluster.mount("us"));
 }
 
 /// Two workers on each mount. Those on mounts of these regions expect these failures.

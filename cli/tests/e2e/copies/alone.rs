@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{BLOB, PATIENCE, await_copies, bucket, json, write};
+use super::{BLOB, await_copies, bucket, json, write};
 use crate::common::cluster::{Cluster, Options, Part, eventually, succeeded};
 use crate::common::files::{create, text};
 
@@ -36,7 +36,7 @@ fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
     let content = write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
     cluster.terminate(&Part::Mount("us".into()));
-    eventually(PATIENCE, "the mirror to catch up", || has_caught_up(&cluster));
+    eventually("the mirror to catch up", || has_caught_up(&cluster));
     cluster.kill_for_good(&SOURCE);
     fs::rename(bucket(&cluster, "us"), cluster.folder().join("gone")).unwrap();
 
@@ -64,7 +64,7 @@ fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
 
     cluster.globalfs_ok(&["region", "set", "ap", "--access", "write"]);
     run(&["mount", "--region", "ap", "-o", "log=mount.log", mirror.to_str().unwrap()]);
-    eventually(PATIENCE, "the node to let it write", || create(&mirror.join("us/new"), &content).ok());
+    eventually("the node to let it write", || create(&mirror.join("us/new"), &content).ok());
     fs::write(mirror.join("us/file"), "newer").unwrap();
 
     // One killed voter returns. Without a quorum it cannot apply its log again, but the mirror had all of that.

@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use super::{BLOB, PATIENCE, write};
+use test_tier::HANG;
+
+use super::{BLOB, write};
 use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
 use crate::common::files::{create, exists};
 
@@ -18,7 +20,7 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
     let tar = |arguments: &[&str]| {
         let mut command = Command::new("tar");
         command.arg("-C").arg(&data).arg("-f").arg(&archive).args(arguments);
-        run_ok(command, PATIENCE);
+        run_ok(command, HANG);
     };
     cluster.terminate(&Part::Node("eu-1".into()));
     tar(&["-cz", "."]);
@@ -38,9 +40,7 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
         cluster.globalfs_ok(&["group", "add-voter", group, "us-1"]);
     }
     cluster.globalfs_ok(&["place", "apply"]);
-    eventually(PATIENCE, "a complete and clean check", || {
-        cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
-    });
+    eventually("a complete and clean check", || cluster.globalfs(&["fsck", "--online"]).status.success().then_some(()));
     let mount = cluster.second_mount("us", &[]);
     for (path, content) in &files {
         assert!(fs::read(mount.join(path)).unwrap() == *content, "{path}");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::{BLOB, PATIENCE, await_copies, blobs, write};
+use super::{BLOB, await_copies, blobs, write};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create, text};
 
@@ -35,7 +35,7 @@ impl Attempt {
     fn warns(&self, warning: &str) {
         assert!(self.code == Some(0) && self.said.contains(warning), "{:?}: {}", self.code, self.said);
         let is_logged = || fs::read_to_string(&self.log).ok()?.contains(warning).then_some(());
-        eventually(PATIENCE, "the warning in the log", is_logged);
+        eventually("the warning in the log", is_logged);
     }
 }
 
@@ -78,7 +78,7 @@ fn a_mount_refuses_a_wrong_bucket_warns_of_a_new_one_and_does_without_its_own_if
     assert_eq!(blobs(&cluster, "eu").len(), 2);
     assert!(create(&copied.point.join("eu/no policy"), &content).is_err());
     bring_back();
-    eventually(PATIENCE, "a write to the region's own bucket", || {
+    eventually("a write to the region's own bucket", || {
         // A failed write leaves its name.
         fs::remove_file(copied.point.join("eu/no policy")).unwrap();
         create(&copied.point.join("eu/no policy"), &content).ok()

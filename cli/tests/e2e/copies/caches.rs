@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 
 use serde_json::Value;
 
-use super::{BLOB, PATIENCE, bucket, json, refusal, write};
+use super::{BLOB, bucket, json, refusal, write};
 use crate::common::cluster::{Cluster, Options, Service, eventually};
 
 fn start(cluster: &Cluster, name: &str) -> Service {
@@ -53,9 +53,7 @@ fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
     let folders = ["c1", "c2"].map(|name| cluster.machine(name, &[]).config().with_file_name("cache").join(name));
     folders.iter().for_each(|folder| fs::remove_dir_all(folder).unwrap());
     assert_eq!(warmup("").1["cached_bytes"], 20 * BLOB);
-    eventually(PATIENCE, "the saved topologies", || {
-        folders.iter().all(|at| at.join("topology").exists()).then_some(())
-    });
+    eventually("the saved topologies", || folders.iter().all(|at| at.join("topology").exists()).then_some(()));
     assert_eq!(warmup("--evict").1["evicted_bytes"], 20 * BLOB);
 
     let (mut file, mut found) = (File::open(mount.join("us/long")).unwrap(), vec![0; 1 << 20]);
@@ -65,7 +63,7 @@ fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
     assert!(found == long);
     assert_eq!(json(&cluster, "cache list").0, Some(5));
     let _again = start(&cluster, "c1");
-    eventually(PATIENCE, "the node to be used again", || {
+    eventually("the node to be used again", || {
         (warmup("").0 == Some(0) && json(&cluster, "cache list").1["caches"][0]["usage"]["blobs"] != 0).then_some(())
     });
 }

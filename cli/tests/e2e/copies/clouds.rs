@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::atomic::Ordering;
 
-use super::{BLOB, PATIENCE, await_copies, blobs_in, json, total};
+use super::{BLOB, await_copies, blobs_in, json, total};
 use crate::common::cloud::Cloud;
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create, exists};
@@ -21,7 +21,7 @@ fn each_client_writes_to_its_own_cloud_and_reads_the_other_at_once() {
     let [one, two, three] = [0; 3].map(|_| Random::fresh().bytes(BLOB));
     create(&in_east.join("one"), &one).unwrap();
     create(&in_west.join("two"), &two).unwrap();
-    eventually(PATIENCE, "the name", || exists(&in_east.join("two")).then_some(()));
+    eventually("the name", || exists(&in_east.join("two")).then_some(()));
     assert!(fs::read(in_west.join("one")).unwrap() == one && fs::read(in_east.join("two")).unwrap() == two);
     let (of_east, of_west) = (blobs_in(&east.folder), blobs_in(&west.folder));
     assert!(of_east.len() == 1 && of_west.len() == 1 && of_east != of_west, "{of_east:?} {of_west:?}");
@@ -33,9 +33,7 @@ fn each_client_writes_to_its_own_cloud_and_reads_the_other_at_once() {
     assert!(code == Some(5) && failure["files"][0] == "/us/one", "{status}");
     assert!(failure["reason"].as_str().unwrap().contains("QuotaExceeded"), "{status}");
     west.state.is_full.store(false, Ordering::Relaxed);
-    eventually(PATIENCE, "the second attempt", || {
-        (total(&json(&cluster, "data status").1, "missing") == 0).then_some(())
-    });
+    eventually("the second attempt", || (total(&json(&cluster, "data status").1, "missing") == 0).then_some(()));
 
     let reads = || east.state.blob_reads.load(Ordering::Relaxed);
     let before = reads();

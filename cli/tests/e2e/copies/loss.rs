@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, write_blob};
+use super::{BLOB, await_copies, blobs, bucket, json, refusal, write, write_blob};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{create, exists, names, text};
 
@@ -52,7 +52,7 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     assert!(
         fs::read(survivor.join("us/only here")).is_err() && fs::read(survivor.join("eu/written from afar")).is_err()
     );
-    eventually(PATIENCE, "older mounts to write there", || create(&cluster.path("ap", "us/after"), &seed).ok());
+    eventually("older mounts to write there", || create(&cluster.path("ap", "us/after"), &seed).ok());
     assert_eq!(json(&cluster, "explain /us/kept/copied").1["content"], json!([["eu"]]));
     assert_eq!(json(&cluster, "status").0, Some(5));
 
@@ -93,14 +93,14 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     fs::remove_file(cluster.path("us", "us/shared")).unwrap();
     let list = cluster.folder().join("lost.json");
     let failover = format!("region failover us --yes --list {}", list.display());
-    eventually(PATIENCE, "the silence to be long enough", || {
+    eventually("the silence to be long enough", || {
         cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(())
     });
     let (code, report) = json(&cluster, &failover);
     assert_eq!((code, &report["forced"]), (Some(0), &json!(["us"])), "{report}");
     let risk = &report["risk"];
     assert!(risk["complete"] == false && risk["survivors"][0]["later_entries"].as_u64() >= Some(3), "{risk}");
-    eventually(PATIENCE, "the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
+    eventually("the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
     assert!(!exists(&cluster.path("eu", "us/alone")));
     let number = fs::metadata(cluster.path("eu", "us/after")).unwrap().ino();
     assert!(number > lost_number, "the numbers of lost files are issued again: {number} after {lost_number}");
@@ -110,7 +110,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     std::thread::sleep(Duration::from_secs(4));
     assert!(fs::read(cluster.second_mount("eu", &[]).join("us/shared")).unwrap() == shared);
     assert_eq!(blobs(&cluster, "us").len(), 2);
-    eventually(PATIENCE, "its old primary to stand by", || {
+    eventually("its old primary to stand by", || {
         let (code, said) = refusal(&cluster, "region return us --yes");
         (code == 9 && said.contains("3 files are not saved")).then_some(())
     });
@@ -150,8 +150,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     await_copies(&cluster);
     // `region return` does not wait for the new learner, and until that has joined, the check is incomplete.
     let is_complete = |(code, _): &(Option<i32>, _)| *code != Some(6);
-    let (code, report) =
-        eventually(PATIENCE, "a whole check", || Some(json(&cluster, "fsck --online")).filter(is_complete));
+    let (code, report) = eventually("a whole check", || Some(json(&cluster, "fsck --online")).filter(is_complete));
     assert_eq!(code, Some(0), "{report}");
 }
 
@@ -171,13 +170,13 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     let odd = Path::new(OsStr::from_bytes(b"eu/caf\xe9"));
     fs::write(cluster.path("eu", odd), "late").unwrap();
     let list = cluster.folder().join("lost.json");
-    let said = eventually(PATIENCE, "the silence to be long enough", || {
+    let said = eventually("the silence to be long enough", || {
         let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
         [Some(0), Some(6)].contains(&failover.status.code()).then(|| String::from_utf8(failover.stderr).unwrap())
     });
     assert!(said.contains("in /eu/synced can fail"), "{said}");
     cluster.heal();
-    eventually(PATIENCE, "the late file to be listed", || {
+    eventually("the late file to be listed", || {
         let listed = cluster.globalfs(&["region", "return", "eu"]).stdout;
         String::from_utf8_lossy(&listed).contains(r"/eu/caf\xe9").then_some(())
     });
@@ -191,7 +190,7 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     let garbage = cluster.second_mount("ap", &[]).join("ap/garbage");
     create(&garbage, &vec![2; BLOB]).unwrap();
     fs::remove_file(garbage).unwrap();
-    eventually(PATIENCE, "its blob to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
+    eventually("its blob to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
 }
 
 #[test]
@@ -202,14 +201,14 @@ fn commands_avoid_a_region_that_was_given_up() {
     cluster.cut("us", "eu");
     cluster.cut("us", "ap");
     let failover = format!("region failover us --yes --list {}", cluster.folder().join("lost.json").display());
-    eventually(PATIENCE, "the silence to be long enough", || {
+    eventually("the silence to be long enough", || {
         cluster.globalfs(&Vec::from_iter(failover.split(' '))).status.success().then_some(())
     });
 
     cluster.globalfs_ok(&["data", "set", "/eu/synced", "--tree", "--remove", "us"]);
 
     cluster.heal();
-    eventually(PATIENCE, "its old primary to stand by", || {
+    eventually("its old primary to stand by", || {
         cluster.globalfs(&["region", "return", "us"]).status.success().then_some(())
     });
     let (code, drained) = json(&cluster, "node drain ap-1 --shrink");

@@ -8,7 +8,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde_json::Value;
 
-use super::{BLOB, PATIENCE, await_copies, blobs, json, write};
+use super::{BLOB, await_copies, blobs, json, write};
 use crate::common::cluster::{Cluster, Options, eventually, objects_with};
 use crate::common::files::{exists, names, refused};
 
@@ -36,7 +36,7 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
     make_mirror(&cluster);
     let content = write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
-    eventually(PATIENCE, "the mount that was there before to refuse", || {
+    eventually("the mount that was there before to refuse", || {
         let errno = fs::write(cluster.path("ap", "ap/probe"), "x").err()?.raw_os_error();
         (errno == Some(Errno::ROFS.raw_os_error())).then_some(())
     });
@@ -60,18 +60,18 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
     cluster.cut("eu", "ap");
     write(&cluster, "us/later", BLOB);
     assert!(fs::read(&file).unwrap() == content && !exists(&mirror.join("later")));
-    eventually(PATIENCE, "the lag to be a problem", || {
+    eventually("the lag to be a problem", || {
         let (code, status) = json(&cluster, "status");
         (lag_of_ap(&status) > 2.0 && code == Some(5)).then_some(())
     });
     cluster.heal();
-    eventually(PATIENCE, "the mirror to catch up", || {
+    eventually("the mirror to catch up", || {
         (exists(&mirror.join("later")) && blobs(&cluster, "ap").len() == 2 && lag_of_ap(&cluster.status()) < 1.0)
             .then_some(())
     });
 
     cluster.globalfs_ok(&["region", "set", "ap", "--access", "write"]);
-    eventually(PATIENCE, "the region to write again", || fs::write(cluster.path("ap", "us/back"), "x").ok());
+    eventually("the region to write again", || fs::write(cluster.path("ap", "us/back"), "x").ok());
 }
 
 #[test]
@@ -87,13 +87,11 @@ fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
     rustix::mount::unmount(cluster.mount("ap"), rustix::mount::UnmountFlags::empty()).unwrap();
     std::thread::sleep(Duration::from_secs(1));
     ["open", "closed"].iter().for_each(|name| fs::remove_file(cluster.path("us", "us").join(name)).unwrap());
-    eventually(PATIENCE, "the closed file to go", || (blobs(&cluster, "ap").len() < 2).then_some(()));
+    eventually("the closed file to go", || (blobs(&cluster, "ap").len() < 2).then_some(()));
     std::thread::sleep(Duration::from_secs(3));
     let mut found = Vec::new();
     open.read_to_end(&mut found).unwrap();
     assert!(found == content);
     drop(open);
-    eventually(PATIENCE, "the other to go", || {
-        (blobs(&cluster, "ap").len() + blobs(&cluster, "us").len() == 0).then_some(())
-    });
+    eventually("the other to go", || (blobs(&cluster, "ap").len() + blobs(&cluster, "us").len() == 0).then_some(()));
 }

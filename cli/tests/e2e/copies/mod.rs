@@ -17,7 +17,6 @@ mod sync;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -26,7 +25,6 @@ use crate::common::files::Random;
 
 /// The length of a file that has one blob.
 const BLOB: usize = 200_000;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn bucket(cluster: &Cluster, region: &str) -> PathBuf {
     cluster.bucket(region)

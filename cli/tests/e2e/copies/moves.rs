@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use rustix::io::Errno;
 use serde_json::json;
 
-use super::{BLOB, PATIENCE, json, refusal, write};
+use super::{BLOB, json, refusal, write};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create, exists, refused};
 
@@ -85,7 +85,7 @@ fn failover_repairs_and_lists_what_was_left_half_done() {
     refused(fs::rename(impatient.join("us/stays"), impatient.join("eu/stays")), Errno::TIMEDOUT);
     assert_eq!(fs::read(impatient.join("us/stays")).unwrap(), b"old");
     cluster.kill_region("eu");
-    eventually(PATIENCE, "the silence to be long enough", || {
+    eventually("the silence to be long enough", || {
         cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
     });
 
@@ -112,7 +112,7 @@ fn region_that_is_alone_renames_between_its_groups_but_moves_no_inode_until_the_
     cluster.sync_all();
 
     cluster.kill_region("eu");
-    eventually(PATIENCE, "the silence to be long enough", || {
+    eventually("the silence to be long enough", || {
         cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
     });
     fs::rename(cluster.path("us", "us/f"), cluster.path("us", "us/d/f")).unwrap();

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::{BLOB, PATIENCE, await_copies, json};
+use test_tier::HANG;
+
+use super::{BLOB, await_copies, json};
 use crate::common::cluster::{Cluster, Options, REGIONS, eventually, run_ok};
 use crate::common::files::{Random, StopAtEnd, create};
 use crate::common::tree::summary;
@@ -105,13 +107,13 @@ fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
     let asked: Option<usize> = std::env::var("GLOBALFS_TEST_KILLS").ok().map(|kills| kills.parse().unwrap());
     let kills = asked.unwrap_or(test_tier::pick(2, 6));
     let outage = Duration::from_secs(if asked.is_some() { 60 } else { 8 });
-    let cluster = Cluster::up(Options::wan("geo3").separate().limit(300 + 120 * kills as u64));
+    let cluster = Cluster::up(Options::wan("geo3").separate().longer_by(120 * asked.unwrap_or(0) as u64));
 
     let source = Path::new("../multicast");
     fs::create_dir(cluster.path("us", "us/tree")).unwrap();
     let mut copy = Command::new("cp");
     copy.arg("-rp").arg(source).arg(cluster.path("us", "us/tree/source"));
-    run_ok(copy, PATIENCE);
+    run_ok(copy, HANG);
     fs::rename(cluster.path("us", "us/tree"), cluster.path("us", "tree")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/tree", "--tree", "--regions", "us,eu,ap", "--sync", "1"]);
     await_copies(&cluster);
@@ -121,7 +123,7 @@ fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
     for round in 1..kills {
         kill_amid_moves(&cluster, round, victim(round), outage);
         cluster.restart_region(victim(round));
-        eventually(PATIENCE, "the region to be back", || cluster.globalfs(&["status"]).status.success().then_some(()));
+        eventually("the region to be back", || cluster.globalfs(&["status"]).status.success().then_some(()));
     }
     kill_amid_moves(&cluster, kills, victim(kills), outage);
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, total, write};
+use super::{BLOB, await_copies, blobs, bucket, json, refusal, total, write};
 use crate::common::cluster::{Cluster, Options, Service, eventually};
 use crate::common::files::{Random, create};
 
@@ -56,16 +56,14 @@ fn a_copy_that_fails_is_named_holds_up_no_other_and_is_made_later() {
     assert!(damaged.ends_with(failure["blob"].as_str().unwrap()) && failure["files"][0] == "/us/damaged", "{failure}");
     assert!(failure["reason"].as_str().unwrap().contains("checksum"), "{failure}");
     assert!(fs::read(&seed).unwrap() == fs::read(bucket(&cluster, "us").join(&sound)).unwrap());
-    eventually(PATIENCE, "`status` to tell of it", || {
+    eventually("`status` to tell of it", || {
         let output = cluster.globalfs(&["status", "--metrics"]);
         let is_told = String::from_utf8_lossy(&output.stdout).contains("copies_failed{group=\"us\",region=\"eu\"} 1");
         (is_told && output.status.code() == Some(5)).then_some(())
     });
 
     fs::write(&original, content).unwrap();
-    eventually(PATIENCE, "the second attempt", || {
-        (total(&json(&cluster, "data status").1, "missing") == 0).then_some(())
-    });
+    eventually("the second attempt", || (total(&json(&cluster, "data status").1, "missing") == 0).then_some(()));
     assert_eq!(blobs(&cluster, "eu"), blobs(&cluster, "us"));
 }
 
@@ -78,10 +76,10 @@ fn a_region_that_is_cut_off_holds_up_nobody_and_one_without_nodes_is_served_by_o
     cluster.cut("us", "ap");
     cluster.cut("eu", "ap");
     (0..5).for_each(|number| _ = write(&cluster, &format!("us/{number}"), BLOB));
-    eventually(PATIENCE, "the copies in eu", || (blobs(&cluster, "eu").len() == 5).then_some(()));
+    eventually("the copies in eu", || (blobs(&cluster, "eu").len() == 5).then_some(()));
     assert_eq!(blobs(&cluster, "ap").len(), 0);
     cluster.heal();
-    eventually(PATIENCE, "the copies in ap", || (blobs(&cluster, "ap").len() == 5).then_some(()));
+    eventually("the copies in ap", || (blobs(&cluster, "ap").len() == 5).then_some(()));
 
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "sa"]);
     let refusal = cluster.globalfs(&["region", "remove", "sa"]);
@@ -101,7 +99,7 @@ fn a_restored_policy_lacks_the_regions_that_were_removed_since() {
     cluster.globalfs_ok(&["data", "set", "/us/app", "--regions", "us,sa"]);
     cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
     fs::remove_dir(cluster.path("us", "us/app")).unwrap();
-    cluster.globalfs_within(PATIENCE, &["region", "remove", "sa"]);
+    cluster.globalfs(&["region", "remove", "sa"]);
     let restored = cluster.globalfs(&["restore", "/us/app", "--from", "v1"]);
     assert!(String::from_utf8_lossy(&restored.stderr).contains("lack region sa"), "{restored:?}");
     cluster.sync_all();
@@ -122,7 +120,7 @@ fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing()
 
     let started = Instant::now();
     let slow = Service::start(&cluster, "replicator", &["replicate", "--region", "ap", "--rate", "400kB"]);
-    eventually(PATIENCE, "the first copies", || (blobs(&cluster, "ap").len() >= 3).then_some(()));
+    eventually("the first copies", || (blobs(&cluster, "ap").len() >= 3).then_some(()));
     assert!(started.elapsed() >= Duration::from_secs(1), "two blobs per second are allowed");
     drop(slow);
     let missing = total(&json(&cluster, "data status").1, "missing");
@@ -132,7 +130,7 @@ fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing()
     await_copies(&cluster);
     assert_eq!(blobs(&cluster, "ap"), blobs(&cluster, "us"));
     (0..20).for_each(|number| fs::remove_file(cluster.path("us", format!("us/{number}"))).unwrap());
-    eventually(PATIENCE, "the copies to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
+    eventually("the copies to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
 }
 
 #[test]
@@ -261,9 +259,7 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
     let held = fs::File::open(cluster.path("us", "us/orders/closed")).unwrap();
     held.sync_all().unwrap();
     fs::write(journaling.join("us/orders/closed"), &content[1..]).unwrap();
-    eventually(PATIENCE, "the other mount to see it", || {
-        (held.metadata().unwrap().len() == BLOB as u64 - 1).then_some(())
-    });
+    eventually("the other mount to see it", || (held.metadata().unwrap().len() == BLOB as u64 - 1).then_some(()));
     fs::File::open(cluster.path("us", "us/orders/closed")).unwrap().sync_all().unwrap();
     assert_eq!(blobs(&cluster, "eu").len(), 4, "also while an older handle is open");
     fs::write(cluster.path("us", "us/orders/small"), "in the metadata").unwrap();
@@ -291,14 +287,12 @@ fn new_contents_go_to_another_region_of_the_policy_while_the_near_bucket_refuses
     assert_eq!((blobs(&cluster, "eu").len(), blobs(&cluster, "ap").len()), (1, 0));
     assert!(fs::read(cluster.seen("ap", &cluster.path("us", "us/diverted"))).unwrap() == content);
     assert!(create(&writer.join("ap/no policy"), &content).is_err(), "contents go nowhere that no policy names");
-    eventually(PATIENCE, "`status` to name the file", || {
+    eventually("`status` to name the file", || {
         String::from_utf8_lossy(&cluster.globalfs(&["status"]).stdout).contains("/us/diverted").then_some(())
     });
 
     fs::remove_file(&folder).unwrap();
-    eventually(PATIENCE, "the copy at home", || {
-        blobs(&cluster, "us").is_superset(&blobs(&cluster, "eu")).then_some(())
-    });
+    eventually("the copy at home", || blobs(&cluster, "us").is_superset(&blobs(&cluster, "eu")).then_some(()));
 }
 
 #[test]
@@ -318,7 +312,7 @@ fn a_region_joins_a_cluster_on_one_machine_and_cannot_be_removed_while_a_directo
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let node = Service::start(&cluster, "sa-1", &["node", "--name", "sa-1", "--initialise"]);
     let saved = || fs::read_to_string(cluster.data().join("nodes/us-1/topology")).unwrap_or_default();
-    eventually(PATIENCE, "the nodes to learn of it", || saved().contains("sa-1").then_some(()));
+    eventually("the nodes to learn of it", || saved().contains("sa-1").then_some(()));
     drop(node);
     cluster.stop();
     let [data, mounts] = [cluster.data(), cluster.mounts()].map(|path| path.display().to_string());

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write};
+use super::{BLOB, await_copies, blobs, bucket, json, refusal, write};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create};
 
@@ -52,7 +52,7 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
     create(&mount.join("eu/later"), &sole).unwrap();
     assert_eq!(blobs(&cluster, "sa").len(), 3);
     for name in ["eu/sole", "eu/later"] {
-        eventually(PATIENCE, "another region's mount to read it", || {
+        eventually("another region's mount to read it", || {
             (fs::read(cluster.path("us", name)).ok()? == sole).then_some(())
         });
     }
@@ -60,9 +60,7 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
         json(&cluster, "region list").1["regions"][3]["bucket"]["url"],
         bucket(&cluster, "eu").to_str().unwrap()
     );
-    eventually(PATIENCE, "the nodes to find all buckets sound", || {
-        (json(&cluster, "status").0 == Some(0)).then_some(())
-    });
+    eventually("the nodes to find all buckets sound", || (json(&cluster, "status").0 == Some(0)).then_some(()));
 }
 
 #[test]
@@ -87,7 +85,7 @@ fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     assert_eq!((refused.status.code(), &refused.stdout[..]), (Some(9), &b"/ap/sole\n"[..]), "{refused:?}");
 
     fs::remove_file(cluster.path("ap", "ap/sole")).unwrap();
-    eventually(PATIENCE, "its blob to be let go", || (json(&cluster, "region risk us").1["blobs"] == 0).then_some(()));
+    eventually("its blob to be let go", || (json(&cluster, "region risk us").1["blobs"] == 0).then_some(()));
     let [of_us, of_edge] = together(&cluster, ["region remove us", "region remove edge"]);
     assert!(of_us.contains("still used by sa") && of_us.contains("region set sa --bucket-of"), "{of_us}");
     assert!(of_edge.contains("do not delete") && of_edge.contains("still used by eu"), "{of_edge}");

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use super::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, write_blob};
+use super::{BLOB, await_copies, blobs, bucket, json, refusal, write, write_blob};
 use crate::common::cluster::{Cluster, Options, eventually};
 
 fn counts(report: &Value) -> [u64; 3] {
@@ -120,10 +120,8 @@ fn nodes_scrub_by_themselves() {
     write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
     fs::remove_dir_all(bucket(&cluster, "eu").join("blobs")).unwrap();
-    eventually(PATIENCE, "the copy to be made again", || {
-        (blobs(&cluster, "eu") == blobs(&cluster, "us")).then_some(())
-    });
-    eventually(PATIENCE, "the metric", || {
+    eventually("the copy to be made again", || (blobs(&cluster, "eu") == blobs(&cluster, "us")).then_some(()));
+    eventually("the metric", || {
         let metrics = cluster.globalfs(&["status", "--metrics"]).stdout;
         String::from_utf8_lossy(&metrics).contains("scrub_finished_unix_seconds{region=\"eu\"}").then_some(())
     });

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use super::{BLOB, PATIENCE, bucket, json, write};
+use super::{BLOB, bucket, json, write};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create, exists, names};
 
@@ -24,7 +24,7 @@ fn a_synced_file_has_its_old_or_its_new_bytes_when_its_region_dies_amid_an_overw
         .unwrap();
     writer.stdin.as_mut().unwrap().write_all(&new).unwrap();
     // Nobody waits for this flush, which `stat` or the mount's timer causes.
-    eventually(PATIENCE, "another region to see the overwrite", || {
+    eventually("another region to see the overwrite", || {
         fs::metadata(cluster.path("us", "us/db/table")).unwrap();
         (fs::metadata(cluster.path("eu", "us/db/table")).unwrap().len() == BLOB as u64 * 3 / 2).then_some(())
     });
@@ -47,7 +47,7 @@ fn a_dead_third_region_does_not_stop_synced_writes() {
     cluster.sync_all();
     cluster.cut("us", "ap");
     write(&cluster, "us/last", 1);
-    eventually(PATIENCE, "eu to see it", || exists(&cluster.path("eu", "us/last")).then_some(()));
+    eventually("eu to see it", || exists(&cluster.path("eu", "us/last")).then_some(()));
     cluster.kill_for_good(&["us-1"]);
     create(&cluster.path("eu", "eu/orders/first"), &Random::fresh().bytes(BLOB)).unwrap();
     create(&cluster.path("eu", "eu/orders/second"), b"small").unwrap();

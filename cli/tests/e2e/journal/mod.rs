@@ -13,6 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually, objects_with, run_ok};
 use crate::common::files::{create, exists, names, refused, text};
@@ -27,7 +28,7 @@ fn journaling(wan: &str) -> Cluster {
 fn shell(directory: &Path, script: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-ec", script]).current_dir(directory);
-    run_ok(command, Duration::from_secs(200))
+    run_ok(command, HANG)
 }
 
 fn sync(cluster: &Cluster, path: &Path) {
@@ -111,7 +112,7 @@ fn exclusive_creation_has_one_winner_in_a_directory_that_one_racer_has_just_made
         let start = Barrier::new(REGIONS.len());
         let race = |region: &str| {
             let directory = cluster.path(region, &directory);
-            eventually(Duration::from_secs(20), "the directory", || directory.exists().then_some(()));
+            eventually("the directory", || directory.exists().then_some(()));
             start.wait();
             File::create_new(directory.join("lock")).map_err(|error| error.raw_os_error())
         };
@@ -137,7 +138,7 @@ fn a_third_region_sees_no_effect_before_its_cause_in_another_group() {
         });
         for round in rounds.clone() {
             let cause = cluster.path("ap", format!("eu/cause-{round}"));
-            eventually(Duration::from_secs(30), "the effect", || {
+            eventually("the effect", || {
                 // The absence of the cause may then be cached.
                 exists(&cause);
                 exists(&cluster.path("ap", format!("us/effect-{round}"))).then_some(())
@@ -164,7 +165,7 @@ fn the_kernel_keeps_nothing_of_a_journal_that_another_mount_has_changed_since() 
             fs::set_permissions(ours.join("changed"), fs::Permissions::from_mode(wanted)).unwrap();
             assert!((0..3).all(|_| mode(&ours.join("changed")) == wanted && exists(&ours.join("removed"))));
         }
-        eventually(Duration::from_secs(20), "the files", || exists(&theirs.join("removed")).then_some(()));
+        eventually("the files", || exists(&theirs.join("removed")).then_some(()));
         shell(&theirs, "chmod 600 changed; rm removed");
         cluster.sync("us", "eu");
         assert_eq!((mode(&ours.join("changed")), exists(&ours.join("removed"))), (0o600, false), "round {round}");
@@ -215,10 +216,10 @@ fn a_holder_that_is_cut_off_loses_its_directory_and_is_told() {
                 Some((number, fs::create_dir(ours.join(number.to_string())).err()?))
             })
         });
-        eventually(Duration::from_secs(20), "the holder's work", || exists(&theirs.join("10")).then_some(()));
+        eventually("the holder's work", || exists(&theirs.join("10")).then_some(()));
         cluster.cut("us", "ap");
         // A recall that still reached the holder would end its journal without a loss.
-        eventually(Duration::from_secs(20), "the holder to wait", || {
+        eventually("the holder to wait", || {
             let before = begun.load(Ordering::Relaxed);
             thread::sleep(Duration::from_millis(500));
             (begun.load(Ordering::Relaxed) == before).then_some(())

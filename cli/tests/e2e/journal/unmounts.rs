@@ -11,8 +11,6 @@ use super::*;
 use crate::common::cluster::binary;
 use crate::common::files::as_user;
 
-const LIMIT: Duration = Duration::from_secs(60);
-
 /// A mount in `ap` with journals, whose exit code and log the test can see.
 struct Foreground {
     name: &'static str,
@@ -29,7 +27,7 @@ impl Foreground {
         command.arg("--config").arg(cluster.data().join("cluster.toml")).arg(&point);
         command.stdout(Stdio::null()).stderr(File::create(point.with_extension("log")).unwrap());
         let mount = Foreground { name, process: command.spawn().unwrap(), point };
-        eventually(LIMIT, "the mount", || fs::create_dir_all(mount.is_mounted().then(|| mount.directory())?).ok());
+        eventually("the mount", || fs::create_dir_all(mount.is_mounted().then(|| mount.directory())?).ok());
         mount
     }
 
@@ -62,7 +60,7 @@ impl Foreground {
 
     /// The exit code and the log of the mount's process.
     fn end(&mut self) -> (Option<i32>, String) {
-        let status = eventually(LIMIT, "the end of the mount's process", || self.process.try_wait().unwrap());
+        let status = eventually("the end of the mount's process", || self.process.try_wait().unwrap());
         (status.code(), self.log())
     }
 
@@ -95,14 +93,14 @@ fn cut_off_at_work() -> Option<(Cluster, [Foreground; 5])> {
     assert!(!is_answered && told.contains("not permitted"), "{told}");
     let all = [&refused, &forced, &stopped, &plain, &lost];
     let programs = all.map(Foreground::work);
-    eventually(LIMIT, "the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
+    eventually("the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
     // A new mount may be refused leases for 2 s, or switch replicas, and would have nothing uncommitted at the cut.
     thread::sleep(Duration::from_secs(4));
     cluster.cut("us", "ap");
     let knows_the_cut = |mount: &&Foreground| mount.log().contains("emulated network changed");
-    eventually(LIMIT, "the cut", || all.iter().all(knows_the_cut).then_some(()));
+    eventually("the cut", || all.iter().all(knows_the_cut).then_some(()));
     let at_the_cut = all.map(|mount| mount.made().len());
-    eventually(LIMIT, "the programs to wait", || {
+    eventually("the programs to wait", || {
         let before = all.map(Foreground::made);
         thread::sleep(Duration::from_millis(500));
         (all.map(Foreground::made) == before).then_some(())
@@ -123,7 +121,7 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     let (cluster, [mut refused, mut forced, mut stopped, mut plain, mut lost]) =
         (0..20).find_map(|_| cut_off_at_work()).expect("mounts that answer early for a moment after a cut");
     kill_process(Pid::from_child(&stopped.process), Signal::TERM).unwrap();
-    eventually(LIMIT, "umount(2)", || rustix::mount::unmount(&plain.point, UnmountFlags::empty()).ok());
+    eventually("umount(2)", || rustix::mount::unmount(&plain.point, UnmountFlags::empty()).ok());
     thread::scope(|scope| {
         scope.spawn(|| refused.assert_reported(refused.umount(&cluster, &[]), 4, "stays mounted"));
         scope.spawn(|| forced.assert_reported(forced.umount(&cluster, &["--force"]), 4, "are not committed"));
@@ -135,7 +133,7 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     assert_eq!(lost.end().0, Some(0), "the loss was reported");
 
     cluster.heal();
-    eventually(LIMIT, "the unmount", || (refused.umount(&cluster, &[]).0 == Some(0)).then_some(()));
+    eventually("the unmount", || (refused.umount(&cluster, &[]).0 == Some(0)).then_some(()));
     for mount in [&mut refused, &mut forced, &mut plain] {
         assert_eq!(mount.end().0, Some(0), "{}", mount.name);
         sync(&cluster, &cluster.mount("us"));
@@ -151,5 +149,5 @@ fn mount_and_umount_work_for_root_and_for_users_in_a_container() {
     let mut command = Command::new("unshare");
     command.args(["--mount", "bash", "-c", include_str!("system_tools.sh"), "system_tools.sh", binary()]);
     command.arg(cluster.data()).arg(cluster.mount("us")).current_dir(cluster.folder());
-    run_ok(command, Duration::from_secs(200));
+    run_ok(command, HANG);
 }

@@ -4,8 +4,9 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use test_tier::HANG;
 
-use super::{PATIENCE, home, json, refusal};
+use super::{home, json, refusal};
 use crate::common::cluster::{Cluster, Options, binary, eventually, run_ok};
 
 #[test]
@@ -22,8 +23,7 @@ fn a_far_writers_directory_is_named_with_a_command_that_ends_the_advice() {
         fs::write(cluster.path(["ap", "eu"][number % 2], format!("us/shared/{number}")), "x").unwrap();
     }
     let is_complete = |moves: &Value| moves[0]["updates"]["ap"].as_u64() >= Some(150);
-    let moves =
-        eventually(PATIENCE, "the advice", || Some(json(&cluster, "place advise")["moves"].take()).filter(is_complete));
+    let moves = eventually("the advice", || Some(json(&cluster, "place advise")["moves"].take()).filter(is_complete));
     let [advice] = &moves.as_array().unwrap()[..] else { panic!("{moves}") };
     assert_eq!([&advice["path"], &advice["group"], &advice["to"]], [&format!("/{busy}"), "us", "ap"]);
     // A file that stays open for long is created before it is written.
@@ -34,7 +34,7 @@ fn a_far_writers_directory_is_named_with_a_command_that_ends_the_advice() {
 
     let mut shell = Command::new("sh");
     shell.args(["-c", &command.replacen("globalfs", binary(), 1)]);
-    run_ok(shell, PATIENCE);
+    run_ok(shell, HANG);
     assert_eq!(home(&cluster, &format!("/{busy}/1")), "ap");
     cluster.kill_for_good(&["eu-1"]);
     let after = json(&cluster, "place advise");

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use test_tier::HANG;
 
-use super::{PATIENCE, home, json, refusal};
+use super::{home, json, refusal};
 use crate::common::cluster::{Cluster, Options, Part, eventually, run_ok};
 use crate::common::files::Random;
 
 /// Makes directories until the mount has learned of the rule, and returns the first unit.
 fn first_unit(cluster: &Cluster, region: &str, parent: &str) -> String {
     let mut numbers = 0..;
-    eventually(PATIENCE, "a directory in its creator's region", || {
+    eventually("a directory in its creator's region", || {
         let path = format!("{parent}/{region}-{}", numbers.next()?);
         fs::create_dir_all(cluster.path(region, &path[1..])).unwrap();
         cluster.sync_all();
@@ -46,7 +47,7 @@ fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file(
     let before = updates();
     let mut tar = Command::new("sh");
     tar.args(["-c", "tar c -C \"$0\" tree | tar x -C \"$1\""]).arg(&source).arg(cluster.path("ap", "us/work"));
-    run_ok(tar, PATIENCE);
+    run_ok(tar, HANG);
     assert!(updates() - before < 10, "{} updates went to America", updates() - before);
     fs::create_dir(cluster.path("eu", "us/work/unlisted-region")).unwrap();
     cluster.sync_all();
@@ -103,9 +104,7 @@ fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() 
     assert_eq!(json(&cluster, &format!("data set {unit} --regions eu"))["groups"], json!([]));
 
     cluster.terminate(&Part::Node("ap-1".into()));
-    eventually(PATIENCE, "a directory beside a dead group", || {
-        fs::create_dir(cluster.path("ap", "us/work/team/meanwhile")).ok()
-    });
+    eventually("a directory beside a dead group", || fs::create_dir(cluster.path("ap", "us/work/team/meanwhile")).ok());
     cluster.start_node("ap-1");
     cluster.sync_all();
     assert_eq!(home(&cluster, "/us/work/team/meanwhile"), "us");

@@ -6,13 +6,10 @@ mod moves;
 mod survival;
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::common::cluster::Cluster;
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn json(cluster: &Cluster, command: &str) -> Value {
     serde_json::from_str(&cluster.globalfs_ok(&Vec::from_iter(command.split(' ').chain(["--json"])))).unwrap()

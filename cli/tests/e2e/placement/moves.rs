@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use test_tier::pick;
 
-use super::{PATIENCE, json, refusal, updates};
+use super::{json, refusal, updates};
 use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, create, names};
 use crate::common::tree::{full_summary, summary};
@@ -76,7 +76,7 @@ fn files_with_names_in_other_groups_do_not_keep_theirs_from_being_deleted() {
 
 #[test]
 fn a_move_is_repeated_after_kills_and_cuts_at_any_moment() {
-    let cluster = Cluster::up(Options::wan("geo3").separate().limit(850));
+    let cluster = Cluster::up(Options::wan("geo3").separate());
     let (mut random, inodes) = (Random::fresh(), fill(&cluster, "us/tree", 600));
     let before = summary(&cluster.path("us", "us/tree"));
     for round in 0..pick(4, 24) {
@@ -104,7 +104,7 @@ fn a_move_is_repeated_after_kills_and_cuts_at_any_moment() {
 
 #[test]
 fn a_group_moves_under_a_writer_and_leaves_a_learner() {
-    let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(pick(1, 3)).limit(600));
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(pick(1, 3)));
     let voters = || group(&cluster, "us")["voters"].clone();
     let before = voters();
     assert_eq!(json(&cluster, "group move us --to ap --dry-run")["from"], before);
@@ -129,7 +129,7 @@ fn a_group_moves_under_a_writer_and_leaves_a_learner() {
         let is_there = |name: &Value| name.as_str().is_some_and(|name| name.starts_with(region));
         let now = voters();
         assert!(now.as_array().unwrap().len() == pick(1, 3) && now.as_array().unwrap().iter().all(is_there), "{now}");
-        eventually(PATIENCE, "a primary there", || is_there(&group(&cluster, "us")["primary"]).then_some(()));
+        eventually("a primary there", || is_there(&group(&cluster, "us")["primary"]).then_some(()));
         assert_eq!(json(&cluster, "group list us").to_string().matches(r#""role":"learner""#).count(), 2);
     }
     assert_eq!(names(&cluster.seen("ap", &cluster.path("eu", "us/files"))).len(), written);

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use serde_json::json;
 use test_tier::pick;
 
-use super::{PATIENCE, home, json, refusal, updates};
+use super::{home, json, refusal, updates};
 use crate::common::cluster::{Cluster, Options, REGIONS, eventually};
 use crate::common::files::{Random, refused};
 use crate::common::tree::summary;
@@ -71,7 +71,7 @@ fn without_bucket(cluster: &Cluster, region: &str, check: impl FnOnce()) {
 
 #[test]
 fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_lost() {
-    let cluster = Cluster::up(Options::wan("geo3").separate().limit(850));
+    let cluster = Cluster::up(Options::wan("geo3").separate());
     REGIONS.iter().for_each(|region| fs::create_dir_all(cluster.path("us", format!("orders/{region}"))).unwrap());
     cluster.sync_all();
     json(&cluster, SURVIVE);
@@ -111,9 +111,7 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
             for (writer, region) in writers.iter().zip(REGIONS) {
                 // Nothing of another region's last writes is in this mount's cache.
                 let reader = REGIONS.into_iter().find(|reader| ![dead, region].contains(reader)).unwrap();
-                eventually(PATIENCE, "what was acknowledged", || {
-                    writer.is_shown(&directory(reader, region)).then_some(())
-                });
+                eventually("what was acknowledged", || writer.is_shown(&directory(reader, region)).then_some(()));
             }
         });
         cluster.restart_region(dead);

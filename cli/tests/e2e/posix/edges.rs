@@ -78,7 +78,7 @@ fn listing_ends_although_each_entry_is_renamed() {
     rename_all(&journaled, &journaled);
     File::open(&journaled).unwrap().sync_all().unwrap();
     let is_current = || (plain.exists() && names(&plain) == names(&journaled)).then_some(());
-    eventually(Duration::from_secs(30), "the other mount to see all renames", is_current);
+    eventually("the other mount to see all renames", is_current);
     rename_all(&plain, &journaled);
 
     // Files whose creation is deferred count as present when the listing begins.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, RenameFlags, XattrFlags, fcntl_lock, flock};
 use rustix::io::Errno;
-use test_tier::scaled;
+use test_tier::{HANG, scaled};
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually, is_reference};
 use crate::common::files::{
@@ -574,9 +574,7 @@ fn synchronous_writes_survive_the_death_of_their_mount() {
     cluster.kill(&cluster.process(&Part::Mount("us".into())));
     for (name, _open) in &files {
         let path = cluster.path("eu", name);
-        let content = eventually(Duration::from_secs(10), name, || {
-            fs::read(&path).ok().filter(|content| content.len() == 100_005)
-        });
+        let content = eventually(name, || fs::read(&path).ok().filter(|content| content.len() == 100_005));
         assert!(content.starts_with(b"shortx"), "{name}");
     }
 }
@@ -739,9 +737,7 @@ fn mapped_files_are_written_and_read() {
         // Written by the mapping alone: closing is enough.
         map.bytes()[0] = b'O';
         drop((map, file));
-        eventually(Duration::from_secs(5), "the closed mapping's write", || {
-            (text(&place.there("map")) == "Other").then_some(())
-        });
+        eventually("the closed mapping's write", || (text(&place.there("map")) == "Other").then_some(()));
     }
 }
 
@@ -767,9 +763,7 @@ fn mapped_bytes_stay_where_a_file_has_just_grown() {
             other.set_len(len as u64).unwrap();
             other.sync_all().unwrap();
             // Once it can be read, the kernel knows of it, too.
-            eventually(Duration::from_secs(5), "the new end", || {
-                (file.read_at(&mut [0], len as u64 - 1).unwrap() == 1).then_some(())
-            });
+            eventually("the new end", || (file.read_at(&mut [0], len as u64 - 1).unwrap() == 1).then_some(()));
             let mut map = SharedMap::new(file, len).unwrap();
             map.bytes()[len - 1] = round;
             maps.push(map);
@@ -888,7 +882,7 @@ fn times_change_as_posix_says() {
         set_times(&here, time(1_000_000_000, 0), time(1_500_000_000, 0)).unwrap();
         let before = seen();
         assert_eq!(fs::read(&here).unwrap(), b"x");
-        eventually(Duration::from_secs(5), "the time of access", || (seen().atime() > 1_600_000_000).then_some(()));
+        eventually("the time of access", || (seen().atime() > 1_600_000_000).then_some(()));
         let now = seen();
         assert_eq!((now.mtime(), now.ctime_nsec()), (before.mtime(), before.ctime_nsec()), "{}", place.what);
 
@@ -1246,7 +1240,7 @@ fn locks_hold_between_mounts() {
             lock(&closed, FlockOperation::NonBlockingLockExclusive).unwrap();
             drop(closed);
             let freed = || lock(&here, FlockOperation::NonBlockingLockExclusive).ok();
-            eventually(Duration::from_secs(5), "the lock of a closed file to be free", freed);
+            eventually("the lock of a closed file to be free", freed);
             lock(&here, FlockOperation::Unlock).unwrap();
         }
     }

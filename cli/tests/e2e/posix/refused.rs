@@ -38,7 +38,7 @@ fn running_program_is_protected_only_on_its_mount(place: &Place) {
     // In another process: a child that this one forks meanwhile would hold the file open for writing.
     let mut copy = Command::new("cp");
     copy.arg("/bin/cat").arg(&program);
-    run_ok(copy, Duration::from_secs(30));
+    run_ok(copy, HANG);
     let mut running = Command::new(&program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     refused(File::options().write(true).open(&program), Errno::TXTBSY);
     File::options().write(true).open(place.there("cat")).unwrap();

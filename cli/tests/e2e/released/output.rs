@@ -141,7 +141,7 @@ fn scrape(address: &str) -> String {
 /// Scripts read these.
 #[test]
 fn released_fields_and_metrics_are_still_told() {
-    let mut options = Options::default().no_follow().limit(600);
+    let mut options = Options::default().no_follow();
     options.extra.push("--json".into());
     let (mut cluster, mut recorded) = (Cluster::up(options), Recorded::load());
     recorded.check("up", &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap());

@@ -55,11 +55,11 @@ assert os.pread(removed.fileno(), 300_000, 0) == bytes(range(256)) * 1000
     /// Checks through the cluster's own mount that the program has lost nothing.
     fn finish(mut self, cluster: &Cluster) {
         let path = cluster.path("us", "us/locked");
-        let file = eventually(PATIENCE, "the file on another mount", || File::open(&path).ok());
+        let file = eventually("the file on another mount", || File::open(&path).ok());
         assert!(matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)), "the lock is lost");
         drop(self.0.stdin.take());
         assert!(self.0.wait().unwrap().success());
-        eventually(PATIENCE, "the lock's release", || file.try_lock().ok());
+        eventually("the lock's release", || file.try_lock().ok());
         assert_eq!(fs::read_to_string(path).unwrap(), "before and after");
     }
 }
@@ -125,7 +125,7 @@ fn ask(point: &Path, attribute: &str) -> Value {
 
 fn await_settled(point: &Path) -> Value {
     let settled = || Some(ask(point, "system.globalfs.process")).filter(|report| report["is_settled"] == true);
-    eventually(PATIENCE, "the worker to settle", settled)
+    eventually("the worker to settle", settled)
 }
 
 fn mount_point(cluster: &Cluster) -> PathBuf {

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use super::{PATIENCE, curl, free_port};
+use super::{curl, free_port};
 use crate::common::cluster::{Cluster, Options, Service, eventually};
 
 const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
@@ -57,7 +57,7 @@ impl Browser {
     }
 
     fn await_text(&mut self, text: &str) {
-        eventually(PATIENCE, text, || self.ask("document.body.innerText").as_str()?.contains(text).then_some(()));
+        eventually(text, || self.ask("document.body.innerText").as_str()?.contains(text).then_some(()));
         let fits = "[...document.querySelectorAll('html, .scroll')]
                     .every(box => box.scrollWidth <= Math.min(box.clientWidth, 390))";
         assert_eq!(self.ask(fits), true, "the page is wider than a phone");
@@ -117,7 +117,7 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
             .ask("[...document.querySelectorAll('svg > text')].filter(text => / ms$/.test(text.textContent)).length"),
         3
     );
-    eventually(PATIENCE, "the writes in a chart", || {
+    eventually("the writes in a chart", || {
         fs::write(cluster.path("us", "us/load"), [1; 100_000]).unwrap();
         browser.ask("document.querySelector('.legend span')?.innerText").as_str()?.ends_with("iB/s").then_some(())
     });
@@ -175,7 +175,7 @@ fn beyond_loopback_the_console_wants_a_certificate_that_is_not_revoked() {
     cluster.globalfs_ok(&["identity", "revoke", "node.us-1", "--replaced"]);
     // By then all nodes refuse the old certificate.
     std::thread::sleep(std::time::Duration::from_secs(3));
-    eventually(PATIENCE, "the console to use the new one", || curl(&all).contains("\"alarms\":[]").then_some(()));
+    eventually("the console to use the new one", || curl(&all).contains("\"alarms\":[]").then_some(()));
     cluster.globalfs_ok(&["identity", "revoke", "client.laptop"]);
     assert_eq!(curl(&all), "");
 }

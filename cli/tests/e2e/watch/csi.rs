@@ -10,9 +10,10 @@ use std::time::Duration;
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountPropagationFlags;
+use test_tier::HANG;
 
-use super::{PATIENCE, curl};
-use crate::common::cluster::{Cluster, Options, Part, Service, binary, run_ok};
+use super::curl;
+use crate::common::cluster::{Cluster, Options, Part, Service, TEST_LIMIT, binary, run_ok};
 use crate::common::files::{exists, names, refused, text};
 
 /// A field of a message with a length.
@@ -66,7 +67,7 @@ fn the_official_suite_passes() {
     let (driver, mut command) = (Driver::start(&cluster, "csi", &cluster.mount("us")), Command::new(suite));
     command.args(["--ginkgo.no-color", &format!("--csi.endpoint=unix://{}", driver.socket)]);
     command.args(["mountdir", "stagingdir"].map(|name| format!("--csi.{name}={}/{name}", cluster.folder().display())));
-    let report = run_ok(command, PATIENCE * 4);
+    let report = run_ok(command, TEST_LIMIT);
     let passed = report.split(" Passed").next().unwrap().rsplit(' ').next().unwrap();
     println!("{passed} cases passed");
     assert!(passed.parse::<u32>().unwrap() >= 45, "{report}");
@@ -243,7 +244,7 @@ fn in_a_container_the_driver_places_restricts_and_unpublishes_volumes() {
     fs::write(writer.join("file"), "the other volumes go on").unwrap();
     let mut info = Command::new(binary());
     info.arg("info").arg(writer.join("file"));
-    assert!(run_ok(info, PATIENCE).contains("/kubernetes/pvc-1/file"));
+    assert!(run_ok(info, HANG).contains("/kubernetes/pvc-1/file"));
 }
 
 #[test]
@@ -256,7 +257,7 @@ fn volumes_on_a_tenants_mount_are_directories_in_its_subvolume() {
     fs::write(&token, cluster.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
     let [mut join, mut mounting] = [(); 2].map(|()| Command::new(binary()));
     join.args(["join", "--name", "worker"]).env("GLOBALFS_TENANTS", &tenants).stdin(File::open(token).unwrap());
-    run_ok(join, PATIENCE);
+    run_ok(join, HANG);
     fs::create_dir(&mount).unwrap();
     mounting.args(["mount", "--foreground", "--region", "us", "-o", "tenant=acme,subvolume=/us/team,cache_size=0"]);
     mounting.arg(&mount).env("GLOBALFS_TENANTS", &tenants);

@@ -6,11 +6,10 @@ mod tools;
 
 use std::net::TcpListener;
 use std::process::Command;
-use std::time::Duration;
+
+use test_tier::HANG;
 
 use crate::common::cluster::run;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 fn free_port() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string()
@@ -20,5 +19,5 @@ fn free_port() -> String {
 fn curl(arguments: &[&str]) -> String {
     let mut command = Command::new("curl");
     command.args(["--silent", "--include", "--noproxy", "*"]).args(arguments);
-    String::from_utf8_lossy(&run(command, PATIENCE).stdout).into_owned()
+    String::from_utf8_lossy(&run(command, HANG).stdout).into_owned()
 }

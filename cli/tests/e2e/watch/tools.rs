@@ -5,11 +5,13 @@ use std::io::Read;
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use test_tier::HANG;
 
-use super::{PATIENCE, curl, free_port};
-use crate::common::cluster::{Cluster, Options, Part, Service, binary, eventually, run_ok};
+use super::{curl, free_port};
+use crate::common::cluster::{Cluster, Options, Part, Service, TEST_LIMIT, binary, eventually, run_ok};
 use crate::common::files::{as_user, text};
 
 fn value(metrics: &str, series: &str) -> f64 {
@@ -51,7 +53,7 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
     assert!(curl(&[&url, "--header", "Host: example.org"]).starts_with("HTTP/1.1 403"));
     assert!(curl(&[&url, "--data", "x"]).starts_with("HTTP/1.1 405"));
 
-    eventually(PATIENCE, "the access log", || text(&log).contains("/us/none").then_some(()));
+    eventually("the access log", || text(&log).contains("/us/none").then_some(()));
     let profile = json(&cluster, &["profile", "--log", log.to_str().unwrap(), "--depth", "2", "--rows", "99"]);
     let row =
         |table: &str, name: &str| profile[table].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
@@ -89,7 +91,7 @@ fn top_and_profile_see_a_writer_info_finds_its_blobs_and_debug_takes_no_key() {
     cluster.globalfs_ok(&["debug", "--output", archive.to_str().unwrap()]);
     let mut tar = Command::new("tar");
     tar.arg("-xzOf").arg(&archive);
-    let all = run_ok(tar, PATIENCE);
+    let all = run_ok(tar, HANG);
     assert!(["digests_agree", "rtt_seconds", "became primary"].iter().all(|part| all.contains(part)));
     assert!(!all.contains("PRIVATE KEY") && !all.contains("hunter2"));
 }
@@ -117,14 +119,14 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collector.local_addr().unwrap()))
         .env("NO_PROXY", "127.0.0.1");
     let mut mount = command.stdout(Stdio::null()).spawn().unwrap();
-    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+    systemd.set_read_timeout(Some(HANG)).unwrap();
     for expected in ["READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
         let mut message = [0; 64];
         let len = systemd.recv(&mut message).unwrap();
         assert_eq!(String::from_utf8_lossy(&message[..len]), expected);
     }
     let (mut stream, mut sent) = (collector.accept().unwrap().0, Vec::new());
-    stream.set_read_timeout(Some(PATIENCE / 30)).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let _timed_out = stream.read_to_end(&mut sent);
     let sent = String::from_utf8_lossy(&sent);
     assert!(sent.starts_with("POST /v1/traces") && sent.contains("call"), "{sent}");
@@ -143,7 +145,7 @@ fn the_package_does_the_main_job_in_an_empty_debian_tree() {
     let (folder, scripts) = (tempfile::tempdir().unwrap(), concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian"));
     let mut command = Command::new("sh");
     command.args(["-ec", "\"$0/try\" \"$(\"$0/build\" \"$1\" \"$2\")\"", scripts, binary()]).arg(folder.path());
-    assert!(run_ok(command, PATIENCE * 20).contains("Purging configuration files for globalfs"));
+    assert!(run_ok(command, TEST_LIMIT).contains("Purging configuration files for globalfs"));
 }
 
 #[test]
@@ -156,7 +158,7 @@ fn a_server_shows_the_status_with_its_nodes_certificate() {
     }
     let mut status = Command::new(binary());
     status.arg("status").arg("--config").arg(server.join("cluster.toml"));
-    assert!(run_ok(status, PATIENCE).contains("3/3"));
+    assert!(run_ok(status, HANG).contains("3/3"));
 }
 
 #[test]

@@ -10,14 +10,13 @@ use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
-use std::time::Duration;
 
 use net::wan::{Matrix, write_file};
 use rustix::process::Signal;
+use test_tier::HANG;
 
 use super::{Cluster, Part, binary, eventually, run, wait_for_line};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// As small as those of `globalfs up`.
 const LIMITS: [(&str, &str); 2] = [("node_memory", "\"128MiB\""), ("client_memory", "\"96MiB\"")];
 
@@ -38,7 +37,7 @@ impl Machine {
     }
 
     pub fn globalfs(&self, arguments: &[&str]) -> Output {
-        run(self.command(arguments), PATIENCE)
+        run(self.command(arguments), HANG)
     }
 }
 
@@ -93,7 +92,7 @@ impl Cluster {
     pub fn terminate(&self, part: &Part) {
         let process = self.process(part);
         process.signal(Signal::TERM);
-        eventually(PATIENCE, &format!("{part:?} to end"), || (!process.is_alive()).then_some(()));
+        eventually(&format!("{part:?} to end"), || (!process.is_alive()).then_some(()));
     }
 
     /// Writes the operator's directory, and starts the cluster for the first time.
@@ -105,7 +104,7 @@ impl Cluster {
         if !self.options.extra.iter().any(|argument| argument == "--bucket") {
             init.arg("--bucket").arg(self.bucket("{region}"));
         }
-        super::run_ok(init, PATIENCE);
+        super::run_ok(init, HANG);
         let (file, wan) = (data.join("cluster.toml"), self.folder.join("net.wan"));
         set_keys(&file, &[&LIMITS, settings].concat());
         let moved = |line: &str| match line.starts_with("address = ") {
@@ -131,9 +130,7 @@ impl Cluster {
     /// Founds the nodes on empty machines, and mounts.
     pub fn start_anew(&self) {
         self.start_nodes(&["--found"]);
-        eventually(PATIENCE, "the placements and learners", || {
-            self.globalfs(&["place", "apply"]).status.success().then_some(())
-        });
+        eventually("the placements and learners", || self.globalfs(&["place", "apply"]).status.success().then_some(()));
         self.start_mounts();
     }
 
@@ -155,7 +152,7 @@ impl Cluster {
             Part::Up | Part::Other => false,
         });
         processes.iter().for_each(|process| process.signal(Signal::KILL));
-        eventually(PATIENCE, "killed processes to end", || processes.iter().all(|one| !one.is_alive()).then_some(()));
+        eventually("killed processes to end", || processes.iter().all(|one| !one.is_alive()).then_some(()));
     }
 
     /// Starts what [`Cluster::kill_region`] has killed.
@@ -178,7 +175,7 @@ impl Cluster {
         let regions = &self.options.regions;
         let started = Vec::from_iter(regions.iter().map(|region| (self.spawn_mount(region), region)));
         started.iter().for_each(|(ready, region)| await_ready(&format!("mount-{region}"), ready));
-        eventually(PATIENCE, "every mount to show the placed directories", || {
+        eventually("every mount to show the placed directories", || {
             regions.iter().all(|own| regions.iter().all(|placed| self.path(own, placed).is_dir())).then_some(())
         });
     }
@@ -189,9 +186,7 @@ impl Cluster {
             self.processes().into_iter().partition(|process| matches!(process.part, Part::Node(_)));
         for processes in [others, nodes] {
             processes.iter().for_each(|process| process.signal(Signal::TERM));
-            eventually(PATIENCE, "the processes to end", || {
-                processes.iter().all(|process| !process.is_alive()).then_some(())
-            });
+            eventually("the processes to end", || processes.iter().all(|process| !process.is_alive()).then_some(()));
         }
     }
 
@@ -222,7 +217,7 @@ impl Cluster {
 }
 
 fn await_ready(name: &str, ready: &Receiver<()>) {
-    ready.recv_timeout(PATIENCE).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
+    ready.recv_timeout(HANG).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
 }
 
 /// Its port is below those that `globalfs up` and the kernel choose, so it stays free while its node is down.
