@@ -5,7 +5,7 @@
 //! prefix of the rest.
 //!
 //! `GLOBALFS_CHAOS_SECONDS` says for how long (120), `GLOBALFS_TEST_SEED` repeats a run's choices. The quick tier stops
-//! after the first round by whose end every worker has done enough.
+//! after the first round by whose end every worker has done enough; on a busy machine either tier may need further rounds.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -372,10 +372,10 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     let has_synced = |worker: &JournalWorker| worker.synced > 5;
     let has_worked = |worker: &Worker| worker.acknowledged > 50;
     let (mut left, mut rounds) = (Duration::from_secs(seconds), 0);
-    while !left.is_zero() {
+    loop {
         let round = Instant::now();
-        let time = ROUND.min(left);
-        work_while(&mut workers, |one_has_failed| {
+        let time = if left.is_zero() { ROUND } else { ROUND.min(left) };
+        work_while(&mut workers, |progress| {
             journal_while(&mut journal_workers, || {
                 fate.changes_members();
                 if rounds % ROUNDS_PER_LOST_DISK == 0 {
@@ -383,7 +383,7 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
                     fate.wipes_a_disk();
                     fate.kills_a_journaled_mount();
                 }
-                while round.elapsed() < time && !one_has_failed() {
+                while round.elapsed() < time && !progress.one_has_failed() {
                     fate.strikes();
                 }
             });
@@ -400,18 +400,16 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
             assert!(synced.status.success(), "{synced:?}");
         }
         journal_workers.iter_mut().for_each(|worker| worker.check(&cluster.mount("ap")));
-        if is_quick && journal_workers.iter().all(has_synced) && workers.iter().all(has_worked) {
+
+        let is_enough = journal_workers.iter().all(has_synced) && workers.iter().all(has_worked);
+        if is_enough && (is_quick || left.is_zero()) {
             break;
         }
     }
     JOURNALED.into_iter().for_each(|region| fate.ends_journaled_mount(region, Signal::TERM));
-    assert!(journal_workers.iter().all(has_synced), "a journaled mount has hardly worked");
     check_trees(&cluster);
     check_with_fsck(&cluster, &["--online"]);
     check_locks(&cluster, &workers);
-    for worker in &workers {
-        assert!(has_worked(worker), "{} got only {} operations done", worker.name, worker.acknowledged);
-    }
     cluster.stop();
     check_with_fsck(&cluster, &[]);
 }

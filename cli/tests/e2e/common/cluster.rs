@@ -28,6 +28,9 @@ pub const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 /// before nextest ends the test at 15 minutes.
 pub const TEST_LIMIT: Duration = Duration::from_secs(14 * 60);
 
+/// The exit code of a command that has got no answer in time.
+const UNAVAILABLE: i32 = 4;
+
 /// How a test's cluster differs from the default.
 #[derive(Clone)]
 pub struct Options {
@@ -81,6 +84,12 @@ impl Options {
         self
     }
 
+    /// The calls on the mounts of `globalfs up` outwait an outage, however slowly its nodes start again.
+    pub fn patient(mut self) -> Self {
+        self.extra.push(format!("-odeadline={}s", HANG.as_secs()));
+        self
+    }
+
     /// For a run that was asked to take longer than tests usually may.
     pub fn longer_by(mut self, seconds: u64) -> Self {
         self.limit += Duration::from_secs(seconds);
@@ -129,12 +138,27 @@ impl Process {
         self.argv.iter().any(|word| word.contains(&*folder))
     }
 
+    /// The letter of its first thread's state, as in proc(5).
+    fn state(&self) -> Option<char> {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).ok()?;
+        stat.rsplit_once(')')?.1.trim_start().chars().next()
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.state() == Some('T')
+    }
+
+    /// The directories in `/proc` of its threads with this name.
+    fn threads(&self, name: &str) -> Vec<PathBuf> {
+        let tasks = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
+        let is_named = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim() == name);
+        tasks.map(|task| task.path()).filter(is_named).collect()
+    }
+
     pub fn is_alive(&self) -> bool {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
-        let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
         // The first thread is a zombie before the others have closed the process's files.
         let has_threads = || fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1);
-        state.is_some_and(|state| (state != 'Z' && state != 'X') || has_threads())
+        self.state().is_some_and(|state| (state != 'Z' && state != 'X') || has_threads())
     }
 
     /// Resident memory in KiB.
@@ -143,6 +167,12 @@ impl Process {
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("0");
         line.split_whitespace().next().unwrap().parse().unwrap()
     }
+}
+
+/// How often a thread has gone to sleep, or `None` if it has ended.
+fn sleeps(thread: &Path) -> Option<u64> {
+    let status = fs::read_to_string(thread.join("status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
 }
 
 fn part_of(words: &[String]) -> Part {
@@ -340,11 +370,18 @@ impl Cluster {
     /// A further mount of a region by a process of its own, with these options of `globalfs mount`.
     pub fn second_mount(&self, region: &str, options: &[&str]) -> PathBuf {
         let point = self.folder.join(format!("second-{region}"));
-        fs::create_dir(&point).unwrap();
+        fs::create_dir_all(&point).unwrap();
         let config = self.config_for(&format!("second-{region}"), &[&["--region", region], options].concat());
         let log = format!("log={}", self.folder.join(format!("second-{region}.log")).display());
         let fixed = ["mount", "--config", config.to_str().unwrap(), "--region", region, point.to_str().unwrap()];
-        self.globalfs_ok(&[&fixed[..], &["-o", &log], options].concat());
+        let arguments = [&fixed[..], &["-o", &log], options].concat();
+
+        // A short deadline among the options also limits the start.
+        let output = eventually("the nodes to answer a new mount", || {
+            Some(self.globalfs(&arguments)).filter(|output| output.status.code() != Some(UNAVAILABLE))
+        });
+        succeeded(&arguments, &output);
+
         let is_part = options.contains(&"--subvolume");
         assert!(is_mounted(&point) && (is_part || point.join("us").is_dir()), "{} is not mounted", point.display());
         point
@@ -377,16 +414,48 @@ impl Cluster {
         succeeded(arguments, &self.globalfs(arguments))
     }
 
-    /// What `globalfs status --json` says, also when it finds problems.
+    /// What `globalfs status --json` says, also when it finds problems. Every node that runs has answered.
     pub fn status(&self) -> Value {
-        let output = self.globalfs(&["status", "--json", "--timeout", "2s"]);
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let problem = |error| panic!("status: {error}: {said} {}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_str(&said).unwrap_or_else(problem)
+        let is_late = |node: &Value| {
+            let runs = |name: &str| self.nodes().get(name).is_some_and(|process| !process.is_stopped());
+            node["up"] == false && node["name"].as_str().is_some_and(runs)
+        };
+
+        // It begins short, because the command may wait so long for a group that is down.
+        let mut seconds = 1;
+        eventually("every running node to tell its status", || {
+            seconds += 1;
+            let output = self.globalfs(&["status", "--json", "--timeout", &format!("{seconds}s")]);
+            let said = String::from_utf8_lossy(&output.stdout).into_owned();
+            let problem = |error| panic!("status: {error}: {said} {}", String::from_utf8_lossy(&output.stderr));
+            let status: Value = serde_json::from_str(&said).unwrap_or_else(problem);
+            let is_complete = !status["nodes"].as_array().unwrap().iter().any(is_late);
+            is_complete.then_some(status)
+        })
+    }
+
+    /// Runs `globalfs wan`, and waits until the change holds in every process.
+    pub fn change_network(&self, arguments: &[&str]) {
+        self.globalfs_ok(&[&["wan"], arguments].concat());
+
+        // These threads look at the network's file between two sleeps. A third one allows for a wait within the look.
+        let mut watchers = Vec::new();
+        for process in self.processes() {
+            for thread in process.threads("wan-watch") {
+                watchers.extend(sleeps(&thread).map(|count| (process.clone(), thread, count + 3)));
+            }
+        }
+        assert!(!watchers.is_empty(), "no thread follows the emulated network");
+
+        for (process, thread, enough) in watchers {
+            eventually("a process to follow the emulated network", || {
+                (sleeps(&thread).is_none_or(|count| count >= enough) || process.is_stopped()).then_some(())
+            });
+        }
     }
 
     pub fn cut(&self, one: &str, other: &str) {
-        self.globalfs_ok(&["wan", "cut", one, other]);
+        self.change_network(&["cut", one, other]);
     }
 
     pub fn heal(&self) {
@@ -426,10 +495,16 @@ impl Cluster {
 
     /// Kills a process, keeps the supervisor from starting it again for a while, and waits until it is there again.
     pub fn kill_for(&self, part: &Part, down: Duration) {
+        self.kill_during(part, || std::thread::sleep(down));
+    }
+
+    /// As [`Cluster::kill_for`], for as long as `meanwhile` takes: that would never end if it waited for the process.
+    pub fn kill_during<T>(&self, part: &Part, meanwhile: impl FnOnce() -> T) -> T {
         let (up, process) = (self.process(&Part::Up), self.process(part));
         up.signal(Signal::STOP);
-        process.signal(Signal::KILL);
-        std::thread::sleep(down);
+        self.kill(&process);
+        let result = meanwhile();
+
         up.signal(Signal::CONT);
         eventually(&format!("{part:?} to run again"), || {
             self.processes().into_iter().find(|running| running.part == *part && running.pid != process.pid)
@@ -441,6 +516,7 @@ impl Cluster {
                 (is_mounted(&mount) && mount.join(region).is_dir()).then_some(())
             });
         }
+        result
     }
 
     /// Kills these for good: whoever would start them again is stopped until [`Cluster::release_supervisor`].
@@ -449,9 +525,7 @@ impl Cluster {
             self.process(&Part::Up).signal(Signal::STOP);
         }
         for node in nodes {
-            let process = self.process(&Part::Node((*node).into()));
-            process.signal(Signal::KILL);
-            eventually("a killed process to end", || (!process.is_alive()).then_some(()));
+            self.kill(&self.process(&Part::Node((*node).into())));
         }
     }
 
@@ -719,6 +793,16 @@ pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
         // Many checks start a process, and would otherwise keep a processor busy.
         std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }
+}
+
+/// Takes samples until one is below `limit`. A busy machine only adds time, so what is slow by itself never gets there.
+#[track_caller]
+pub fn at_best(what: &str, limit: Duration, mut sample: impl FnMut() -> Duration) {
+    eventually(&format!("{what} to take less than {limit:?}"), || {
+        let took = sample();
+        eprintln!("{what}: {took:?}");
+        (took < limit).then_some(())
+    });
 }
 
 /// Copies a process's output to a file, and tells when a line with `word` has come.

@@ -14,7 +14,7 @@ use rustix::fs::{CWD, FileType, FlockOperation, Mode, RenameFlags, SeekFrom, Tim
 use rustix::io::Errno;
 use test_tier::HANG;
 
-use super::cluster::run;
+use super::cluster::{eventually, run};
 
 /// The call must fail with exactly this errno.
 #[track_caller]
@@ -26,6 +26,15 @@ pub fn refused<T: Debug, E: Into<io::Error>>(result: Result<T, E>, errno: Errno)
             assert_eq!(error.raw_os_error(), Some(errno.raw_os_error()), "expected {errno:?}, got {error:?}");
         }
     }
+}
+
+/// Repeats calls on a mount with a short deadline until they have not run into it. They must bear repeating.
+#[track_caller]
+pub fn in_time<T>(mut calls: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let is_late = |error: &io::Error| matches!(error.raw_os_error(), Some(libc::ETIMEDOUT | libc::EHOSTUNREACH));
+    eventually("an answer within the mount's deadline", || {
+        Some(calls()).filter(|got| !got.as_ref().is_err_and(is_late))
+    })
 }
 
 /// True if the path is there; any failure but ENOENT is one of the test.

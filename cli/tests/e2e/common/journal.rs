@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use super::cluster::{Cluster, REGIONS, eventually, objects_with};
@@ -446,22 +446,42 @@ pub fn workers_that_expect(cluster: &Cluster, random: &mut Random, of: impl Fn(&
     all.map(worker).collect()
 }
 
-/// Lets all workers work while `disturb` does its worst, which is told when one of them has failed.
-pub fn work_while(workers: &mut [Worker], disturb: impl FnOnce(&dyn Fn() -> bool)) {
+/// How far the workers have come, each with its count of acknowledged operations.
+pub struct Progress<'a>(Vec<(ScopedJoinHandle<'a, ()>, &'a AtomicU64)>);
+
+impl Progress<'_> {
+    pub fn one_has_failed(&self) -> bool {
+        self.0.iter().any(|(thread, _)| thread.is_finished())
+    }
+
+    /// Waits until every worker has done `more` further operations, and `total` in its life, or until one has failed.
+    pub fn await_work(&self, more: u64, total: u64) {
+        let goals: Vec<_> = self.0.iter().map(|(_, done)| total.max(done.load(Ordering::Relaxed) + more)).collect();
+        for ((_, done), goal) in self.0.iter().zip(goals) {
+            eventually("every worker to get on", || {
+                (done.load(Ordering::Relaxed) >= goal || self.one_has_failed()).then_some(())
+            });
+        }
+    }
+}
+
+/// Lets all workers work while `disturb` does its worst.
+pub fn work_while(workers: &mut [Worker], disturb: impl FnOnce(&Progress)) {
     let stop = AtomicBool::new(false);
+    let counts: Vec<_> = workers.iter().map(|worker| AtomicU64::new(worker.acknowledged)).collect();
+
     thread::scope(|scope| {
         let _stop = StopAtEnd(&stop);
-        let running: Vec<_> = workers
-            .iter_mut()
-            .map(|worker| {
-                let stop = &stop;
-                scope.spawn(move || {
-                    while !stop.load(Ordering::Relaxed) {
-                        worker.step();
-                    }
-                })
-            })
-            .collect();
-        disturb(&|| running.iter().any(|worker| worker.is_finished()));
+        let running = workers.iter_mut().zip(&counts).map(|(worker, count)| {
+            let stop = &stop;
+            let thread = scope.spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    worker.step();
+                    count.store(worker.acknowledged, Ordering::Relaxed);
+                }
+            });
+            (thread, count)
+        });
+        disturb(&Progress(running.collect()));
     });
 }
