@@ -104,6 +104,11 @@ fn pause_without(cluster: &Cluster, leader: &str, signal: Signal) -> Duration {
         send(&up, Signal::STOP);
         send(&process, signal);
         thread::sleep(Duration::from_secs(3));
+        eventually("the primary to end", || (!process.is_alive()).then_some(()));
+
+        // More than the threads can have begun before, so that some were answered.
+        let goal = NUMBER.load(Ordering::Relaxed) + 6;
+        eventually("creates under another primary", || (NUMBER.load(Ordering::Relaxed) >= goal).then_some(()));
         send(&up, Signal::CONT);
     });
     slowest.into_inner().unwrap()

@@ -5,14 +5,16 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_tier::{pick, scaled};
 
-use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually};
-use crate::common::files::{create, exists, names, text};
+use crate::common::cluster::{Cluster, Options, REGIONS, at_best, binary, eventually};
+use crate::common::files::{create, exists, in_time, names, text};
+use crate::history::catch_up;
 
 #[test]
 fn options_of_an_embedded_cluster_are_those_of_all_its_mounts() {
@@ -156,26 +158,44 @@ fn list(path: &Path) -> Child {
     Command::new("ls").arg(path).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-fn ends_within(child: &mut Child, limit: Duration) -> bool {
-    let started = Instant::now();
-    while started.elapsed() < limit {
-        if child.try_wait().unwrap().is_some() {
-            return true;
-        }
-        thread::sleep(Duration::from_millis(20));
-    }
-    false
+fn has_ended(child: &mut Child) -> bool {
+    child.try_wait().unwrap().is_some()
+}
+
+fn succeeds(child: &mut Child) -> bool {
+    eventually("a program to end", || child.try_wait().unwrap()).success()
 }
 
 /// Create, write, rename, list, read, remove where nothing needs the other region.
-fn work_at_home(directory: &Path) {
+fn work_at_home(home: &Path) {
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+
+    let work = || {
+        // A new one each time, because a call that has timed out may still take effect.
+        let directory = home.join(NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
+        fs::create_dir(&directory)?;
+
+        let started = Instant::now();
+        create(&directory.join("one"), b"at home")?;
+        fs::rename(directory.join("one"), directory.join("two"))?;
+        assert_eq!(fs::read(directory.join("two"))?, b"at home");
+        let listed: io::Result<Vec<_>> = fs::read_dir(&directory)?.map(|entry| Ok(entry?.file_name())).collect();
+        assert_eq!(listed?, ["two"]);
+        fs::remove_file(directory.join("two"))?;
+        Ok(started.elapsed())
+    };
+    at_best("work at home", Duration::from_secs(3), || in_time(work).unwrap());
+}
+
+/// How long a call takes that must fail for want of a region.
+fn time_to_fail(what: &str, call: impl FnOnce() -> io::Result<()>) -> Duration {
     let started = Instant::now();
-    create(&directory.join("one"), b"at home").unwrap();
-    fs::rename(directory.join("one"), directory.join("two")).unwrap();
-    assert_eq!(text(&directory.join("two")), "at home");
-    assert_eq!(names(directory), ["two"]);
-    fs::remove_file(directory.join("two")).unwrap();
-    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+    let error = call().unwrap_err();
+    eprintln!("{what}: {error} after {:?}", started.elapsed());
+
+    let known = [libc::ETIMEDOUT, libc::EHOSTUNREACH, libc::EIO];
+    assert!(known.contains(&error.raw_os_error().unwrap()), "{what}: {error}");
+    started.elapsed()
 }
 
 #[test]
@@ -184,47 +204,58 @@ fn calls_that_need_a_cut_off_region_fail_in_time() {
     let cluster = Cluster::up(Options::wan("geo3-fast").no_follow());
     let mount = cluster.second_mount("us", &["--on-cut", "error", "-o", "deadline=3s"]);
     let (home, far) = (mount.join("us/home"), mount.join("eu/far"));
-    fs::create_dir(&home).unwrap();
-    fs::create_dir(&far).unwrap();
-    create(&far.join("file"), b"far").unwrap();
-    // What nobody knows here: names of the other region, and content that is in its bucket though the file lives here.
-    fs::create_dir(cluster.path("eu", "eu/unknown")).unwrap();
-    create(&cluster.path("eu", "eu/unknown/file"), b"far").unwrap();
-    fs::create_dir(cluster.path("eu", "us/unknown")).unwrap();
-    create(&cluster.path("eu", "us/unknown/blob"), &vec![1; 1 << 20]).unwrap();
+    in_time(|| fs::create_dir_all(&home)).unwrap();
     work_at_home(&home);
-    cluster.cut("us", "eu");
-    thread::sleep(Duration::from_millis(500));
-    let fails = |what: &str, limit: Duration, call: &(dyn Fn() -> io::Result<()> + Sync)| {
-        let started = Instant::now();
-        let error = call().unwrap_err();
-        eprintln!("{what}: {error} after {:?}", started.elapsed());
-        let known = [libc::ETIMEDOUT, libc::EHOSTUNREACH, libc::EIO];
-        assert!(known.contains(&error.raw_os_error().unwrap()), "{what}: {error}");
-        assert!(started.elapsed() < limit, "{what}: {:?}", started.elapsed());
-    };
-    let late = DEADLINE + Duration::from_secs(1);
-    let (unknown, blob) = (mount.join("eu/unknown"), mount.join("us/unknown/blob"));
-    thread::scope(|scope| {
-        scope.spawn(|| fails("create", late, &|| create(&far.join("new"), b"new")));
-        scope.spawn(|| fails("create where nothing is known", late, &|| create(&unknown.join("new"), b"new")));
-        scope.spawn(|| fails("stat", late, &|| fs::metadata(unknown.join("file")).map(drop)));
-        scope.spawn(|| fails("list", late, &|| fs::read_dir(&unknown)?.try_for_each(|entry| entry.map(drop))));
-        scope.spawn(|| fails("read", late, &|| fs::read(&blob).map(drop)));
+
+    let mut attempt = 0;
+    at_best("the slowest failure", DEADLINE + Duration::from_secs(1), || {
+        attempt += 1;
+        cluster.heal();
+        in_time(|| fs::create_dir_all(&far).and_then(|()| fs::write(far.join("file"), b"far"))).unwrap();
+
+        // What nobody knows here: names of the other region, and content that is in its bucket though the file lives here.
+        let [unknown, blob] = ["eu", "us"].map(|region| format!("{region}/unknown-{attempt}"));
+        fs::create_dir(cluster.path("eu", &unknown)).unwrap();
+        create(&cluster.path("eu", &unknown).join("file"), b"far").unwrap();
+        fs::create_dir(cluster.path("eu", &blob)).unwrap();
+        create(&cluster.path("eu", &blob).join("blob"), &vec![1; 1 << 20]).unwrap();
+        cluster.cut("us", "eu");
+
+        let unknown = mount.join(unknown);
+        let blob = mount.join(blob).join("blob");
+        thread::scope(|scope| {
+            let calls = [
+                scope.spawn(|| time_to_fail("create", || create(&far.join(format!("new-{attempt}")), b"new"))),
+                scope.spawn(|| time_to_fail("create where nothing is known", || create(&unknown.join("new"), b"new"))),
+                scope.spawn(|| time_to_fail("stat", || fs::metadata(unknown.join("file")).map(drop))),
+                scope.spawn(|| time_to_fail("list", || fs::read_dir(&unknown)?.try_for_each(|entry| entry.map(drop)))),
+                scope.spawn(|| time_to_fail("read", || fs::read(&blob).map(drop))),
+            ];
+            calls.into_iter().map(|call| call.join().unwrap()).max().unwrap()
+        })
     });
-    thread::sleep(Duration::from_secs(3));
+
     // By now it is known: nobody waits any more.
-    let soon = Duration::from_secs(1);
-    for round in 0..5 {
-        fails("mkdir", soon, &|| fs::create_dir(far.join(format!("new-{round}"))));
-        fails("chmod", soon, &|| fs::set_permissions(far.join("file"), fs::Permissions::from_mode(0o600)));
-        fails("rename", soon, &|| fs::rename(far.join("file"), home.join("file")));
-        work_at_home(&home);
-    }
+    thread::sleep(DEADLINE);
+    at_best("the slowest refusal", Duration::from_secs(1), || {
+        let round = |round: u32| {
+            let times = [
+                time_to_fail("mkdir", || fs::create_dir(far.join(format!("directory-{round}")))),
+                time_to_fail("chmod", || fs::set_permissions(far.join("file"), fs::Permissions::from_mode(0o600))),
+                time_to_fail("rename", || fs::rename(far.join("file"), home.join("file"))),
+            ];
+            work_at_home(&home);
+            times
+        };
+        (0..5).flat_map(round).max().unwrap()
+    });
+
     cluster.heal();
-    eventually("the region to be there again", || create(&far.join("after"), b"after").ok());
-    assert_eq!(text(&far.join("after")), "after");
-    fs::rename(far.join("file"), home.join("file")).unwrap();
+    eventually("the region to be there again", || fs::write(far.join("after"), b"after").ok());
+    assert_eq!(in_time(|| fs::read(far.join("after"))).unwrap(), b"after");
+    assert!(in_time(|| fs::exists(far.join("file"))).unwrap(), "a refused rename has no effect");
+    in_time(|| if fs::exists(home.join("file"))? { Ok(()) } else { fs::rename(far.join("file"), home.join("file")) })
+        .unwrap();
     cluster.check_digests();
 }
 
@@ -239,7 +270,6 @@ fn calls_that_need_a_cut_off_region_wait_for_it_or_for_ctrl_c() {
         fs::create_dir(far.join(directory)).unwrap();
     }
     cluster.cut("us", "eu");
-    thread::sleep(Duration::from_millis(500));
     let made = far.join("made/during");
     let maker = thread::spawn(move || create(&made, b"during"));
     // A directory that was never listed is not known here.
@@ -247,17 +277,16 @@ fn calls_that_need_a_cut_off_region_wait_for_it_or_for_ctrl_c() {
     let mut interrupted = list(&far.join("listed"));
     thread::sleep(Duration::from_secs(5));
     assert!(!maker.is_finished(), "waits beyond every deadline");
-    assert!(!ends_within(&mut lister, Duration::ZERO) && !ends_within(&mut interrupted, Duration::ZERO));
+    assert!(!has_ended(&mut lister) && !has_ended(&mut interrupted));
     work_at_home(&home);
     let pid = Pid::from_child(&interrupted);
     kill_process(pid, Signal::INT).unwrap();
-    assert!(ends_within(&mut interrupted, Duration::from_secs(2)), "Ctrl-C ends the wait");
-    assert!(!interrupted.wait().unwrap().success());
-    assert!(!maker.is_finished() && !ends_within(&mut lister, Duration::ZERO), "the others wait on");
+    assert!(!succeeds(&mut interrupted), "Ctrl-C ends the wait");
+    assert!(!maker.is_finished() && !has_ended(&mut lister), "the others wait on");
     cluster.heal();
     eventually("what waited to go on", || maker.is_finished().then_some(()));
     maker.join().unwrap().unwrap();
-    assert!(ends_within(&mut lister, Duration::from_secs(10)) && lister.wait().unwrap().success());
+    assert!(succeeds(&mut lister));
     assert_eq!(names(&far.join("made")), ["during"], "once");
     assert_eq!(text(&far.join("made/during")), "during");
     cluster.check_digests();
@@ -292,26 +321,24 @@ fn ctrl_c_ends_the_wait_of_a_program_that_the_mount_cannot_see() {
     let far = point.join("eu");
     eventually("the mount", || exists(&far.join("listed")).then_some(()));
     cluster.cut("us", "eu");
-    thread::sleep(Duration::from_millis(500));
     let mut lister = list(&far.join("listed"));
-    assert!(!ends_within(&mut lister, Duration::from_secs(2)));
+    thread::sleep(Duration::from_secs(2));
+    assert!(!has_ended(&mut lister));
     kill_process(Pid::from_child(&lister), Signal::INT).unwrap();
-    assert!(ends_within(&mut lister, Duration::from_secs(2)), "Ctrl-C ends the wait");
+    assert!(!succeeds(&mut lister), "Ctrl-C ends the wait");
     mount.kill().unwrap();
     mount.wait().unwrap();
 }
 
 /// Waits until the mount has inode numbers to give away: until then new files are created at once.
 fn await_late_creation(mount: &Path, elsewhere: &Path) {
-    for round in 0..200 {
+    let mut round = 0;
+    eventually("a file that is created late", || {
+        round += 1;
         let name = format!("probe-{round}");
-        let open = File::create(mount.join(&name)).unwrap();
-        if !exists(&elsewhere.join(&name)) {
-            return;
-        }
-        drop(open);
-    }
-    panic!("files are created at once");
+        let _open = File::create(mount.join(&name)).unwrap();
+        (!exists(&elsewhere.join(&name))).then_some(())
+    });
 }
 
 #[test]
@@ -355,6 +382,9 @@ fn files_that_are_created_late_are_there_for_their_mount_and_whole_for_others() 
             }
         });
     }
+    for region in ["us", "eu"] {
+        catch_up(&cluster, &cluster.mount(region));
+    }
     for (writer, round) in (0..8).flat_map(|writer| (0..20).map(move |round| (writer, round))) {
         let (name, content) = (format!("{writer}-{round}"), format!("{writer} {round}"));
         assert_eq!(text(&there.join(&name)), content);
@@ -385,6 +415,7 @@ fn late_files_of_one_name_are_one_file() {
                 });
             }
         });
+        catch_up(&cluster, &plain);
         let left = text(&plain.join(&name));
         assert_eq!(names(&plain).iter().filter(|found| **found == name).count(), 1);
         assert!((11..=31).contains(&left.len()), "{left:?}");

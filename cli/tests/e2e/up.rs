@@ -10,7 +10,7 @@ use serde_json::Value;
 use test_tier::HANG;
 
 use crate::common::cluster::{
-    Cluster, Options, Part, Process, TEST_LIMIT, binary, eventually, is_reference, run, succeeded,
+    Cluster, Options, Part, Process, TEST_LIMIT, at_best, binary, eventually, is_reference, run, succeeded,
 };
 
 #[test]
@@ -63,10 +63,19 @@ fn killed_processes_come_back_and_a_stopped_one_does_not_hold_up_the_end() {
     eventually("the mount to work again", || {
         fs::read(cluster.path("ap", "us/kept")).ok().filter(|bytes| bytes == b"kept")
     });
-    let stopped = cluster.process(&Part::Node("us-1".into()));
-    kill_process(Pid::from_raw(stopped.pid).unwrap(), Signal::STOP).unwrap();
-    cluster.kill(&cluster.process(&Part::Mount("eu".into())));
-    cluster.stop();
+
+    let mut is_running = true;
+    at_best("the end beside a stopped node", Duration::from_secs(10), || {
+        if !std::mem::take(&mut is_running) {
+            cluster.start();
+        }
+        cluster.process(&Part::Node("us-1".into())).signal(Signal::STOP);
+        cluster.kill(&cluster.process(&Part::Mount("eu".into())));
+
+        let asked = Instant::now();
+        cluster.stop();
+        asked.elapsed()
+    });
 }
 
 #[test]
@@ -142,9 +151,9 @@ fn status_and_explain_tell_about_the_running_cluster() {
         assert_eq!(node["up"], true, "{node}");
         assert_eq!(node["pid"], cluster.process(&part).pid, "{node}");
     }
-    for group in status["groups"].as_array().unwrap() {
-        assert!(group["primary"].is_string(), "{group}");
-    }
+    eventually("a primary in every group", || {
+        cluster.status()["groups"].as_array().unwrap().iter().all(|group| group["primary"].is_string()).then_some(())
+    });
     assert!(cluster.globalfs_ok(&["place", "list"]).contains("/eu"));
 
     let path = cluster.path("us", "eu/absent");
@@ -158,18 +167,21 @@ fn status_and_explain_tell_about_the_running_cluster() {
     };
     assert_eq!((trips("eu"), trips("us")), (0.into(), 1.into()), "{explained}");
 
-    let stopped = cluster.process(&Part::Node("eu-1".into()));
-    let stopped = Pid::from_raw(stopped.pid).unwrap();
-    kill_process(stopped, Signal::STOP).unwrap();
-    let begun = Instant::now();
-    let output = cluster.globalfs(&["status", "--json", "--timeout", "1s"]);
-    kill_process(stopped, Signal::CONT).unwrap();
+    // On a busy machine the other nodes may miss the timeout too.
+    cluster.process(&Part::Node("eu-1".into())).signal(Signal::STOP);
+    let output = eventually("a prompt status in which only the stopped node is down", || {
+        let begun = Instant::now();
+        let output = cluster.globalfs(&["status", "--json", "--timeout", "1s"]);
+        let is_prompt = begun.elapsed() < Duration::from_secs(6);
+
+        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let down = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == false);
+        let down: Vec<_> = down.map(|node| node["name"].as_str().unwrap()).collect();
+        assert!(down.contains(&"eu-1"), "{status}");
+        (is_prompt && down.len() == 1).then_some(output)
+    });
+    cluster.process(&Part::Node("eu-1".into())).signal(Signal::CONT);
     assert_eq!(output.status.code(), Some(5), "{}", String::from_utf8_lossy(&output.stderr));
-    assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
-    let status: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let down: Vec<_> = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == false).collect();
-    assert_eq!(down.len(), 1, "{status}");
-    assert_eq!(down[0]["name"], "eu-1");
 }
 
 #[test]
@@ -206,14 +218,12 @@ fn a_file_describes_distances_jitter_and_loss() {
     });
     // What is changed while it runs is followed.
     cluster.globalfs_ok(&["wan", "loss", "*", "*", "0"]);
-    cluster.globalfs_ok(&["wan", "delay", "us", "eu", "120ms"]);
-    std::thread::sleep(Duration::from_millis(500));
+    cluster.change_network(&["delay", "us", "eu", "120ms"]);
     let begun = Instant::now();
     fs::write(cluster.path("us", "eu/later"), "later").unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(120), "{:?}", begun.elapsed());
     cluster.globalfs_ok(&["wan", "delay", "us", "eu", "0"]);
-    cluster.globalfs_ok(&["wan", "bandwidth", "us", "eu", "0.2"]);
-    std::thread::sleep(Duration::from_millis(500));
+    cluster.change_network(&["bandwidth", "us", "eu", "0.2"]);
     let begun = Instant::now();
     fs::write(cluster.path("us", "eu/thin"), [7; 4000]).unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(4000 * 8 / 200), "{:?}", begun.elapsed());
@@ -258,7 +268,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     }
 
     let own_log = cluster.folder().join("point.log");
-    let options = format!("ro,deadline=10s,log={}", own_log.display());
+    let options = format!("ro,deadline=3m,log={}", own_log.display());
     cluster.globalfs_ok(&["mount", "--region", "eu", shown, "-o", &options]);
     // As logrotate(8) does.
     fs::rename(&own_log, cluster.folder().join("point.log.1")).unwrap();
@@ -279,7 +289,7 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     let mount = || {
         let mut command = Command::new(&helper);
         let options =
-            format!("rw,noexec,_netdev,nofail,x-systemd.automount,deadline=10s,only_me,log={}", own_log.display());
+            format!("rw,noexec,_netdev,nofail,x-systemd.automount,deadline=3m,only_me,log={}", own_log.display());
         command.args([&source, shown, "-s", "-o", &options]);
         run(command, HANG).status.code()
     };

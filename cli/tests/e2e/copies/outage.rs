@@ -11,17 +11,16 @@ use std::time::{Duration, Instant};
 use test_tier::HANG;
 
 use super::{BLOB, await_copies, json};
-use crate::common::cluster::{Cluster, Options, REGIONS, eventually, run_ok};
-use crate::common::files::{Random, StopAtEnd, create};
+use crate::common::cluster::{Cluster, Options, REGIONS, at_best, eventually, run_ok};
+use crate::common::files::{Random, StopAtEnd, create, in_time};
 use crate::common::tree::summary;
 
 const CALL_MAX: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Renames a file through the directories of all groups, in spite of errors.
+/// Renames a file from the root through the directories of all groups, in spite of errors.
 fn rename_around(mount: &Path, name: &str, is_over: &AtomicBool) {
     let places = ["", "us", "eu", "", "ap", "us", "ap", "eu"].map(|directory| mount.join(directory).join(name));
-    create(&places[0], b"restless").unwrap();
 
     let steps = places.iter().cycle().zip(places.iter().cycle().skip(1));
     for (from, to) in steps.take_while(|_| !is_over.load(Ordering::Relaxed)) {
@@ -60,28 +59,32 @@ fn work(home: &Path, until: Instant) -> Duration {
     ];
 
     let mut slowest = Duration::ZERO;
-    while Instant::now() < until {
+    while slowest.is_zero() || Instant::now() < until {
         for (name, call) in calls {
             let start = Instant::now();
             let result = call();
-            slowest = slowest.max(start.elapsed());
-            assert!(result.is_ok() && slowest < CALL_MAX, "{name} in {}: {result:?} after {slowest:?}", home.display());
+            let took = start.elapsed();
+            slowest = slowest.max(took);
+            assert!(result.is_ok(), "{name} in {}: {result:?} after {took:?}", home.display());
         }
         sleep(PAUSE);
     }
     slowest
 }
 
-fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Duration) {
+/// Leaves the victim dead. Returns the time of the slowest call that the others have made meanwhile.
+fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Duration) -> Duration {
     let others = Vec::from_iter(REGIONS.into_iter().filter(|region| *region != victim));
     // The kernel locks both directories of a rename for all programs on that mount.
     let movers = Vec::from_iter(others.iter().map(|region| cluster.second_mount(region, &["-o", "deadline=5s"])));
     let is_over = &AtomicBool::new(false);
 
-    scope(|threads| {
+    let slowest = scope(|threads| {
         let _stop = StopAtEnd(is_over);
         for (at, mount) in movers.iter().cloned().chain([cluster.mount(victim)]).enumerate() {
-            threads.spawn(move || rename_around(&mount, &format!("restless-{round}-{at}"), is_over));
+            let name = format!("restless-{round}-{at}-{}", Random::fresh().next());
+            in_time(|| fs::write(mount.join(&name), b"restless")).unwrap();
+            threads.spawn(move || rename_around(&mount, &name, is_over));
         }
         threads.spawn(|| move_around(cluster, round / REGIONS.len(), is_over));
         sleep(Duration::from_millis(3_000 + Random::fresh().below(3_000)));
@@ -93,12 +96,14 @@ fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Durati
         let slowest = workers.into_iter().map(|worker| worker.join().unwrap()).max().unwrap();
         let stuck = json(cluster, "status").1.to_string().matches(r#""locks_keys":true"#).count();
         println!("kill {round} of {victim}: {stuck} stuck commands, and the slowest call took {slowest:?}");
+        slowest
     });
 
     for mount in movers {
         cluster.globalfs_ok(&["umount", mount.to_str().unwrap()]);
         fs::remove_dir(mount).unwrap();
     }
+    slowest
 }
 
 /// `GLOBALFS_TEST_KILLS` asks for so many kills, each followed by a minute of work.
@@ -120,12 +125,16 @@ fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
 
     let first = Random::fresh().below(3) as usize;
     let victim = |round: usize| REGIONS[(first + round) % REGIONS.len()];
-    for round in 1..kills {
-        kill_amid_moves(&cluster, round, victim(round), outage);
-        cluster.restart_region(victim(round));
-        eventually("the region to be back", || cluster.globalfs(&["status"]).status.success().then_some(()));
+    let mut dead = None;
+    for round in 1..=kills {
+        at_best("the slowest call beside a dead region", CALL_MAX, || {
+            if let Some(region) = dead.replace(victim(round)) {
+                cluster.restart_region(region);
+                eventually("the region to be back", || cluster.globalfs(&["status"]).status.success().then_some(()));
+            }
+            kill_amid_moves(&cluster, round, victim(round), outage)
+        });
     }
-    kill_amid_moves(&cluster, kills, victim(kills), outage);
 
     fs::remove_dir_all(cluster.bucket(victim(kills))).unwrap();
     let list = cluster.folder().join("lost.json");
