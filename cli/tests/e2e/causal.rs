@@ -13,6 +13,9 @@ use test_tier::{HANG, pick, scaled};
 use crate::common::cluster::{Cluster, Options, REGIONS, is_reference};
 use crate::common::files::{StopAtEnd, create, exists, names, text};
 
+/// A writer that works for some time makes so many rounds even on a busy machine.
+const ROUNDS_MIN: u64 = 3;
+
 /// A number in a file, replaced in one step.
 fn publish(path: &Path, number: u64) {
     let fresh = path.with_extension("fresh");
@@ -114,7 +117,7 @@ fn threads_of_a_mount_never_read_backwards() {
             let opened = File::options().write(true).open(cluster.path(writer, &overwritten)).unwrap();
             let started = Instant::now();
             let mut number = 0;
-            while started.elapsed() < Duration::from_secs(scaled(4)) {
+            while number < ROUNDS_MIN || started.elapsed() < Duration::from_secs(scaled(4)) {
                 number += 1;
                 publish(&cluster.path(writer, &replaced), number);
                 opened.write_all_at(format!("{number:020}").as_bytes(), 0).unwrap();
@@ -173,7 +176,7 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
         }
         let started = Instant::now();
         let mut number = 0;
-        while started.elapsed() < Duration::from_secs(seconds) {
+        while number < ROUNDS_MIN || started.elapsed() < Duration::from_secs(seconds) {
             number += 1;
             create(&cluster.path(writer, &gallery).join(number.to_string()), &picture(number)).unwrap();
             publish(&cluster.path(writer, &page), number);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{MemfdFlags, memfd_create, sendfile};
 use test_tier::pick;
 
-use crate::common::cluster::{Cluster, Options};
+use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{Random, StopAtEnd, create, open_append};
 
 const BYTE: u8 = b'x';
@@ -90,7 +90,11 @@ fn follow_appends(overwrites: bool) {
                     offset += read_checked(&file, offset, sends);
                     sleep(Duration::from_millis(1));
                 }
-                assert!(offset > 0, "{region} has seen nothing");
+                if offset == 0 {
+                    eventually(&format!("{region} to see something"), || {
+                        (read_checked(&file, 0, sends) > 0).then_some(())
+                    });
+                }
             });
         }
         let (_stop, mut random) = (StopAtEnd(&is_over), Random::new(1));

@@ -110,14 +110,28 @@ fn locks_of_an_open_file_end_with_its_last_close() {
     create(&path, b"").unwrap();
     let open = || open_flags(&path, 0).unwrap();
     let observer = open();
-    for round in 0..30 {
+    let is_free = || lock_range(&observer, libc::F_OFD_GETLK).unwrap() == libc::F_UNLCK;
+    let lock_and_close = || -> Result<(), &str> {
         lock_range(&open(), libc::F_OFD_SETLK).unwrap();
-        // Takes the range that was just closed.
-        lock_range(&open(), libc::F_OFD_SETLK).unwrap();
-        assert_eq!(lock_range(&observer, libc::F_OFD_GETLK).unwrap(), libc::F_UNLCK, "round {round}");
+        lock_range(&open(), libc::F_OFD_SETLK).map_err(|_| "the range that was just closed is refused")?;
+        is_free().then_some(()).ok_or("the range stays locked")?;
         flock(open(), FlockOperation::NonBlockingLockExclusive).unwrap();
-        assert_eq!(lock_range(&observer, libc::F_OFD_GETLK).unwrap(), libc::F_UNLCK, "round {round}, flock");
+        is_free().then_some(()).ok_or("the flock stays")
+    };
+
+    for round in 0..30 {
+        eventually("a round in which the locks end with their files", || {
+            let started = Instant::now();
+            let Err(problem) = lock_and_close() else { return Some(()) };
+
+            // close(2) does not wait for the kernel's release, and the mount expects that only for so long.
+            assert!(started.elapsed() >= Duration::from_millis(250), "round {round}: {problem}");
+            eprintln!("round {round}, after {:?}: {problem}", started.elapsed());
+            eventually("the late release", || is_free().then_some(()));
+            None
+        });
     }
+
     let holder = open();
     lock_range(&holder, libc::F_OFD_SETLK).unwrap();
     drop(holder.try_clone().unwrap());

@@ -854,14 +854,16 @@ fn times_change_as_posix_says() {
     let cluster = Cluster::up(Options::default());
     for place in places(&cluster, "times") {
         let here = place.here.join("f");
+        let began = Instant::now();
+        let age_max = || began.elapsed() + Duration::from_secs(60);
         create(&here, b"x").unwrap();
         let seen = || fs::symlink_metadata(place.there("f")).unwrap();
         let age = seen().modified().unwrap().elapsed().unwrap_or_default();
-        assert!(age < Duration::from_secs(60), "{}: a new file is {age:?} old", place.what);
+        assert!(age < age_max(), "{}: a new file is {age:?} old", place.what);
         // Linux asks for it since 6.6.
         let born = seen().created().ok();
         let age = born.and_then(|born| born.elapsed().ok()).unwrap_or_default();
-        assert!(age < Duration::from_secs(60), "{}: a new file was born {age:?} ago", place.what);
+        assert!(age < age_max(), "{}: a new file was born {age:?} ago", place.what);
 
         set_times(&here, time(1_000_000_000, 123_456_789), time(4_000_000_000, 987_654_321)).unwrap();
         let now = seen();
@@ -1223,17 +1225,16 @@ fn locks_hold_between_mounts() {
 
             // One waits for the other, and for its end.
             lock(&there, FlockOperation::NonBlockingLockExclusive).unwrap();
-            let waited = thread::scope(|scope| {
-                let waiter = scope.spawn(|| {
-                    let started = Instant::now();
+            let is_given_back = AtomicBool::new(false);
+            thread::scope(|scope| {
+                scope.spawn(|| {
                     lock(&here, FlockOperation::LockExclusive).unwrap();
-                    started.elapsed()
+                    assert!(is_given_back.load(Ordering::SeqCst), "{what}: did not wait");
                 });
                 thread::sleep(Duration::from_millis(500));
+                is_given_back.store(true, Ordering::SeqCst);
                 lock(&there, FlockOperation::Unlock).unwrap();
-                waiter.join().unwrap()
             });
-            assert!(waited > Duration::from_millis(300), "{what}: waited only {waited:?}");
             let closed = open_flags(&cluster.path("eu", Path::new(home).join("locked")), 0).unwrap();
             assert!(busy(lock(&closed, FlockOperation::NonBlockingLockExclusive)), "{what}");
             lock(&here, FlockOperation::Unlock).unwrap();
