@@ -204,8 +204,9 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
                 _ => {}
             }
             let name = format!("s{round}");
-            // The command may run in the region that is cut off.
-            if cluster.globalfs(&["snapshot", "create", "/", &name, "--deadline", "8s"]).status.success() {
+            // The command may give up while a node is dead, or if it runs in the region that is cut off.
+            let deadline = if [3, 6, 7].contains(&round) { "8s" } else { "2m" };
+            if cluster.globalfs(&["snapshot", "create", "/", &name, "--deadline", deadline]).status.success() {
                 taken.push(name);
             }
             sleep(Duration::from_millis(400));

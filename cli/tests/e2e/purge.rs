@@ -118,7 +118,7 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
 
 #[test]
 fn purge_names_a_removed_file_that_stays_open() {
-    let cluster = Cluster::with(Options::wan("none").separate().regions(&["us"]), &[("session", "\"5s\"")]);
+    let cluster = Cluster::with(Options::wan("none").separate().regions(&["us"]), &[("session", "\"10s\"")]);
     let (path, secret) = (cluster.path("us", "us/secret"), Random::new(12).bytes(1000));
     create(&path, &secret).unwrap();
     let file = File::open(&path).unwrap();

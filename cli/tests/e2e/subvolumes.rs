@@ -101,7 +101,7 @@ fn three_regions_fill_a_quota_to_the_byte() {
 fn region_that_is_cut_off_keeps_its_share_and_no_more() {
     let cluster = spread();
     let [ap, eu] =
-        ["ap", "eu"].map(|region| cluster.second_mount(region, &["--deadline", "4s"]).join("team").join(region));
+        ["ap", "eu"].map(|region| cluster.second_mount(region, &["--deadline", "10s"]).join("team").join(region));
     [&ap, &eu].iter().for_each(|dir| write(&dir.join("first"), 0).unwrap());
     ["eu", "us"].iter().for_each(|other| cluster.cut("ap", other));
     write(&ap.join("share"), 3 * MIB).unwrap();

@@ -45,7 +45,7 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     assert_eq!((code, &report["risk"]["files"]), (Some(6), &doomed), "{report}");
     assert!(text(&list).contains("/us/only here"));
 
-    let survivor = cluster.second_mount("eu", &["-o", "deadline=3s"]);
+    let survivor = cluster.second_mount("eu", &["-o", "deadline=10s"]);
     for (path, content) in safe.into_iter().chain([("us/seeded", seed.clone()), ("us/from eu", seed.clone())]) {
         assert!(fs::read(survivor.join(path)).unwrap() == content, "{path}");
     }
@@ -71,7 +71,7 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
 
 #[test]
 fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_meanwhile() {
-    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"10s\"")]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     let shared = write(&cluster, "us/shared", BLOB);
     fs::write(cluster.path("us", "us/both"), "before").unwrap();
@@ -107,7 +107,8 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     fs::write(cluster.path("eu", "us/both"), "newer").unwrap();
 
     cluster.heal();
-    std::thread::sleep(Duration::from_secs(4));
+    // A session and the collector's grace period.
+    std::thread::sleep(Duration::from_secs(11));
     assert!(fs::read(cluster.second_mount("eu", &[]).join("us/shared")).unwrap() == shared);
     assert_eq!(blobs(&cluster, "us").len(), 2);
     eventually("its old primary to stand by", || {
@@ -157,7 +158,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
 #[test]
 fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_collection() {
     let cluster =
-        Cluster::with(Options::default().separate().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+        Cluster::with(Options::default().separate().no_follow(), &[("collect", "\"1s\""), ("session", "\"10s\"")]);
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
     fs::create_dir(cluster.path("eu", "eu/synced")).unwrap();

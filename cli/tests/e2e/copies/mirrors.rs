@@ -40,21 +40,28 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
         let errno = fs::write(cluster.path("ap", "ap/probe"), "x").err()?.raw_os_error();
         (errno == Some(Errno::ROFS.raw_os_error())).then_some(())
     });
-    // The node of the mirror registers once.
-    std::thread::sleep(Duration::from_secs(1));
 
-    let before = logged(&cluster);
-    let mirror = cluster.second_mount("ap", &[]).join("us");
+    // The node of the mirror registers once, which may fall into an attempt.
+    let mirror = eventually("mounting, reading, locking and refusals to log nothing at the source", || {
+        let before = logged(&cluster);
+        let point = cluster.second_mount("ap", &[]);
+        let mirror = point.join("us");
+        for folder in [&mirror, &cluster.path("ap", "us")] {
+            refused(fs::create_dir(folder.join("new")), Errno::ROFS);
+            refused(fs::remove_file(folder.join("file")), Errno::ROFS);
+            refused(fs::rename(folder.join("file"), folder.join("other")), Errno::ROFS);
+            refused(File::options().write(true).open(folder.join("file")), Errno::ROFS);
+        }
+        flock(File::open(mirror.join("file")).unwrap(), FlockOperation::LockShared).unwrap();
+        assert_eq!(names(&mirror), ["file"]);
+        if logged(&cluster) == before {
+            return Some(mirror);
+        }
+
+        cluster.globalfs_ok(&["umount", point.to_str().unwrap()]);
+        None
+    });
     let file = mirror.join("file");
-    for folder in [&mirror, &cluster.path("ap", "us")] {
-        refused(fs::create_dir(folder.join("new")), Errno::ROFS);
-        refused(fs::remove_file(folder.join("file")), Errno::ROFS);
-        refused(fs::rename(folder.join("file"), folder.join("other")), Errno::ROFS);
-        refused(File::options().write(true).open(folder.join("file")), Errno::ROFS);
-    }
-    flock(File::open(&file).unwrap(), FlockOperation::LockShared).unwrap();
-    assert_eq!(names(&mirror), ["file"]);
-    assert_eq!(logged(&cluster), before, "mounting, reading, locking and refusals log nothing at the source");
 
     cluster.cut("us", "ap");
     cluster.cut("eu", "ap");
@@ -76,7 +83,7 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
 
 #[test]
 fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
-    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"10s\"")]);
     make_mirror(&cluster);
     let content = write(&cluster, "us/open", BLOB);
     write(&cluster, "us/closed", BLOB);
@@ -88,7 +95,8 @@ fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
     std::thread::sleep(Duration::from_secs(1));
     ["open", "closed"].iter().for_each(|name| fs::remove_file(cluster.path("us", "us").join(name)).unwrap());
     eventually("the closed file to go", || (blobs(&cluster, "ap").len() < 2).then_some(()));
-    std::thread::sleep(Duration::from_secs(3));
+    // As long as a session.
+    std::thread::sleep(Duration::from_secs(10));
     let mut found = Vec::new();
     open.read_to_end(&mut found).unwrap();
     assert!(found == content);

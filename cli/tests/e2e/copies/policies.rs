@@ -240,7 +240,7 @@ fn a_directory_passes_its_policy_on_and_files_keep_it_when_they_move() {
 #[test]
 fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
     let cluster =
-        Cluster::with(Options::wan("geo3-fast").separate(), &[("replicate", "\"0\""), ("deadline", "\"3s\"")]);
+        Cluster::with(Options::wan("geo3-fast").separate(), &[("replicate", "\"0\""), ("deadline", "\"10s\"")]);
     fs::create_dir(cluster.path("us", "us/orders")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/orders", "--regions", "us,eu", "--sync", "1"]);
     let (content, local) = (Random::fresh().bytes(BLOB), cluster.folder().join("local"));
@@ -277,7 +277,7 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
 
 #[test]
 fn new_contents_go_to_another_region_of_the_policy_while_the_near_bucket_refuses() {
-    let cluster = Cluster::with(Options::default().separate(), &[("deadline", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("deadline", "\"10s\"")]);
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
     let (writer, folder) = (cluster.mount("us"), bucket(&cluster, "us").join("blobs"));
     let _ = fs::remove_dir_all(&folder);

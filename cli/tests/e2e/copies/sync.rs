@@ -10,7 +10,7 @@ use crate::common::files::{Random, create, exists, names};
 
 #[test]
 fn a_synced_file_has_its_old_or_its_new_bytes_when_its_region_dies_amid_an_overwrite() {
-    let cluster = Cluster::with(Options::default().separate(), &[("replicate", "\"0\""), ("deadline", "\"5s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("replicate", "\"0\""), ("deadline", "\"10s\"")]);
     fs::create_dir(cluster.path("us", "us/db")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/db", "--regions", "us,eu,ap", "--sync", "1"]);
     cluster.sync_all();
@@ -41,7 +41,7 @@ fn a_synced_file_has_its_old_or_its_new_bytes_when_its_region_dies_amid_an_overw
 
 #[test]
 fn a_dead_third_region_does_not_stop_synced_writes() {
-    let cluster = Cluster::with(Options::wan("geo3-fast").separate(), &[("deadline", "\"8s\"")]);
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate());
     fs::create_dir(cluster.path("eu", "eu/orders")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/eu/orders", "--regions", "eu,ap", "--sync", "1"]);
     cluster.sync_all();

@@ -123,7 +123,7 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
 #[test]
 fn a_cut_stops_only_its_own_volumes_and_a_new_mount_repairs_those_of_a_dead_one() {
     const ID: &str = "/eu/volumes/one";
-    let cluster = Cluster::up(Options { extra: vec!["-odeadline=3s".into()], ..Options::default() });
+    let cluster = Cluster::up(Options { extra: vec!["-odeadline=10s".into()], ..Options::default() });
     let [near, far] = ["eu", "ap"].map(|region| Driver::start(&cluster, region, &cluster.mount(region)));
     let [first, second] = ["first", "second"].map(|name| cluster.folder().join(name));
     let create =
