@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use test_tier::HANG;
 
-use crate::common::cluster::{Cluster, Options, Part};
+use crate::common::cluster::{Cluster, Options, Part, eventually};
 use crate::common::files::{create, text};
 use crate::common::tree::summary;
 use crate::history::{catch_up, failure, json};
@@ -26,10 +26,21 @@ struct Watcher(Child, Receiver<Value>);
 impl Watcher {
     fn start(cluster: &Cluster, arguments: &[&str]) -> Watcher {
         let arguments = [&["watch", "/eu/app", "--json-lines", "--deadline", "2s"], arguments].concat();
-        let mut command = cluster.machine("watcher", &["client.us"]).command(&arguments);
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut notices = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-        assert_eq!(notices.next().unwrap(), "watching /eu/app");
+        // The short deadline also limits the start.
+        let (mut child, notices) = eventually("the watcher to start", || {
+            let mut command = cluster.machine("watcher", &["client.us"]).command(&arguments);
+            let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+            let mut notices = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+            let first = notices.next().unwrap();
+            if first == "watching /eu/app" {
+                return Some((child, notices));
+            }
+
+            assert!(first.starts_with("globalfs: "), "{first}");
+            assert_eq!(child.wait().unwrap().code(), Some(4), "{first}");
+            None
+        });
+
         std::thread::spawn(move || notices.for_each(|line| eprintln!("{line}")));
         let ((sender, lines), output) = (channel(), BufReader::new(child.stdout.take().unwrap()));
         let parse = |line: String| serde_json::from_str(&line).unwrap();

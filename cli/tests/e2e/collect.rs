@@ -152,7 +152,9 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
     let foreign = put_blob(&cluster, "bare", in_first_shard, Duration::from_secs(7200));
     let old = [("us", 5), ("bare", 6), ("dark", 7)]
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
-    eventually("the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
+    for path in old {
+        eventually(&format!("the sweep of {}", path.display()), || (!path.exists()).then_some(()));
+    }
     assert!(young.exists() && foreign.exists());
     let stored = BLOB as u64 + fs::metadata(&young).unwrap().len();
     let wanted =

@@ -268,29 +268,29 @@ fn mount_helper_has_mounts_exit_codes() {
     assert_eq!(run(&["eu@/no/such.toml", "/mnt", "-f"]).status.code(), Some(0));
 }
 
+/// The report of a benchmark in which every row has counted something. A stall can take up all of `time`, which grows.
+fn measure(arguments: &[&str], mut time: Duration, has_counted: impl Fn(&Value) -> bool) -> Value {
+    loop {
+        let output = globalfs(&[arguments, &["--json", "--time", &format!("{}ms", time.as_millis())]].concat());
+        assert!(output.status.success(), "{}", stderr(&output));
+        let report: Value = serde_json::from_str(&stdout(&output)).unwrap();
+        if report["rows"].as_array().unwrap().iter().all(&has_counted) {
+            return report;
+        }
+
+        time *= 4;
+        assert!(time < HANG, "{report}");
+    }
+}
+
 #[test]
 fn bench_measures_any_directory() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().to_str().unwrap();
-    let output = globalfs(&[
-        "bench",
-        "fs",
-        dir,
-        "--time",
-        "50ms",
-        "--count",
-        "20",
-        "--size",
-        "1MiB",
-        "--threads",
-        "1,2",
-        "--json",
-    ]);
-    assert!(output.status.success(), "{}", stderr(&output));
-    let report: serde_json::Value = serde_json::from_str(&stdout(&output)).unwrap();
+    let arguments = ["bench", "fs", dir, "--count", "20", "--size", "1MiB", "--threads", "1,2"];
+    let report = measure(&arguments, Duration::from_millis(50), |row| row["ops_per_s"].as_f64() > Some(0.0));
     let rows = report["rows"].as_array().unwrap();
     assert!(rows.iter().any(|row| row["workload"] == "create" && row["threads"] == 2));
-    assert!(rows.iter().all(|row| row["ops_per_s"].as_f64().unwrap() > 0.0));
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     let output = globalfs(&["bench", "fs", dir, "--only", "crate"]);
     assert_eq!(output.status.code(), Some(2));
@@ -301,30 +301,11 @@ fn bench_measures_any_directory() {
 fn bench_multicast_orders_commands_on_real_processes() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().to_str().unwrap();
-    let output = globalfs(&[
-        "bench",
-        "multicast",
-        "--groups",
-        "2",
-        "--destinations",
-        "1,2",
-        "--outstanding",
-        "4",
-        "--runs",
-        "1",
-        "--time",
-        "500ms",
-        "--warm-up",
-        "300ms",
-        "--dir",
-        dir,
-        "--json",
-    ]);
-    assert!(output.status.success(), "{}", stderr(&output));
-    let report: serde_json::Value = serde_json::from_str(&stdout(&output)).unwrap();
+    let arguments = "bench multicast --groups 2 --destinations 1,2 --outstanding 4 --runs 1 --warm-up 300ms --dir";
+    let arguments = Vec::from_iter(arguments.split(' ').chain([dir]));
+    let report = measure(&arguments, Duration::from_millis(500), |row| row["median"]["per_s"].as_f64() > Some(0.0));
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 2);
-    assert!(rows.iter().all(|row| row["median"]["per_s"].as_f64().unwrap() > 0.0), "{report}");
     assert!(rows.iter().all(|row| row["median"]["failed"] == 0), "{report}");
     assert!(rows[0]["median"]["local"]["p50"].as_f64().unwrap() > 0.0 && rows[0]["median"]["multi"].is_null());
     assert!(rows[1]["median"]["multi"]["p50"].as_f64().unwrap() > 0.0);

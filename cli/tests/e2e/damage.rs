@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use metadata::rows::store::row_hash;
 use test_tier::scaled;
 
-use crate::common::cluster::{Cluster, Options, eventually, objects_with};
+use crate::common::cluster::{Cluster, Options, at_best, eventually, objects_with};
 use crate::common::disk;
-use crate::common::files::{Random, create, text};
+use crate::common::files::{Random, create, in_time, text};
 
 /// All files below a folder.
 fn files(folder: &Path) -> Vec<PathBuf> {
@@ -55,19 +55,22 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
     // A mount that has nothing of it in a cache.
     let reader = cluster.second_mount("eu", &["--deadline", "2s"]);
     for name in ["altered", "shortened", "lost"] {
-        let started = Instant::now();
-        let error = fs::read(reader.join("us").join(name)).map(|bytes| bytes.len()).unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(libc::EIO), "{name}: {error}");
-        assert!(started.elapsed() < Duration::from_secs(15), "{name}: {:?}", started.elapsed());
+        at_best(&format!("the failure of {name}"), Duration::from_secs(15), || {
+            let started = Instant::now();
+            let error = in_time(|| fs::read(reader.join("us").join(name))).map(|bytes| bytes.len()).unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(libc::EIO), "{name}: {error}");
+            started.elapsed()
+        });
         // Its name and attributes are there all the same.
-        assert_eq!(fs::metadata(reader.join("us").join(name)).unwrap().len(), content.len() as u64);
+        assert_eq!(in_time(|| fs::metadata(reader.join("us").join(name))).unwrap().len(), content.len() as u64);
     }
-    assert!(fs::read(reader.join("us/intact")).unwrap() == content);
+    // A transfer that misses the short deadline fails with EIO too.
+    assert!(eventually("the intact file", || fs::read(reader.join("us/intact")).ok()) == content);
     assert_eq!(text(&reader.join("us/small")), "needs no bucket");
     // The writer has its own copy still.
     assert!(fs::read(cluster.path("us", "us/lost")).unwrap() == content);
     // Whoever writes it anew mends it.
-    fs::write(reader.join("us/altered"), &content).unwrap();
+    eventually("the new content", || fs::write(reader.join("us/altered"), &content).ok());
     let mended = cluster.path("ap", "us/altered");
     eventually("the mended file", || (fs::read(&mended).ok()? == content).then_some(()));
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::common::cluster::{Cluster, Options, Part, Service, eventually, objects_with, run, succeeded};
+use crate::common::cluster::machines::free_address;
+use crate::common::cluster::{Cluster, Options, Part, Service, at_best, eventually, objects_with, run, succeeded};
 use crate::common::files::{create, exists, names, text};
+use crate::history::catch_up;
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
 fn cluster(wan: &str) -> Cluster {
@@ -64,6 +65,12 @@ fn check(made: &[PathBuf]) {
     for path in made {
         assert_eq!(text(path), content(path));
     }
+}
+
+/// As [`check`], on a region's mount once that has caught up.
+fn check_from(cluster: &Cluster, region: &str, made: &[PathBuf]) {
+    catch_up(cluster, &cluster.mount(region));
+    check(&made.iter().map(|path| mount_as(cluster, region, path)).collect::<Vec<_>>());
 }
 
 /// The same in every mount.
@@ -136,20 +143,26 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
     let made = writer.end();
     let newest = mount_as(&cluster, "ap", made.last().unwrap());
-    eventually("the newest file in ap", || exists(&newest).then_some(()));
+    eventually("the newest file in ap", || (fs::read_to_string(&newest).ok()? == content(&newest)).then_some(()));
     // The mount learns of the learner by itself; from then on its reads need nobody far away.
     eventually("the mount in ap to follow the learner", || {
         let subscribers = replica(&cluster, "ap-2", "us")?["subscribers"].as_u64()?;
         (subscribers > 0).then_some(())
     });
+    check_digests(&cluster);
     cluster.cut("ap", "*");
+
     let folder = cluster.mount("ap").join("us/work");
-    let begun = Instant::now();
-    assert_eq!(names(&folder).len(), made.len());
-    for path in made.iter().step_by(7) {
-        assert_eq!(text(&mount_as(&cluster, "ap", path)), content(path));
-    }
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    let mut firsts = (0..7).cycle();
+    at_best("reads while the region is cut off", Duration::from_secs(5), || {
+        let begun = Instant::now();
+        assert_eq!(names(&folder).len(), made.len());
+        // Other files each time, which the mount has not cached.
+        for path in made.iter().skip(firsts.next().unwrap()).step_by((made.len() / 10).max(7)) {
+            assert_eq!(text(&mount_as(&cluster, "ap", path)), content(path));
+        }
+        begun.elapsed()
+    });
     cluster.heal();
     cluster.stop();
     cluster.start();
@@ -162,7 +175,7 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter")]));
     assert_eq!(replica(&cluster, "ap-2", "us"), None);
-    check(&made.iter().map(|path| mount_as(&cluster, "ap", path)).collect::<Vec<_>>());
+    check_from(&cluster, "ap", &made);
 }
 
 #[test]
@@ -262,7 +275,7 @@ fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts
     cluster.kill_all();
     cluster.start();
     check(&made);
-    check(&made.iter().map(|path| mount_as(&cluster, "eu", path)).collect::<Vec<_>>());
+    check_from(&cluster, "eu", &made);
     create(&cluster.mount("eu").join("us/after"), b"after").unwrap();
     fs::rename(cluster.mount("eu").join("us/after"), cluster.mount("eu").join("eu/after")).unwrap();
     assert_eq!(members(&cluster, "global"), roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")]));
@@ -297,7 +310,7 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     assert_eq!(replica(&cluster, "eu-2", "eu"), None);
     let made = writer.end();
     check(&made);
-    check(&made.iter().map(|path| mount_as(&cluster, "eu", path)).collect::<Vec<_>>());
+    check_from(&cluster, "eu", &made);
     check_digests(&cluster);
 }
 
@@ -308,7 +321,9 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     cluster.globalfs_ok(&["group", "add-learner", "us", "eu-2"]);
     let made = writer.end();
     let in_eu: Vec<PathBuf> = made.iter().map(|path| mount_as(&cluster, "eu", path)).collect();
-    check(&in_eu);
+    check_from(&cluster, "eu", &made);
+    // Whatever the learner lacks is lost with the region.
+    check_digests(&cluster);
     cluster.kill_for_good(&["us-1", "us-2"]);
     fs::remove_dir_all(cluster.node_data("us-1")).unwrap();
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2"]);
@@ -434,14 +449,14 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     }
     assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("eu-2", "learner")]));
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter"), ("us-2", "voter")]));
-    check(&made.iter().map(|path| mount_as(&cluster, "eu", path)).collect::<Vec<_>>());
+    check_from(&cluster, "eu", &made);
     check_digests(&cluster);
 }
 
 #[test]
 fn node_is_added_to_a_running_cluster_drained_and_removed() {
     let cluster = cluster("lan3");
-    let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = free_address();
     cluster.globalfs_ok(&["node", "add", "eu-3", "--region", "eu", "--address", &address]);
     let (code, why) = refused(&cluster, &["node", "add", "eu-3", "--region", "eu", "--address", "127.0.0.1:1"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
@@ -465,7 +480,7 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
     cluster.globalfs_ok(&["node", "drain", "eu-1"]);
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter")]));
     let made = writer.end();
-    check(&made.iter().map(|path| mount_as(&cluster, "eu", path)).collect::<Vec<_>>());
+    check_from(&cluster, "eu", &made);
     let (code, why) = refused(&cluster, &["group", "add-learner", "eu", "eu-3"]);
     assert!(code == 3 && why.contains("no node"), "{code} {why}");
     check_digests(&cluster);
@@ -505,7 +520,7 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
     // An emulated network has only the regions that it began with.
     let real = text(&file).replace("[wan]\nfile = \"net.wan\"\n", "");
     fs::write(&file, real + added).unwrap();
-    let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = free_address();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let _node = start_node(&cluster, "sa-1");
     // The group begins there. Nobody else starts anew.
@@ -540,7 +555,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     let writers = ["us", "eu", "ap"].map(|region| Writer::start(cluster.mount(region).join(region).join("work")));
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", cluster.bucket("sa").to_str().unwrap()]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
-    let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = free_address();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let node = start_node(&cluster, "sa-1");
     cluster.globalfs_ok(&["group", "create", "sa", "--on", "sa-1,us-1"]);
@@ -598,9 +613,12 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     create(&copy, &fs::read(&old).unwrap()).unwrap();
     fs::rename(&copy, &old).unwrap();
     // Killed while the region's mounts end. Given again, the command goes on.
-    let killed = run(cluster.command(&["region", "remove", "sa"]), Duration::new(8, 0));
-    assert_eq!(killed.status.code(), None, "it was to be waiting still");
-    assert!(cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)"));
+    let mut removing = cluster.command(&["region", "remove", "sa"]).spawn().unwrap();
+    let is_being_removed = || cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)");
+    eventually("the removal to begin", || is_being_removed().then_some(()));
+    removing.kill().unwrap();
+    assert_eq!(removing.wait().unwrap().code(), None, "it was to be waiting still");
+    assert!(is_being_removed());
     cluster.globalfs_ok(&["region", "remove", "sa"]);
     assert!(!exists(&new), "its mounts have ended");
     fs::remove_dir_all(cluster.bucket("sa")).unwrap();

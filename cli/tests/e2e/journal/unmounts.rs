@@ -96,7 +96,8 @@ fn cut_off_at_work() -> Option<(Cluster, [Foreground; 5])> {
     eventually("the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
     // A new mount may be refused leases for 2 s, or switch replicas, and would have nothing uncommitted at the cut.
     thread::sleep(Duration::from_secs(4));
-    cluster.cut("us", "ap");
+    // Early answers go on for only a moment, so this waits for none but these mounts to know of the cut.
+    cluster.globalfs_ok(&["wan", "cut", "us", "ap"]);
     let knows_the_cut = |mount: &&Foreground| mount.log().contains("emulated network changed");
     eventually("the cut", || all.iter().all(knows_the_cut).then_some(()));
     let at_the_cut = all.map(|mount| mount.made().len());

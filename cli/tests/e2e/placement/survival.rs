@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -79,6 +79,7 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
     let directory = |through: &str, of: &str| cluster.path(through, format!("orders/{of}"));
     for round in 0..pick(2, 20) {
         let (dead, is_dead) = (["us", "eu", "us", "ap"][round % 4], AtomicBool::new(false));
+        let working = AtomicUsize::new(0);
         cluster.sync_all();
         let write = |writer: &mut Writer, region: &str| {
             let (mut steps_left, mut longest) = (4, Duration::ZERO);
@@ -90,6 +91,7 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
                     Err(_) if region == dead => break,
                     result => result.unwrap(),
                 }
+                working.fetch_add(usize::from(longest.is_zero()), Ordering::Relaxed);
                 longest = longest.max(began.elapsed());
                 steps_left -= u8::from(is_dead.load(Ordering::Relaxed));
             }
@@ -100,6 +102,7 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
                 writers.iter_mut().zip(REGIONS).map(|(writer, region)| scope.spawn(move || write(writer, region))),
             );
             std::thread::sleep(Duration::from_millis(1500 + random.below(1500)));
+            eventually("a step of every writer", || (working.load(Ordering::Relaxed) == REGIONS.len()).then_some(()));
             cluster.kill_region(dead);
             is_dead.store(true, Ordering::Relaxed);
             without_bucket(&cluster, dead, || {

@@ -5,7 +5,6 @@ use std::io::Read;
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use test_tier::HANG;
@@ -67,17 +66,26 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
 fn top_and_profile_see_a_writer_info_finds_its_blobs_and_debug_takes_no_key() {
     let cluster = Cluster::up(Options::default());
     let (mount, file) = (cluster.mount("eu"), cluster.path("eu", "eu/busy"));
-    let (top, profile) = std::thread::scope(|scope| {
-        let top = scope.spawn(|| json(&cluster, &["top", "--count", "1", "--interval", "1s"]));
-        let profile = scope.spawn(|| json(&cluster, &["profile", mount.to_str().unwrap(), "--for", "1s"]));
-        while !top.is_finished() || !profile.is_finished() {
-            fs::write(&file, vec![1; 10_000]).unwrap();
-        }
-        (top.join().unwrap(), profile.join().unwrap())
+    // A stall can take up the whole second in which they look.
+    eventually("top and profile to see the writer", || {
+        let (top, profile) = std::thread::scope(|scope| {
+            let top = scope.spawn(|| cluster.globalfs(&["top", "--count", "1", "--interval", "1s", "--json"]));
+            let profile = scope.spawn(|| json(&cluster, &["profile", mount.to_str().unwrap(), "--for", "1s"]));
+            while !top.is_finished() || !profile.is_finished() {
+                fs::write(&file, vec![1; 10_000]).unwrap();
+            }
+            (top.join().unwrap(), profile.join().unwrap())
+        });
+        eprintln!("{top:?}\n{profile}");
+
+        let is_done = top.status.success();
+        let top: Value = serde_json::from_slice(&top.stdout).ok()?;
+        let is_counted = top["groups"][2]["updates_per_second"].as_f64() > Some(1.0);
+        let is_named =
+            top["operations"][0]["point"] == mount.to_str().unwrap() && profile["paths"][0]["name"] == "/eu/busy";
+        (is_done && is_counted && is_named && top["alarms"] == json!([])).then_some(())
     });
-    assert!(top["groups"][2]["updates_per_second"].as_f64() > Some(1.0), "{top}");
-    assert!(top["operations"][0]["point"] == mount.to_str().unwrap() && top["alarms"] == json!([]), "{top}");
-    assert_eq!(profile["paths"][0]["name"], "/eu/busy");
+
     let (is_allowed, _) = as_user(12345, "getfattr -n system.globalfs.accesses.0 \"$1\"", &mount);
     assert!(!is_allowed && as_user(12345, "getfattr -n system.globalfs.report \"$1\"", &mount).0);
 
@@ -125,17 +133,23 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
         let len = systemd.recv(&mut message).unwrap();
         assert_eq!(String::from_utf8_lossy(&message[..len]), expected);
     }
-    let (mut stream, mut sent) = (collector.accept().unwrap().0, Vec::new());
-    stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    let _timed_out = stream.read_to_end(&mut sent);
-    let sent = String::from_utf8_lossy(&sent);
-    assert!(sent.starts_with("POST /v1/traces") && sent.contains("call"), "{sent}");
+
     let mut workers = cluster.processes().into_iter().filter(|process| process.part == Part::Worker("us".into()));
     let worker = workers.find(|process| process.mentions(&point)).unwrap();
     let instance = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), worker.pid);
-    for part in ["host.name", "service.instance.id", &instance, "globalfs.region"] {
-        assert!(sent.contains(part), "no {part} in {sent}");
+    let parts = ["call", "host.name", "service.instance.id", &instance, "globalfs.region"];
+
+    let mut stream = collector.accept().unwrap().0;
+    stream.set_read_timeout(Some(HANG)).unwrap();
+    let mut sent = String::new();
+    while let Some(part) = parts.iter().find(|part| !sent.contains(**part)) {
+        let mut bytes = [0; 4096];
+        let len = stream.read(&mut bytes).unwrap_or(0);
+        assert!(len > 0, "no {part} in {sent}");
+        sent += &String::from_utf8_lossy(&bytes[..len]);
     }
+    assert!(sent.starts_with("POST /v1/traces"), "{sent}");
+
     mount.kill().unwrap();
     mount.wait().unwrap();
 }
