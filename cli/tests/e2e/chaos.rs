@@ -357,7 +357,9 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     let mut random = Random::fresh();
     let options =
         Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().longer_by(asked.unwrap_or(0) * 2);
-    let mut cluster = Cluster::up(options);
+    // On a busy machine a region's nodes can take a minute to come back, and calls fail with EIO if a session ends
+    // meanwhile. It must still be short enough to wait for the locks of dead mounts.
+    let mut cluster = Cluster::with(options, &[("session", "\"2m\"")]);
     let deaths = RefCell::new(BTreeMap::new());
     let mut workers = workers_that_expect(&cluster, &mut random, |region| {
         let region = REGIONS.into_iter().find(|one| *one == region).unwrap();

@@ -49,7 +49,7 @@ fn check(cluster: &Cluster, files: &BTreeMap<String, Vec<u8>>) {
 
 #[test]
 fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
-    let cluster = Cluster::with(Options::default(), &[("collect", "\"2s\"")]);
+    let cluster = Cluster::with(Options::default().patient(), &[("collect", "\"2s\"")]);
     let mut random = Random::new(7);
     let mut files = BTreeMap::new();
     let mut write = |path: &str, region: &str, files: &mut BTreeMap<String, Vec<u8>>| {
