@@ -14,6 +14,8 @@ import pytest
 from clouds import BUCKET, error, three_clouds
 from machines import BINARY, MIB, NODE, REGIONS, Cluster, eventually, free_port, run
 
+pytestmark = pytest.mark.long
+
 SCHEMES = dict(zip(REGIONS, ["s3", "az", "gs"]))
 # With these, an idle cluster's backup rests for 15 s.
 TIMEOUTS = {"collect": "2s", "lag": "10s"}

@@ -13,6 +13,8 @@ import pytest
 from machines import BINARY, MIB, run, running
 from seeds import seeds
 
+pytestmark = pytest.mark.long
+
 USER, GROUPS = 1500, [1500, 1600]
 # The user may read the cluster's files and the binary, which are root's, but has no further right to write.
 AS_USER = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--groups=1600"]
@@ -113,7 +115,7 @@ def change(root, dice, is_root):
     return step, old
 
 
-@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else 300)
+@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else None)
 def test_copy_ends_as_rsync_does(cluster, tmp_path):
     config = cluster.machine("client.eu") / "cluster.toml"
     for seed in seeds([1, 2]):

@@ -13,6 +13,8 @@ from fsspec.implementations.local import LocalFileSystem
 from machines import BINARY, run
 from seeds import seeds
 
+pytestmark = pytest.mark.long
+
 NAMES = ["a", "b", "a.csv", "f1", "f[1]", "é x"]
 PATTERNS = ["*", "*", "*.csv", "**", "*/*", "**/a*", "[ab]", "?", "*/"]
 STEPS = 120
@@ -266,7 +268,7 @@ def play(seed, ours, theirs, uploads):
             plant(tree, theirs.prefix)
 
 
-@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else 300)
+@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else None)
 def test_python_behaves_as_local_files(cluster, tmp_path):
     """The trees are in two regions and a subvolume."""
     fs = fsspec.filesystem("globalfs", config=cluster.machine("client.eu") / "cluster.toml", region="eu")

@@ -11,6 +11,8 @@ from machines import BINARY, MIB, keys_in, run, s3_client
 from moto.server import ThreadedMotoServer
 from seeds import seeds
 
+pytestmark = pytest.mark.long
+
 FOLDERS = ["", "", "d/", "d/e/", "ü {1}/"]
 NAMES = ["a.html", "b.css", "c", "100% +x.png", "q?#.json"]
 HEADERS = {"ContentType": ["text/html", "image/x-own", "binary/octet-stream"], "CacheControl": ["no-store"]}
@@ -80,7 +82,7 @@ def change(s3, bucket, dice):
         s3.put_object(Bucket=bucket, Key=dice.choice(["d/", "d/empty/", "gone/"]))
 
 
-@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else 300)
+@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else None)
 def test_copy_ends_as_rclone_does(far):
     """From bucket to bucket, and by way of the volume."""
     for seed in seeds([1]):

@@ -13,6 +13,8 @@ from machines import MIB, keys_in, s3_client
 from moto import mock_aws
 from seeds import seeds
 
+pytestmark = pytest.mark.long
+
 # Their order as names is not that as keys. Differs: no name is both a file and a directory.
 DIRECTORIES = ["a", "a-", "a b"]
 FILES = ["a!", "a0", "f", "ü+%20&"]
@@ -274,7 +276,7 @@ class Play:
         self.both("delete_bucket")
 
 
-@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else 300)
+@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else None)
 def test_gateway_answers_as_moto_does(cluster, s3, moto):
     for seed in seeds([1, 2]):
         Play(cluster, s3, moto, seed).run()

@@ -12,6 +12,8 @@ import pytest
 from machines import run
 from seeds import seeds
 
+pytestmark = pytest.mark.long
+
 NAMES = [
     "a",
     "b",
@@ -210,7 +212,7 @@ def play(cluster, rng, root, saved):
     assert not [path for path in entries(root) if path.name.startswith(".globalfs")]
 
 
-@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else 300)
+@pytest.mark.timeout(0 if "COMPARE_MINUTES" in os.environ else None)
 def test_undo_gives_what_cp_has_saved(cluster, tmp_path):
     """The trees are in the mount's region, in another, or in a subvolume."""
     parents = ["/us", "/eu", cluster.subvolume(region="us")]

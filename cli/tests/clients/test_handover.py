@@ -18,6 +18,8 @@ import machines
 import pytest
 from machines import BINARY, MIB, eventually, fails, files_with, run
 
+pytestmark = pytest.mark.long
+
 CONTENT = os.urandom(5 * MIB)
 LOAD = Path(__file__).with_name("load.py")
 

@@ -9,6 +9,8 @@ import pytest
 from clouds import BUCKET, KEY, SECRET, only_loopback, server
 from machines import BINARY, MIB, NODE, Cluster, free_port, run
 
+pytestmark = pytest.mark.long
+
 CONTENT = os.urandom(4 * MIB)
 
 

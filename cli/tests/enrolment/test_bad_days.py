@@ -5,12 +5,15 @@ import shutil
 import subprocess
 import time
 
+import pytest
 from lifetime.enrolled import IN_PLACE
 from lifetime.failures import eventually
 from lifetime.machines import Machine
 from lifetime.services import Mount, Node
 
 from .common import grow, on_folder, read_anew, refusal, writer
+
+pytestmark = pytest.mark.long
 
 
 def names(cluster):

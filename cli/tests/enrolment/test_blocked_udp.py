@@ -17,6 +17,8 @@ from lifetime.services import Mount, Node
 
 from .common import on_folder, read_anew, writer
 
+pytestmark = pytest.mark.long
+
 CLONE_NEWNET = 0x40000000
 SERVER = "192.0.2.1"
 PROXY = "192.0.2.2"

@@ -4,7 +4,10 @@ import itertools
 import os
 import shutil
 
+import pytest
 from lifetime.failures import eventually, within
+
+pytestmark = pytest.mark.long
 
 REGIONS = ["us", "eu", "ap", "sa", "af"]
 UNFOLLOW_SECONDS = 20

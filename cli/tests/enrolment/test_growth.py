@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from lifetime.failures import eventually
 from lifetime.life import files_with
 from lifetime.services import Mount
@@ -30,6 +31,7 @@ def test_sample_grows_to_three_servers_and_loses_the_first(cluster):
     cluster.operator.insist("status")
 
 
+@pytest.mark.long
 def test_two_regions_change_their_keys_and_come_back_from_the_recovery_file(cluster, store):
     run = cluster.operator.run
     cluster.set_up("us", *store.bucket("us-old"), "--encrypt")
@@ -80,6 +82,7 @@ def test_two_regions_change_their_keys_and_come_back_from_the_recovery_file(clus
     assert mount.local("/far/0").read_bytes() == written["/far/0"]
 
 
+@pytest.mark.long
 def test_third_region_spreads_global_and_an_operator_can_overrule_that(cluster):
     run = cluster.operator.run
     cluster.set_up("us", *on_folder(cluster, "us"))
@@ -104,6 +107,7 @@ def test_third_region_spreads_global_and_an_operator_can_overrule_that(cluster):
     assert cluster.members("voter")["global"] == ["eu-1", "sa-1", "us-1"]
 
 
+@pytest.mark.long
 def test_region_gets_another_bucket_with_other_keys(cluster, store):
     cluster.set_up("us", *store.bucket("old"))
     with writer(cluster.new_mount("app", "us", "cache_size=0"), "/work") as written:
@@ -115,6 +119,7 @@ def test_region_gets_another_bucket_with_other_keys(cluster, store):
     read_anew(cluster, "us", written)
 
 
+@pytest.mark.long
 def test_client_copies_without_options_until_its_region_is_a_mirror(cluster):
     cluster.set_up("us", *on_folder(cluster, "us"))
     cluster.operator.run("region add", "eu", *on_folder(cluster, "eu"))

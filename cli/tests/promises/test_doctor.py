@@ -55,6 +55,7 @@ def test_sample_runs_every_kind_of_remedy():
     assert printed == tested
 
 
+@pytest.mark.long
 def test_doctor_leads_a_bare_cluster_to_safety(cluster):
     fill(cluster, "/us/work")
     run = cluster.operator.run
@@ -71,6 +72,7 @@ def test_doctor_leads_a_bare_cluster_to_safety(cluster):
     mend(cluster, "work can stop in /us, /eu, /ap until it is back", "group add-voter")
 
 
+@pytest.mark.long
 def test_doctor_mends_broken_promises(cluster):
     awkward = "/us/it's `a` $tree"
     mount = fill(cluster, "/orders", awkward)
@@ -102,6 +104,7 @@ def test_doctor_mends_broken_promises(cluster):
     mend(cluster, "region eu was given up", "data set")
 
 
+@pytest.mark.long
 def test_doctor_follows_interrupted_commands(cluster):
     fill(cluster, "/orders")
     run = cluster.operator.run
@@ -125,6 +128,7 @@ def test_doctor_follows_interrupted_commands(cluster):
     eventually("the nodes to refill the bucket", lambda: len(list(cluster.buckets["ap"].glob("blobs/*/*"))) == 3)
 
 
+@pytest.mark.long
 def test_doctor_derives_the_promises_of_an_older_level(sites):
     cluster = Cluster(sites())
     cluster.found(level=6)
@@ -150,6 +154,7 @@ def test_doctor_derives_the_promises_of_an_older_level(sites):
     assert promised(cluster) == promises
 
 
+@pytest.mark.long
 def test_doctor_tells_where_a_promise_ends(cluster):
     mount = fill(cluster, "/us/tree", "/us/tree/full", "/us/other", "/us/other/part", "/us/private")
     run = cluster.operator.run
@@ -172,6 +177,7 @@ def test_doctor_tells_where_a_promise_ends(cluster):
     assert mount.local("/us/private/2").read_bytes() not in abroad
 
 
+@pytest.mark.long
 def test_doctor_amid_other_commands_and_without_a_quorum(cluster):
     trees = [f"/us/{number}" for number in range(4)]
     fill(cluster, *trees)
@@ -188,6 +194,7 @@ def test_doctor_amid_other_commands_and_without_a_quorum(cluster):
     assert "stays as it was recorded" in run("place set", trees[0], "--group", "near", "--no-move").stderr
 
 
+@pytest.mark.long
 def test_doctor_knows_emptied_blobs_and_the_promise_of_a_dead_group(cluster):
     fill(cluster, "/ap/copied", "/us/single")
     run = cluster.operator.run
@@ -204,6 +211,7 @@ def test_doctor_knows_emptied_blobs_and_the_promise_of_a_dead_group(cluster):
     assert findings(cluster, "group ap (has copies in us, eu) cannot be confirmed")
 
 
+@pytest.mark.long
 def test_doctor_backs_up_what_enters_a_group(cluster):
     mount = fill(cluster, "/us/guest")
     cluster.operator.run("data set", "/ap", "--regions", "ap,eu")

@@ -3,9 +3,12 @@
 import os
 from contextlib import suppress
 
+import pytest
 from lifetime.cluster import Cluster
 from lifetime.failures import eventually
 from lifetime.services import Mount, Node
+
+pytestmark = pytest.mark.long
 
 
 def test_growth_outlives_the_first_server(sites):

@@ -10,6 +10,8 @@ from lifetime.services import Mount
 
 from .test_doctor import fill, findings, promised
 
+pytestmark = pytest.mark.long
+
 SYNC = ["--regions", "us,eu", "--sync", 1]
 SYNCED = "has copies in us, eu with --sync 1"
 

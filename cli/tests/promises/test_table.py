@@ -14,6 +14,11 @@ from .cell import KINDS, PLACES, Cell
 CELLS_PER_CLUSTER = 84
 
 
+def whole_table(test):
+    """These take hours, so only their single waits have limits."""
+    return pytest.mark.long(pytest.mark.table(pytest.mark.timeout(0)(test)))
+
+
 def play(sites, cells):
     clusters = -(-len(cells) // CELLS_PER_CLUSTER)
     failures = []
@@ -62,6 +67,7 @@ def test_sample(sites):
     )
 
 
+@whole_table
 @pytest.mark.parametrize("part", range(6))
 def test_trees_whole(sites, part):
     actions = list(ON_TREES)[part::6]
@@ -70,6 +76,7 @@ def test_trees_whole(sites, part):
     assert {cell.action for cell in cells if not cell.is_refused} == set(actions), "an action is always refused"
 
 
+@whole_table
 @pytest.mark.parametrize("action", [name for name in ON_TREES if not name.startswith(("mount", "gateway", "python"))])
 def test_trees_interrupted(sites, action):
     whole = [Cell(kind, action, place) for kind, place in product(KINDS, PLACES)]
@@ -77,11 +84,13 @@ def test_trees_interrupted(sites, action):
     play(sites, [replace(cell, step=step) for cell in whole if not cell.is_refused for step in range(1, cell.steps)])
 
 
+@whole_table
 @pytest.mark.parametrize("action", ON_CLUSTERS)
 def test_clusters_whole(sites, action):
     play(sites, [Cell(kind, action) for kind in KINDS])
 
 
+@whole_table
 @pytest.mark.parametrize("action", ["data set, on the root", "group move", "group replace", "node drain", "region set"])
 def test_clusters_interrupted(sites, action):
     whole = [Cell(kind, action) for kind in KINDS]
