@@ -214,7 +214,7 @@ def server(port, *command, **variables):
 
     with subprocess.Popen(list(map(str, command)), env=os.environ | variables) as process:
         try:
-            eventually(command[0], is_listening, 120)
+            eventually(command[0], is_listening)
             yield
         finally:
             process.kill()

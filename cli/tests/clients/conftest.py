@@ -6,7 +6,8 @@ from machines import Gateway, running
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("cluster")) as cluster:
+    """Tests count its blobs, so no node may rewrite what an earlier test has left."""
+    with running(tmp_path_factory.mktemp("cluster"), compacts=False) as cluster:
         yield cluster
 
 

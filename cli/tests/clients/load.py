@@ -12,6 +12,9 @@ import os
 import sys
 from pathlib import Path
 
+# As in machines.py, whose imports would take a second.
+PATIENCE = 180
+
 
 def append(directory):
     written = b""
@@ -69,7 +72,7 @@ if __name__ == "__main__":
         home, started = Path(sys.argv[1], f"load-{os.getpid()}-{number}"), multiprocessing.Event()
         workers.append(multiprocessing.Process(target=work, args=(home, one_round, stop, started), daemon=True))
         workers[-1].start()
-        assert started.wait(60)
+        assert started.wait(PATIENCE)
     print("running", flush=True)
     sys.stdin.read()
     stop.set()

@@ -24,6 +24,10 @@ MIB = 1 << 20
 NODE = ["node", "--audit", "audit.jsonl", "--audit-reads", "--name"]
 # Below those that the kernel and the other tests choose, so a port stays free while its node is down.
 PORTS = itertools.cycle(random.sample(range(5000, 9000), 4000))
+# Seconds. Only a hang reaches them, however busy the machine is. The same as in lifetime/failures.py.
+PATIENCE = 180
+# Seconds, for a timeout of the program that a test must sit out, and that a stall of the machine must not reach.
+SHORT_TIMEOUT = 10
 
 
 def run(*command, code=0, **options):
@@ -32,12 +36,23 @@ def run(*command, code=0, **options):
     return done
 
 
-def eventually(what, check, seconds=60):
-    deadline = time.monotonic() + seconds
+def eventually(what, check, seconds=PATIENCE):
+    began = time.monotonic()
     while not (found := check()):
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.05)
+        waited = time.monotonic() - began
+        assert waited < seconds, f"waited in vain for {what}"
+        # Many checks start a process. This prolongs a wait by a tenth.
+        time.sleep(min(0.02 + waited / 10, 1))
     return found
+
+
+def soon(what, check, looks=200):
+    """For what a timeout of a minute would bring about anyway. Looks are counted, because a stall uses up none."""
+    for _ in range(looks):
+        if check():
+            return
+        time.sleep(0.1)
+    raise AssertionError(f"looked in vain for {what}")
 
 
 def free_port(kind=socket.SOCK_STREAM):
@@ -73,7 +88,8 @@ def fsx(file):
 
 
 def s3_client(endpoint, key, verify=None):
-    config = Config(signature_version="s3v4", retries={"total_max_attempts": 1}, max_pool_connections=300)
+    once = {"retries": {"total_max_attempts": 1}, "connect_timeout": PATIENCE, "read_timeout": PATIENCE}
+    config = Config(signature_version="s3v4", max_pool_connections=300, **once)
     keys = {"aws_access_key_id": key["access_key"], "aws_secret_access_key": key["secret_key"]}
     return boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=config, verify=verify, **keys)
 
@@ -93,8 +109,11 @@ def keys_in(s3, bucket, operation="list_objects_v2", **options):
 
 
 class Gateway:
-    def __init__(self, cluster, region, *options, keys=None):
+    def __init__(self, cluster, region, *options, keys=None, deadline=None):
         self.machine = cluster.machine(f"client.{region}")
+        if deadline:
+            config = self.machine / "cluster.toml"
+            config.write_text(re.sub(r"(?m)^deadline = .*", f'deadline = "{deadline}s"', config.read_text()))
         self.keys = Path(shutil.copy(keys or cluster.operator / "gateway.keys", self.machine))
         fixed = ["--region", region, "--keys", self.keys, "--listen", 0, "--metrics", 0]
         self.process, ready = cluster.start(self.machine, "gateway", *fixed, *options)
@@ -123,7 +142,7 @@ class Cluster:
         self.root, self.operator, self.mount = root, root / "operator", root / "mount"
         self.processes, self.nodes, self.numbers = [], {}, itertools.count()
 
-    def found(self, *options, session="1m"):
+    def found(self, *options, session="1m", compacts=True):
         buckets = self.root / "buckets/{region}"
         run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", buckets, *options)
         (self.root / "buckets/ap").mkdir(parents=True, exist_ok=True)
@@ -132,6 +151,8 @@ class Cluster:
         wan.write_text(f"regions {' '.join(REGIONS)}\nrtt * * 4ms\n")
         text = re.sub(r"127.0.0.1:\d+", lambda _: f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}", config.read_text())
         text = re.sub(r"(?m)^session = .*", f'session = "{session}"', text)
+        if not compacts:
+            text = text.replace("[limits]\n", '[limits]\ncompact = "0"\n')
         config.write_text(f'{text}[wan]\nfile = "{wan}"\n')
         machines = {f"{region}-1": self.machine(f"node.{region}-1") for region in REGIONS}
         for name, machine in machines.items():
@@ -227,6 +248,23 @@ class Cluster:
             yield
         finally:
             self.nodes[name] = machine, self.start(machine, *NODE, name, *options)[0]
+
+    @contextmanager
+    def with_cut(self, one, other):
+        """Running processes notice it a moment later."""
+        wan = self.root / "net.wan"
+
+        def replace(text):
+            # No process may read half a file.
+            wan.with_suffix(".new").write_text(text)
+            wan.with_suffix(".new").replace(wan)
+
+        whole = wan.read_text()
+        replace(f"{whole}cut {one} {other}\n")
+        try:
+            yield
+        finally:
+            replace(whole)
 
     @contextmanager
     def with_full_bucket(self):

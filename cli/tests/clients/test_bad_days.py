@@ -1,11 +1,21 @@
 """Gateways in several regions, with nodes that die and stores that fill up."""
 
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from botocore.exceptions import ClientError
-from machines import MIB, Gateway, eventually, keys_in, read, refused
+from machines import (
+    MIB,
+    PATIENCE,
+    SHORT_TIMEOUT,
+    Gateway,
+    eventually,
+    keys_in,
+    read,
+    refused,
+)
 
 
 def wins(call, **arguments):
@@ -28,10 +38,12 @@ def test_hundreds_of_clients_in_two_regions_have_one_winner(s3, far_gateway, buc
 
 
 def test_no_increment_is_lost_while_the_primary_is_killed(cluster):
-    done = []
+    done, is_killed = [], threading.Event()
 
     def increment(s3):
-        for _ in range(15):
+        for number in range(15):
+            # Some increments must follow the kill, however late it comes.
+            assert number < 14 or is_killed.wait(PATIENCE)
             has_won = False
             while not has_won:
                 old = s3.get_object(Bucket="shared", Key="counter")
@@ -48,6 +60,7 @@ def test_no_increment_is_lost_while_the_primary_is_killed(cluster):
         eventually("some increments", lambda: len(done) >= 5)
         with cluster.without_node(primary):
             assert len(done) < 60
+            is_killed.set()
             list(running)
     assert cluster.mounted("/shared/counter").read_text() == "60"
 
@@ -67,21 +80,21 @@ def test_far_gateway_sees_each_write_at_once(cluster, s3, far_gateway, bucket):
 
 
 def test_without_the_source_only_causal_reads_go_on(cluster):
-    config = cluster.operator / "cluster.toml"
+    def is_refused(call):
+        with refused(503, "ServiceUnavailable"):
+            call(Bucket="source", Key="f")
+
     cluster.mounted("/ap/source").mkdir()
     (cluster.mount / "ap/source/f").write_text("kept")
-    usual, export = config.read_text(), ["--bucket", "source=/ap/source"]
-    config.write_text(usual.replace('deadline = "30s"', 'deadline = "3s"'))
+    export = ["--bucket", "source=/ap/source"]
     with (
-        Gateway(cluster, "us", *export) as strong,
-        Gateway(cluster, "us", *export, "--consistency", "causal") as causal,
+        Gateway(cluster, "us", *export, deadline=SHORT_TIMEOUT) as strong,
+        Gateway(cluster, "us", *export, "--consistency", "causal", deadline=SHORT_TIMEOUT) as causal,
+        cluster.without_node("ap-1"),
+        ThreadPoolExecutor() as pool,
     ):
-        config.write_text(usual)
-        with cluster.without_node("ap-1"):
-            for call in strong.s3.get_object, causal.s3.put_object:
-                with refused(503, "ServiceUnavailable"):
-                    call(Bucket="source", Key="f")
-            assert read(causal.s3, "source", "f") == b"kept"
+        list(pool.map(is_refused, [strong.s3.get_object, causal.s3.put_object]))
+        assert read(causal.s3, "source", "f") == b"kept"
 
 
 @pytest.mark.parametrize("size", [MIB // 2, 3 * MIB])

@@ -18,6 +18,8 @@ from botocore.credentials import Credentials
 from machines import (
     BINARY,
     MIB,
+    PATIENCE,
+    SHORT_TIMEOUT,
     Gateway,
     eventually,
     free_port,
@@ -177,7 +179,8 @@ def test_limits_are_enforced_without_waiting_for_the_body(gateway, s3, bucket):
 def test_clients_that_stall_or_vanish_leave_nothing_and_hold_up_nobody(cluster):
     cluster.command("subvolume", "create", "/eu/stalls", "--inodes", "1000")
     root = cluster.mounted("/eu/stalls")
-    with Gateway(cluster, "eu", "--bucket", "stalls=/eu/stalls", "--idle-seconds", 4, "--memory", "64MiB") as gateway:
+    limits = ["--idle-seconds", SHORT_TIMEOUT, "--memory", "64MiB"]
+    with Gateway(cluster, "eu", "--bucket", "stalls=/eu/stalls", *limits) as gateway:
         gateway.s3.put_object(Bucket="stalls", Key="large", Body=bytes(30 * MIB))
         deaf, silent = send(gateway, "GET", "/stalls/large"), socket.create_connection(("127.0.0.1", gateway.port))
         length = {"Content-Length": str(9 * MIB)}
@@ -202,7 +205,7 @@ def test_connection_beyond_the_limit_gets_a_503(cluster):
 
 
 def test_presigned_url_allows_only_what_was_signed(gateway, s3, bucket):
-    def url(operation, seconds=60):
+    def url(operation, seconds=PATIENCE):
         return s3.generate_presigned_url(operation, {"Bucket": bucket, "Key": "f"}, seconds).removeprefix(
             gateway.endpoint
         )

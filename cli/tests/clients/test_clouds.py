@@ -94,7 +94,7 @@ def await_rest(clouds):
         time.sleep(7)
         return segments(clouds) == before
 
-    eventually("the backup to rest", is_resting, 200)
+    eventually("the backup to rest", is_resting)
 
 
 def test_each_store_refuses_a_damaged_upload_and_gets_it_again(cluster, clouds):
@@ -169,7 +169,7 @@ def test_removed_files_leave_every_cloud(cluster, clouds):
         assert len(blobs(clouds, "ap") - before) == 40
         for number in range(40):
             (mount / f"eu/removed-{number}").unlink()
-    eventually("the collector", lambda: all(blobs(clouds, region) == before for region in REGIONS), 200)
+    eventually("the collector", lambda: all(blobs(clouds, region) == before for region in REGIONS))
 
 
 def test_idle_backup_rests_stays_young_and_keeps_a_restore_away(cluster, clouds, tmp_path):
@@ -204,7 +204,8 @@ def test_age_grows_when_a_resting_group_loses_its_buckets(cluster, clouds):
         front.fault = lambda one: one.method == "PUT" and "/meta/2/" in one.key and error(503, "SlowDown")
     status = [BINARY, "--config", cluster.operator / "cluster.toml", "backup", "status", "--json"]
     age = lambda: json.loads(subprocess.run(status, capture_output=True, check=False).stdout)["age_seconds"]
-    eventually("the age to grow", lambda: time.sleep(1) or age() > 12)
+    # A minute of looks, which a stall does not use up.
+    assert any(time.sleep(1) or age() > 12 for _ in range(60)), "the age does not grow"
 
 
 def test_restore_of_a_resting_cluster_has_its_last_change(cluster, clouds):

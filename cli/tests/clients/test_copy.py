@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -164,7 +165,9 @@ def test_tree_goes_in_across_and_out_with_all_it_has(cluster, copy, tree, target
 def test_stopped_copy_leaves_whole_files_and_is_resumed(cluster, command, copy, target, tmp_path, stop):
     tree = plant(tmp_path / "tree", *(f"{number % 7}/{number}" for number in range(1000)))
     ends = [tree, f"globalfs:{target}"]
-    with subprocess.Popen([*command, *ends, "--verbose", "--parallel", "2"], stdout=subprocess.PIPE) as running:
+    # The names fill so small a pipe, so the copy cannot end before the signal.
+    pipe = {"stdout": subprocess.PIPE, "pipesize": 4096, "bufsize": 0}
+    with subprocess.Popen([*command, *ends, "--verbose", "--parallel", "2"], **pipe) as running:
         for _ in range(30):
             running.stdout.readline()
         running.send_signal(stop)
@@ -341,18 +344,25 @@ def test_failures_are_listed_and_prevent_deletions(cluster, copy, target, tmp_pa
     assert sorted(path.read_text() for path in cluster.mounted(target).iterdir()) == ["large", "precious", "small"]
 
 
-def test_file_that_keeps_changing_is_reported(cluster, copy, target, tmp_path):
-    def change():
-        while not done.is_set():
-            os.utime(tmp_path / "busy", ns=(0, time.time_ns()))
+def test_file_that_keeps_changing_is_reported(cluster, command, target, tmp_path):
+    def copy_amid_changes():
+        """Gives nothing if this test has stalled for so long that the file could be copied between two changes."""
+        changes = [time.monotonic()]
+        with subprocess.Popen([*command, tmp_path, f"globalfs:{target}"], stdout=subprocess.PIPE) as running:
+            while running.poll() is None:
+                os.utime(tmp_path / "busy", ns=(0, time.time_ns()))
+                changes.append(time.monotonic())
+                time.sleep(0.001)
+            changes.append(time.monotonic())
+            report = json.loads(running.stdout.readlines()[-1])
+        if running.returncode == 0 and max(later - earlier for earlier, later in pairwise(changes)) > 0.05:
+            (cluster.mounted(target) / "busy").unlink()
+            return None
+        assert running.returncode == 6, report
+        return report
 
     (tmp_path / "busy").write_bytes(bytes(200 * MIB))
-    done = threading.Event()
-    threading.Thread(target=change).start()
-    try:
-        assert "keeps changing" in copy(tmp_path, f"globalfs:{target}", code=6)["failures"][0]["error"]
-    finally:
-        done.set()
+    assert "keeps changing" in eventually("a copy amid changes", copy_amid_changes)["failures"][0]["error"]
     assert os.listdir(cluster.mounted(target)) == []
 
 

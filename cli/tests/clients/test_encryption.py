@@ -48,8 +48,10 @@ def write_blob(cluster, file):
     """Returns the object."""
     before = cluster.blobs()
     file.write_bytes(CONTENT[:100_000])
-    (name,) = cluster.blobs() - before
-    return next((cluster.root / "buckets").rglob(name))
+    new = [next((cluster.root / "buckets").rglob(name)) for name in cluster.blobs() - before]
+    # A node may be compacting the files of fsx.
+    (blob,) = [one for one in new if 100_000 <= one.stat().st_size < 101_000]
+    return blob
 
 
 def test_buckets_backup_and_caches_have_only_ciphertext(cluster, path):

@@ -11,12 +11,22 @@ import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import machines
 import pytest
-from machines import BINARY, MIB, eventually, fails, files_with, run
+from machines import (
+    BINARY,
+    MIB,
+    PATIENCE,
+    SHORT_TIMEOUT,
+    eventually,
+    fails,
+    files_with,
+    run,
+    soon,
+)
 
 pytestmark = pytest.mark.long
 
@@ -36,10 +46,19 @@ def reload(point):
     assert process_of(point)["generation"] == before["generation"] + 1, process_of(point)
 
 
+def has_ended(process):
+    states = []
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in os.listdir(f"/proc/{process}/task"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                states.append(Path(f"/proc/{process}/task/{thread}/stat").read_text().rpartition(") ")[2][0])
+    return set(states) <= {"Z", "X"}
+
+
 def kill(worker):
     """A request that the dying process still takes could fail."""
     os.kill(worker, signal.SIGKILL)
-    time.sleep(0.2)
+    eventually("the worker's end", lambda: has_ended(worker))
 
 
 def crash(point):
@@ -64,7 +83,7 @@ def loaded(directory, *options):
         yield
     finally:
         load.stdin.close()
-    assert load.wait(120) == 0
+    assert load.wait(PATIENCE) == 0
 
 
 @pytest.fixture
@@ -126,7 +145,7 @@ def test_locks_removed_files_listings_and_snapshots_stay(cluster, path, replace)
         assert files["removed"].read() == past.read() == CONTENT
         for file in [past, *files.values()]:
             file.close()
-        eventually("the locks' release", lambda: not is_locked(far / "flock", fcntl.flock), 10)
+        soon("the locks' release", lambda: not is_locked(far / "flock", fcntl.flock), 100)
         assert not is_locked(far / "lockf", fcntl.lockf)
 
 
@@ -173,7 +192,7 @@ def test_only_handles_that_have_lost_data_fail_after_a_crash(cluster, path):
 def test_close_still_waits_for_the_copies_of_what_the_previous_worker_committed(cluster, path, replace):
     content = os.urandom(MIB // 16)
     cluster.command("data", "set", path, "--regions", "eu,ap")
-    with cluster.mounting(f"subdir={path},deadline=5s") as point:
+    with cluster.mounting(f"subdir={path},deadline={SHORT_TIMEOUT}s") as point:
         unchanged, changed = (os.open(point / name, os.O_CREAT | os.O_WRONLY) for name in ["unchanged", "changed"])
         os.fsync(unchanged)
         with cluster.with_full_bucket():
@@ -248,7 +267,7 @@ def test_an_unmount_between_two_workers_ends_the_keeper(cluster, path):
     with cluster.mounting(f"subdir={path}") as point:
         os.kill(process_of(point)["pid"], signal.SIGKILL)
         run("umount", "--no-canonicalize", "--lazy", point)
-        assert cluster.processes[-1].wait(30) == 0
+        assert cluster.processes[-1].wait(PATIENCE) == 0
 
 
 def open_file(pid, descriptor):
@@ -267,7 +286,8 @@ def test_a_waiter_gets_its_lock_from_the_next_worker(cluster, path):
             replace(point)
         assert waiter.poll() is None
         fcntl.flock(holder, fcntl.LOCK_UN)
-        assert waiter.wait(30) == 0
+        soon("the waiter's end", lambda: waiter.poll() is not None, 300)
+        assert waiter.returncode == 0
 
 
 def test_a_reload_takes_the_installed_program_or_says_why_not(cluster, path, tmp_path, monkeypatch):
@@ -299,7 +319,7 @@ def test_a_reload_takes_the_installed_program_or_says_why_not(cluster, path, tmp
 
 
 def test_a_reload_is_refused_while_data_cannot_be_committed_and_a_crash_needs_no_node(cluster, path):
-    with cluster.mounting(f"subdir={path},deadline=2s") as point:
+    with cluster.mounting(f"subdir={path},deadline={SHORT_TIMEOUT}s") as point:
         file = os.open(point / "file", os.O_CREAT | os.O_EXCL | os.O_WRONLY)
         with cluster.without_node("eu-1"):
             crash(point)

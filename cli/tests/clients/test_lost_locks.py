@@ -7,10 +7,10 @@ import os
 import signal
 import struct
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
-from machines import eventually, fails, running
+from machines import SHORT_TIMEOUT, eventually, fails, running
 from test_handover import crash, is_locked, kill, process_of, reload
 
 LOCKS = {
@@ -23,7 +23,7 @@ LOCKS = {
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("short-sessions"), session="5s") as cluster:
+    with running(tmp_path_factory.mktemp("short-sessions"), session=f"{SHORT_TIMEOUT}s") as cluster:
         yield cluster
 
 
@@ -33,7 +33,7 @@ class Laptop:
     def __init__(self, cluster, options, stack):
         path = cluster.subvolume(region="us")
         self.stack = stack
-        self.wan = cluster.root / "net.wan"
+        self.cluster = cluster
         self.office = cluster.mounted(path)
         self.point = stack.enter_context(cluster.mounting(f"subdir={path},{options}"))
 
@@ -49,18 +49,8 @@ class Laptop:
         lock(file)
         return file
 
-    @contextmanager
     def cut_off(self):
-        whole = self.wan.read_text()
-        self.set_network(f"{whole}cut us eu\n")
-        try:
-            yield
-        finally:
-            self.set_network(whole)
-
-    def set_network(self, text):
-        self.wan.with_suffix(".new").write_text(text)
-        self.wan.with_suffix(".new").replace(self.wan)
+        return self.cluster.with_cut("us", "eu")
 
     def take_over(self, *names):
         """Waits until the laptop's locks have expired."""

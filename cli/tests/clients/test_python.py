@@ -14,7 +14,7 @@ import pandas
 import pyarrow.parquet
 import pytest
 from fsspec.tests import abstract
-from machines import BINARY, MIB, run
+from machines import BINARY, MIB, PATIENCE, SHORT_TIMEOUT, run
 
 
 @pytest.fixture(scope="module")
@@ -246,22 +246,27 @@ def test_workers_connect_anew_and_leave_the_parents_files_alone(cluster, fs, roo
 
 
 def test_waiting_call_releases_the_gil_hears_ctrl_c_and_times_out(cluster, options):
-    fs = fsspec.filesystem("globalfs", **options, deadline=3, linearizable=True)
-    fs.ls("/ap")
+    patient, hasty = (
+        fsspec.filesystem("globalfs", **options, deadline=seconds, linearizable=True)
+        for seconds in (PATIENCE, SHORT_TIMEOUT)
+    )
+    for fs in patient, hasty:
+        fs.ls("/ap")
     with cluster.without_node("ap-1"):
-        # With the GIL held, the timer could not run before the timeout.
         previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-        threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
-            fs.ls("/ap")
-        assert time.monotonic() - began < 3
+            # With the GIL held, the timer could not run before the deadline.
+            threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGINT]).start()
+            patient.ls("/ap")
+        assert time.monotonic() - began < PATIENCE
         signal.signal(signal.SIGINT, previous)
-        for call in fs.exists, fs.find:
+        for call in hasty.exists, hasty.find:
             with pytest.raises(OSError) as caught:
                 call("/ap")
             assert caught.value.errno in (errno.ETIMEDOUT, errno.EHOSTUNREACH)
-    fs.disconnect()
+    for fs in patient, hasty:
+        fs.disconnect()
 
 
 def test_snapshots_and_the_feed(cluster, fs, far, root):

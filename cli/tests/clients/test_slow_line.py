@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from clouds import BUCKET, KEY, SECRET, only_loopback, server
-from machines import BINARY, MIB, NODE, Cluster, free_port, run
+from machines import BINARY, MIB, NODE, SHORT_TIMEOUT, Cluster, free_port, run
 
 pytestmark = pytest.mark.long
 
@@ -23,7 +23,7 @@ def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
     with only_loopback(), ExitStack() as stack:
         run("ip", "link", "set", "lo", "mtu", 1500)
-        run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "5mbit", "burst", "16k", "latency", "50ms")
+        run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "2mbit", "burst", "16k", "latency", "50ms")
         port = free_port()
         stack.enter_context(server(port, os.environ["GLOBALFS_DELAYED_S3"], tmp_path / "s3", f"127.0.0.1:{port}"))
 
@@ -37,7 +37,7 @@ def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 
 def write_and_read(cluster: Cluster, directory: str, machine: Path | None = None) -> None:
-    options = f"deadline=4s,subdir={directory}"
+    options = f"deadline={SHORT_TIMEOUT}s,subdir={directory}"
     with cluster.mounting(options, machine) as mount:
         (mount / "file").write_bytes(CONTENT)
 

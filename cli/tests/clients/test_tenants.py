@@ -13,7 +13,6 @@ import subprocess
 import textwrap
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 
 import fsspec
 import pytest
@@ -31,6 +30,7 @@ from machines import (
     run,
     running,
     s3_client,
+    soon,
 )
 
 CONTENT = os.urandom(5 * MIB)
@@ -63,18 +63,6 @@ class Tenant:
 @pytest.fixture
 def tenant(cluster):
     return Tenant(cluster)
-
-
-@contextmanager
-def cut_off(cluster, region):
-    wan = cluster.root / "net.wan"
-    text = wan.read_text()
-    wan.write_text(f"{text}cut {region} *\n")
-    try:
-        time.sleep(2)
-        yield
-    finally:
-        wan.write_text(text)
 
 
 def is_locked_out(mount):
@@ -137,7 +125,8 @@ def test_new_right_shows_in_a_directory_that_was_listed_before(cluster, tenant):
     with tenant.mounting(path="/") as mount:
         assert os.listdir(mount / "eu") == [os.path.basename(tenant.path)]
         tenant.command("set", "--read", other)
-        eventually("the new name", lambda: os.access(mount / other[1:], os.F_OK), 20)
+        # The kernel keeps a missing name for a minute. statvfs makes each look wait for the mount.
+        soon("the new name", lambda: os.statvfs(mount) and os.access(mount / other[1:], os.F_OK))
 
 
 def test_clone_history_quota_and_copies(cluster, tenant):
@@ -313,7 +302,9 @@ def test_revocation_holds_when_the_command_returns(cluster, tenant, tmp_path):
 def test_revocation_names_a_region_that_is_cut_off_and_reaches_it_later(cluster):
     tenant = Tenant(cluster, "--write", path := cluster.subvolume(region="ap"))
     with cluster.mounting(f"subvolume={path}", tenant.machine, "ap") as far, tenant.mounting() as near:
-        with cut_off(cluster, "ap"):
+        with cluster.with_cut("ap", "*"):
+            # Nothing shows when the nodes have read the file.
+            time.sleep(2)
             assert "ap-1" in tenant.command("delete", code=6).stderr
             assert is_locked_out(near)
         eventually("the revocation", lambda: is_locked_out(far))

@@ -15,7 +15,7 @@ from botocore.auth import S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.credentials import Credentials
-from machines import MIB, Gateway, eventually, keys_in, read, refused
+from machines import MIB, PATIENCE, Gateway, eventually, keys_in, read, refused
 from test_bad_input import metrics, outcome, send
 
 PAGE = "https://app.example"
@@ -239,7 +239,8 @@ def test_cors_rules_hold_on_every_gateway(far_gateway, s3, bucket):
 
 def test_endless_checksum_holds_up_nobody_and_ends_with_its_client(cluster, bucket, files, monkeypatch):
     (files() / "sparse").touch()
-    os.truncate(files() / "sparse", 1 << 40)
+    # Its checksum would take hours.
+    os.truncate(files() / "sparse", 1 << 44)
     monkeypatch.setenv("TOKIO_WORKER_THREADS", "1")
     with Gateway(cluster, "eu", "--buckets-in", "/eu/s3") as gateway:
         try:
@@ -247,12 +248,12 @@ def test_endless_checksum_holds_up_nobody_and_ends_with_its_client(cluster, buck
             copies = [send(gateway, "PUT", f"/{bucket}/copy", b"", headers) for _ in range(3)]
             for _ in range(5):
                 other = send(gateway, "HEAD", f"/{bucket}/sparse")
-                other.sock.settimeout(20)
+                other.sock.settimeout(PATIENCE)
                 assert outcome(other)[0] == 200
             for copy in copies:
                 copy.close()
             ended = 'responses_total{op="CopyObject",status="400"}'
-            eventually("the copies to end", lambda: metrics(gateway).get(ended) == "3", 20)
+            eventually("the copies to end", lambda: metrics(gateway).get(ended) == "3")
             assert keys_in(gateway.s3, bucket) == ["sparse"]
         finally:
             # A gateway that is stuck would ignore a gentler signal.

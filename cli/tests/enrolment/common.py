@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+from lifetime.failures import eventually
 from lifetime.services import Node
 
 
@@ -32,7 +33,7 @@ def refusal(cluster, code, command, *options, token=""):
 
 @contextmanager
 def writer(mount, directory):
-    """Fails if any write does. Yields the files that were acknowledged."""
+    """Fails if any write does. Yields the files that were acknowledged, of which there are at least three in the end."""
     written = {}
     done = threading.Event()
 
@@ -47,6 +48,7 @@ def writer(mount, directory):
         writing = pool.submit(write)
         try:
             yield written
+            eventually("some writes", lambda: len(written) >= 3 or writing.done())
         finally:
             done.set()
         writing.result()

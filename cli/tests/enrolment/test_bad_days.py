@@ -125,7 +125,7 @@ def test_without_a_quorum_nothing_changes_and_machines_still_start(cluster, stor
     first = cluster.set_up("us", *store.bucket("old"))
     [second] = grow(cluster, 1)
     with cluster.visit("us") as mount, writer(mount, "/work") as written:
-        time.sleep(1)
+        pass
     token = cluster.token()
     cluster.await_replicas()
     first.kill()
@@ -225,9 +225,10 @@ def test_replacement_takes_the_place_only_of_a_dispensable_server_at_its_address
     first = cluster.set_up("us", *on_folder(cluster, "us"))
     for _ in range(2):
         cluster.join(cluster.token(), "--replace")
-    token = cluster.token()
-    # Every server must have heard of the token before the quorum is gone.
-    time.sleep(4)
+    issued = cluster.operator.ask("token server")
+    token, known = issued["token"], [node.folder / node.name / "topology" for node in cluster.nodes.values()]
+    # That must happen before the quorum is gone.
+    eventually("all to hear of the token", lambda: all(issued["id"].encode() in file.read_bytes() for file in known))
     same = [*IN_PLACE, "--replace", "--address", first.ready()["listen"]]
     assert "cannot reach" in refusal(cluster, 3, "join", *same, "--listen", cluster.site.address(), token=token)
     assert cluster.members("voter")["us"] == ["us-1", "us-2", "us-3"]

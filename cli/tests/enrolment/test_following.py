@@ -45,7 +45,7 @@ def test_learners_follow_reads_and_promises(cluster):
         assert "file" in os.listdir(reader.local("/work"))
         return regions_of(cluster, "us")
 
-    assert within(60, lambda: "af" in read_with_replicas())
+    eventually("a learner near the reader", lambda: "af" in read_with_replicas())
     eventually("an idle learner to go", lambda: len(read_with_replicas()) == 3)
     assert "af" in regions_of(cluster, "us")
 

@@ -1,7 +1,5 @@
 """The commands of docs/deployment.md, from one server to the loss of all."""
 
-import time
-
 import pytest
 from lifetime.failures import eventually
 from lifetime.life import files_with
@@ -54,7 +52,7 @@ def test_two_regions_change_their_keys_and_come_back_from_the_recovery_file(clus
         run("key add")
         run("key activate", "--key-saved")
     with cluster.visit("eu") as far, writer(far, "/far") as more:
-        time.sleep(1)
+        pass
     written |= more
     assert cluster.operator.ask("info", "/far")["group"] == "eu"
     assert not list(mount.folder.glob("tls/c[ao]*.key*")), "a client has a server's secret"

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .cluster import SETTINGS, Cluster, M
-from .failures import eventually
+from .failures import PATIENCE, eventually
 from .machines import ANY_CODE, Machine, Site
 from .services import Cache, Node
 
@@ -72,7 +72,7 @@ class EnrolledCluster(Cluster):
 
     def adopt(self, node: Node) -> Node:
         # A restore may first wait to see whether the old cluster is only idle.
-        node.name = node.ready(seconds=300)["node"]
+        node.name = node.ready(seconds=2 * PATIENCE)["node"]
         node.region = json.loads((node.folder / "machine.json").read_text())["region"]
         self.nodes[node.name] = node
         return node

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 # Seconds. Only a failing life waits so long, so it can allow for a machine that is overloaded.
-PATIENCE = 90.0
+PATIENCE = 180.0
 
 
 class Rule(Enum):

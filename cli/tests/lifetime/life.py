@@ -10,7 +10,7 @@ from random import Random
 
 from . import protections
 from .cluster import TEAM, Cluster
-from .failures import Failure, Rule, within
+from .failures import Failure, Rule
 from .machines import Machine
 from .model import PLAIN, SECRET, Found, Model, Tree, below, content, differences
 from .protections import Protection, Protections
@@ -123,8 +123,9 @@ class Life:
                 and not protections.is_mentioned(one, strength, said)
             ]
 
-        # A command may read a replica that lags.
-        if not within(3, lambda: not weakened()):
+        if weakened():
+            # A command may have read a replica that lags.
+            self.cluster.await_replicas()
             for one in {one.kind: one for one in weakened()}.values():
                 details = (
                     f"{' '.join(one).strip()}: from {before[one]} to {self.protections.get(one, 0)}\n{said[-600:]}"

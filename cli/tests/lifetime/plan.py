@@ -7,13 +7,13 @@ from random import Random
 from types import ModuleType
 
 from . import disasters, ends, faults, history, topology, upkeep, work
-from .failures import Ended, Failure, Rule
+from .failures import PATIENCE, Ended, Failure, Rule
 from .life import STEPS, Life
 
 # The share of each module among the steps.
 SHARES = {work: 3.0, history: 2.5, upkeep: 1.5, topology: 1.5, faults: 1.5}
 # Seconds after which a step counts as hung.
-STEP_LIMIT = 600
+STEP_LIMIT = int(4 * PATIENCE)
 
 
 def begins_with_setup(seed: int) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 import boto3  # type: ignore
 from botocore.config import Config  # type: ignore
 
-from .failures import eventually
+from .failures import PATIENCE, eventually
 from .machines import ANY_CODE, Machine
 
 
@@ -75,6 +75,8 @@ class Gateway(Machine):
             "s3",
             "us-east-1",
             endpoint_url=self.endpoint,
-            config=Config(signature_version="s3v4", retries={"total_max_attempts": 1}, proxies={}),
+            config=Config(
+                signature_version="s3v4", retries={"total_max_attempts": 1}, proxies={}, read_timeout=PATIENCE
+            ),
             **{name.lower(): value for name, value in self.credentials.items()},
         )

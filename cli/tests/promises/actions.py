@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 
-from lifetime.failures import within
+from lifetime.failures import eventually
 
 ON_TREES = {}
 ON_CLUSTERS = {}
@@ -201,7 +201,7 @@ def purge(cell):
     ):
         descriptor = os.open(mount.local(f"{tree}/secret"), os.O_WRONLY | os.O_CREAT)
         os.write(descriptor, secret + b".")
-        assert within(3, lambda secret=secret: secret in bench.stored("eu"))
+        eventually("the upload's copy", lambda secret=secret: secret in bench.stored("eu"))
         if mount is bench.mount:
             os.ftruncate(descriptor, 0)
         else:

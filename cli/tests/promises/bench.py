@@ -56,7 +56,7 @@ class Bench:
         self.cluster.found()
         self.mount = self.cluster.new_mount("writer", "us", "cache_size=0")
         self.journal = self.cluster.new_mount("journal", "us", "cache_size=0,durability=fsync")
-        self.reader = self.cluster.new_mount("reader", "ap", "cache_size=0,deadline=10s")
+        self.reader = self.cluster.new_mount("reader", "ap", "cache_size=0")
         key = self.operator.ask("gateway key add", "key", "--keys", "gateway.keys")
         self.gateway = self.cluster.install(Gateway, "gateway", "us", "client.us")
         self.gateway.receive(self.operator, "gateway.keys")

@@ -97,7 +97,7 @@ def test_exemption_ends_in_another_tree(cluster):
 def test_failed_rename_leaves_its_source_as_it_was(cluster):
     fill(cluster, "/us/source", "/us/synced")
     cluster.operator.run("data set", "/us/synced", *SYNC)
-    mount = cluster.new_mount("hasty", "us", "cache_size=0,deadline=4s")
+    mount = cluster.new_mount("hasty", "us", "cache_size=0,deadline=10s")
     cluster.lose_bucket("eu")
     cluster.buckets["eu"].touch()
 
