@@ -190,7 +190,8 @@ class Machine:
         own = {"HOME": self.folder, "TMPDIR": self.folder, "GLOBALFS_TENANTS": self.folder / "tenants"}
         if (self.home / "cluster.toml").exists():
             own["GLOBALFS_CONFIG"] = self.home / "cluster.toml"
-        passed = {name: os.environ[name] for name in ["PATH", "RUST_LOG", "LD_LIBRARY_PATH"] if name in os.environ}
+        names = ["PATH", "RUST_LOG", "LD_LIBRARY_PATH", "GLOBALFS_WORKERS"]
+        passed = {name: os.environ[name] for name in names if name in os.environ}
         return passed | {name: str(path) for name, path in own.items()} | {"GLOBALFS_CACHE_SIZE": "0"} | self.variables
 
     def _failure(self, command: str, done: Done) -> Failure:
