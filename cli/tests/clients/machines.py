@@ -158,7 +158,7 @@ class Cluster:
         for name, machine in machines.items():
             shutil.copy(self.operator / "tls/content.keys", machine / "tls")
             self.nodes[name] = machine, self.spawn(machine, *NODE, name, "--found")
-        self.command("place", "apply")
+        self.insist("place", "apply")
         self.command("history", "on", "/")
         self.key = self.json(
             "gateway", "key", "add", "test", "--keys", self.operator / "gateway.keys", "--owner", "7:8"
@@ -192,6 +192,18 @@ class Cluster:
         """The operator has no mount, so paths in the mount become paths in the volume."""
         arguments = [str(argument).removeprefix(str(self.mount)) for argument in arguments]
         return run(BINARY, "--config", self.operator / "cluster.toml", *arguments, **options)
+
+    def insist(self, *arguments):
+        """For a command that gives up when a node stalls for some seconds, and that is then to be repeated."""
+        command = [BINARY, "--config", self.operator / "cluster.toml", *arguments]
+
+        def succeeds():
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            print(done.stderr, end="")
+            assert done.returncode in (0, 4, 6), f"{arguments} exited with {done.returncode}"
+            return done.returncode == 0
+
+        eventually(f"{arguments} to succeed", succeeds)
 
     def json(self, *arguments):
         return json.loads(self.command(*arguments, "--json").stdout)

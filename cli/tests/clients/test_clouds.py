@@ -42,7 +42,7 @@ class CloudCluster(Cluster):
             machine = self.machine(f"node.{region}-1")
             shutil.copy(self.operator / "tls/content.keys", machine / "tls")
             self.nodes[f"{region}-1"] = machine, self.spawn(machine, *NODE, f"{region}-1", "--found")
-        self.command("place", "apply")
+        self.insist("place", "apply")
 
     def stop(self):
         for process in reversed(self.processes):

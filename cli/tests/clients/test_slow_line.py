@@ -32,7 +32,7 @@ def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
         bucket = f'{{ url = "s3://{BUCKET}/eu", endpoint = "http://127.0.0.1:{port}", allow_http = true }}'
         run(BINARY, "init", cluster.operator, "--regions", "eu", "--bucket", bucket)
         cluster.start(cluster.operator, *NODE, "eu-1", "--found")
-        cluster.command("place", "apply")
+        cluster.insist("place", "apply")
         yield cluster
 
 

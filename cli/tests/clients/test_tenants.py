@@ -184,7 +184,7 @@ def test_subvolume_outlives_the_region_of_its_writer(tmp_path, monkeypatch):
         bucket, versions = tmp_path / "buckets/eu", [CONTENT[at : at + 100_000] for at in range(3)]
         with tenant.mounting(path="/orders") as near, cluster.mounting("subdir=/orders", tenant.machine, "us") as far:
             (near / "before").write_bytes(versions[0])
-            cluster.command("place", "set", "/orders", "--survive", "eu,us,ap")
+            cluster.insist("place", "set", "/orders", "--survive", "eu,us,ap")
             (near / "last").write_bytes(versions[0])
             (near / "last").write_bytes(versions[1])
             cache.kill()
