@@ -197,13 +197,25 @@ pub struct Cluster {
     folder: PathBuf,
     up: Option<Child>,
     done: Arc<AtomicBool>,
-    effects: AtomicU64,
+    /// Other tests use it too, and this one neither starts nor ends it.
+    is_shared: bool,
 }
 
 impl Cluster {
     /// Starts a cluster and waits until every mount answers.
     pub fn up(options: Options) -> Cluster {
         Cluster::up_in(options, new_folder())
+    }
+
+    /// A default cluster for a test that only works on the mounts, under names that no other test has. It is the one of
+    /// `scripts/with-shared-cluster`, or without that script the test's own.
+    pub fn shared() -> Cluster {
+        let folder = std::env::var_os("GLOBALFS_TEST_CLUSTER").filter(|_| !is_reference());
+        let Some(folder) = folder.map(PathBuf::from) else { return Cluster::up(Options::default()) };
+
+        let cluster = Cluster { options: Options::default(), folder, up: None, done: Arc::default(), is_shared: true };
+        cluster.watch();
+        cluster
     }
 
     /// As [`Cluster::up`], with other values for these keys of `cluster.toml`.
@@ -231,7 +243,7 @@ impl Cluster {
         fs::create_dir_all(&folder).unwrap();
         // Some tests act as other users.
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
-        let mut cluster = Cluster { options, folder, up: None, done: Arc::default(), effects: AtomicU64::new(0) };
+        let mut cluster = Cluster { options, folder, up: None, done: Arc::default(), is_shared: false };
         cluster.watch();
         match cluster.options.is_separate {
             true => cluster.found_machines(settings),
@@ -347,7 +359,9 @@ impl Cluster {
         if from == to {
             return;
         }
-        let effect = format!("{to}/.effect-{}", self.effects.fetch_add(1, Ordering::Relaxed));
+        // Tests that share a cluster may be threads or processes.
+        static EFFECTS: AtomicU64 = AtomicU64::new(0);
+        let effect = format!("{to}/.effect-{}-{}", std::process::id(), EFFECTS.fetch_add(1, Ordering::Relaxed));
         fs::write(self.path(from, &effect), b"").unwrap();
         let here = self.path(to, &effect);
         let started = Instant::now();
@@ -464,6 +478,7 @@ impl Cluster {
 
     /// Every living process of this cluster.
     pub fn processes(&self) -> Vec<Process> {
+        assert!(!self.is_shared, "a test that kills, cuts or inspects processes needs a cluster of its own");
         let pids = fs::read_dir("/proc").unwrap();
         let pids = pids.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         let ours =
@@ -634,7 +649,7 @@ impl Cluster {
                 }
             }
             eprintln!("WATCHDOG: the test did not end within {limit:?}; its processes are killed");
-            let watched = Cluster { options: Options::default(), folder, up: None, done, effects: AtomicU64::new(0) };
+            let watched = Cluster { options: Options::default(), folder, up: None, done, is_shared: false };
             watched.print_logs(30);
             for process in watched.processes() {
                 process.signal(Signal::KILL);
@@ -661,6 +676,10 @@ impl Drop for Cluster {
             eprintln!("---- status\n{}", String::from_utf8_lossy(&status.stdout));
             self.print_logs(40);
         }
+        if self.is_shared {
+            return;
+        }
+
         if let Some(up) = &self.up {
             let pid = Pid::from_child(up);
             let _gone_already = kill_process(pid, Signal::TERM).and_then(|()| kill_process(pid, Signal::CONT));

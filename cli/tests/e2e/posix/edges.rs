@@ -44,7 +44,7 @@ fn write_asynchronously(file: &File, bytes: &[u8]) -> i64 {
 
 #[test]
 fn asynchronous_appends_are_stored_in_order() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let content = Random::new(7).bytes(8 * MIB as usize);
     for (round, flags) in [libc::O_DIRECT, 0, libc::O_DIRECT].into_iter().enumerate() {
         let path = cluster.path("us", format!("us/appended-{round}"));
@@ -105,7 +105,7 @@ fn lock_range(file: &File, command: i32) -> std::io::Result<i32> {
 
 #[test]
 fn locks_of_an_open_file_end_with_its_last_close() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let path = cluster.path("us", "eu/closed");
     create(&path, b"").unwrap();
     let open = || open_flags(&path, 0).unwrap();
@@ -159,7 +159,7 @@ fn access_list_from_outside_the_group_clears_the_set_group_id_bit() {
     const OWNER: u32 = 1234;
     const GROUP: u32 = 4321;
     const OUTSIDER: Caller = (OWNER, OWNER, &[]);
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let named = access_list(&[(1, 7, ANY), (2, 7, NOBODY), (4, 5, ANY), (16, 7, ANY), (32, 5, ANY)]);
     let plain = access_list(&[(1, 7, ANY), (4, 7, ANY), (32, 5, ANY)]);
     let cases = [

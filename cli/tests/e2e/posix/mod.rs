@@ -83,7 +83,7 @@ fn same_bytes(what: &str, found: &[u8], expected: &[u8]) {
 
 #[test]
 fn content_is_read_everywhere_as_written() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let mut random = Random::new(1);
     for place in places(&cluster, "content") {
         for len in [0, 1, 4095, 4096, 4097, 70_000, 4 * MIB as usize, 9 * MIB as usize + 13] {
@@ -131,7 +131,7 @@ fn content_is_read_everywhere_as_written() {
 
 #[test]
 fn writes_of_one_handle_are_read_by_another_before_close() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "unclosed") {
         let writer = File::options().write(true).create_new(true).open(place.here.join("f")).unwrap();
         let reader = File::open(place.here.join("f")).unwrap();
@@ -154,7 +154,7 @@ fn writes_of_one_handle_are_read_by_another_before_close() {
 
 #[test]
 fn holes_read_as_zeros_and_are_found() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "holes") {
         let here = place.here.join("sparse");
         let file = File::options().read(true).write(true).create_new(true).open(&here).unwrap();
@@ -290,7 +290,7 @@ fn copied_ranges_have_the_content_of_their_time() {
 
 #[test]
 fn links_and_kinds_are_the_same_everywhere() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "kinds") {
         let here = &place.here;
         let long = "t/".repeat(2000);
@@ -327,7 +327,7 @@ fn links_and_kinds_are_the_same_everywhere() {
 
 #[test]
 fn hard_links_are_counted_and_share_one_file_across_groups() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let homes = homes(&cluster, "us", "links");
     for (round, first) in homes.iter().enumerate() {
         let name = |home: &Path, n: usize| home.join(format!("link-{round}-{n}"));
@@ -365,7 +365,7 @@ fn hard_links_are_counted_and_share_one_file_across_groups() {
 
 #[test]
 fn rename_replaces_refuses_and_exchanges() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let homes = homes(&cluster, "eu", "rename");
     for from in &homes {
         for to in &homes {
@@ -423,7 +423,7 @@ fn rename_replaces_refuses_and_exchanges() {
 
 #[test]
 fn open_files_outlive_their_names() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "orphans") {
         for n in 0..2 {
             let remover = if n == 0 { place.here.clone() } else { place.there("") };
@@ -483,7 +483,7 @@ fn open_files_outlive_their_names() {
 /// The mount that has it open has never done anything in the group to which another one moves it.
 #[test]
 fn open_file_that_moves_to_another_group_outlives_its_name() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let content = Random::new(5).bytes(300_000);
     let (here, there) = (cluster.path("us", "us/f"), cluster.path("eu", "eu/f"));
     create(&here, &content).unwrap();
@@ -638,7 +638,7 @@ fn listed(directory: &Path, from: i64) -> Vec<(String, i64)> {
 #[test]
 fn listing_is_stable_while_others_add_and_remove() {
     const STABLE: usize = 400;
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for home in ["us", ""] {
         let directory = format!("{home}/listed");
         let here = cluster.path("us", &directory);
@@ -714,7 +714,7 @@ fn listing_is_stable_while_others_add_and_remove() {
 
 #[test]
 fn mapped_files_are_written_and_read() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "mapped") {
         let here = place.here.join("map");
         let mut content = Random::new(6).bytes(3 * 4096 + 100);
@@ -744,7 +744,7 @@ fn mapped_files_are_written_and_read() {
 /// The kernel is told how long a file has become elsewhere, a little later. By then a program may have written there.
 #[test]
 fn mapped_bytes_stay_where_a_file_has_just_grown() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let places = places(&cluster, "grown");
     let files: Vec<File> = places
         .iter()
@@ -777,7 +777,7 @@ fn mapped_bytes_stay_where_a_file_has_just_grown() {
 
 #[test]
 fn owners_and_modes_follow_posix() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "modes") {
         let here = place.here.join("f");
         let (there, back) = (|| place.there("f"), || place.back("f"));
@@ -851,7 +851,7 @@ fn owners_and_modes_follow_posix() {
 
 #[test]
 fn times_change_as_posix_says() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "times") {
         let here = place.here.join("f");
         let began = Instant::now();
@@ -933,7 +933,7 @@ fn times_change_as_posix_says() {
 
 #[test]
 fn extended_attributes_are_kept() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "xattrs") {
         let here = place.here.join("f");
         let there = || place.there("f");
@@ -993,7 +993,7 @@ const DEFAULT: &str = "system.posix_acl_default";
 
 #[test]
 fn access_lists_are_obeyed_and_inherited() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "lists") {
         let here = place.here.join("f");
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
@@ -1070,7 +1070,7 @@ fn files_without_a_name_get_one_or_are_gone() {
 
 #[test]
 fn errors_are_those_of_posix() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for place in places(&cluster, "errors") {
         create(&place.here.join("file"), b"x").unwrap();
         fs::create_dir(place.here.join("full")).unwrap();
@@ -1151,7 +1151,7 @@ fn errors_are_those_of_posix() {
 
 #[test]
 fn one_mount_holds_many_handles_and_threads() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let directory = cluster.path("us", "us/many");
     fs::create_dir(&directory).unwrap();
     // Many files open at once.
@@ -1176,23 +1176,23 @@ fn one_mount_holds_many_handles_and_threads() {
 
 #[test]
 fn open_directories_stay_usable_when_they_move_to_another_group() {
-    let cluster = Cluster::up(Options::default());
-    let directory = cluster.path("us", "us/many");
+    let cluster = Cluster::shared();
+    let directory = cluster.path("us", "us/moving");
     fs::create_dir(&directory).unwrap();
     for name in ["7", "8"] {
         create(&directory.join(name), b"").unwrap();
     }
     let opened = File::open(&directory).unwrap();
-    fs::rename(&directory, cluster.path("us", "eu/many")).unwrap();
+    fs::rename(&directory, cluster.path("us", "eu/moving")).unwrap();
     rustix::fs::unlinkat(&opened, "7", rustix::fs::AtFlags::empty()).unwrap();
     rustix::fs::renameat(&opened, "8", CWD, cluster.path("us", "us/eight")).unwrap();
     cluster.sync("us", "ap");
-    assert!(!exists(&cluster.path("ap", "eu/many/7")) && exists(&cluster.path("ap", "us/eight")));
+    assert!(!exists(&cluster.path("ap", "eu/moving/7")) && exists(&cluster.path("ap", "us/eight")));
 }
 
 #[test]
 fn locks_hold_between_mounts() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     for home in ["us", "eu", ""] {
         let path = cluster.path("us", Path::new(home).join("locked"));
         create(&path, b"").unwrap();

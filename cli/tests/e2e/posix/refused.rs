@@ -13,7 +13,7 @@ use crate::common::cluster::run_ok;
 
 #[test]
 fn departures_from_local_file_systems_are_as_documented() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::shared();
     let here = cluster.path("us", "us/departures");
     fs::create_dir(&here).unwrap();
     let place = Place { what: String::new(), here, there: "eu", cluster: &cluster };
