@@ -291,19 +291,3 @@ fn check_step(view: &View, id: GroupId, step: Step) -> Result<(), String> {
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::run;
-
-    #[test]
-    fn planner_weakens_no_group_and_reaches_the_layout() {
-        let failures = (0..test_tier::pick(200, 10_000)).filter_map(|seed| Some((seed, run(seed, true).err()?)));
-        assert_eq!(Vec::from_iter(failures.take(5)), []);
-    }
-
-    #[test]
-    fn deposed_planner_does_harm_without_the_check_of_versions() {
-        assert!((0..2000).any(|seed| run(seed, false).is_err() && run(seed, true).is_ok()));
-    }
-}

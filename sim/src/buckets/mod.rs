@@ -28,6 +28,7 @@ use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
 pub use self::overwrites::run_surviving;
+pub use self::promises::run as run_promises;
 use crate::rng::Rnd;
 use collector::Collector;
 use failover::{Failover, Step};

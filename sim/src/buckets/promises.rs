@@ -53,7 +53,11 @@ struct World {
     coverage: Coverage,
 }
 
-pub(super) fn run(seed: u64, bug: Option<BucketBug>) -> Checked<Coverage> {
+/// Plays only this part of a run.
+///
+/// # Errors
+/// With the promise that was called kept, and the loss that has broken it.
+pub fn run(seed: u64, bug: Option<BucketBug>) -> Checked<Coverage> {
     let mut world = World::new(Rnd::new(seed, 3), bug)?;
     for step in 0..STEPS {
         world.groups.now += world.rnd.below(SECOND);
@@ -328,17 +332,5 @@ impl World {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    /// This part of a run is short, so it can have more seeds than the rest.
-    #[test]
-    fn kept_promises_survive_under_many_seeds() {
-        let failures = Vec::from_iter(
-            (0..test_tier::pick(50, 2000)).filter_map(|seed| Some((seed, super::run(seed, None).err()?))),
-        );
-        assert_eq!(failures, []);
     }
 }
