@@ -337,7 +337,7 @@ test_package() { # systemd or kubernetes, pytest's arguments
 }
 
 # Cargo for the dev profile, and for the release profile.
-dev() { .cargo/with-rocksdb any cargo "$@"; }
+dev() { RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.cargo/unoptimised-tests} .cargo/with-rocksdb any cargo "$@"; }
 release() { .cargo/with-old-glibc .cargo/with-rocksdb bundled cargo "$@"; }
 
 # The example makes cargo select the features that the tests need, so that they compile nothing again.
