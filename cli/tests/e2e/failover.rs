@@ -3,7 +3,7 @@
 //! The ignored tests measure how long applications wait, and how long a voter needs to come back, for
 //! docs/benchmarks.md:
 //!
-//! `./x cargo test --release -p globalfs --test e2e failover:: -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says
+//! `./x cargo test --release -p globalfs --all-features --test e2e failover:: -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says
 //! how often (20), `GLOBALFS_FAILOVER_JSON` names a file to which each measurement is added as a line of JSON.
 
 use std::fs::{self, File};

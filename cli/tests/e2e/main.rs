@@ -6,7 +6,6 @@ mod causal;
 mod changes;
 mod chaos;
 mod collect;
-mod commands;
 mod common;
 mod compaction;
 mod conformance;

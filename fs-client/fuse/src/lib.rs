@@ -181,5 +181,5 @@ fn errno(errno: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(errno.0)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "system-tests"))]
 mod tests;

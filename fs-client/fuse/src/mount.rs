@@ -229,7 +229,7 @@ impl KernelMount {
     }
 
     /// The number of the kernel's requests of this kind.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "system-tests"))]
     pub fn asked(&self, asked: crate::RequestKind) -> u64 {
         self.served.counts.get(asked)
     }

@@ -38,7 +38,7 @@ pub(crate) struct FuseSession {
     /// The durations of the kernel's requests.
     pub requests: Arc<Requests>,
     /// The kernel's requests so far, by kind.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "system-tests"))]
     pub counts: Arc<crate::Counts>,
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn serve(
         kernel,
         warnings: warnings(missing, fs),
         requests,
-        #[cfg(test)]
+        #[cfg(all(test, feature = "system-tests"))]
         counts: counts.clone(),
     };
     std::thread::Builder::new().name("fuse".into()).spawn(move || {

@@ -62,7 +62,7 @@ impl Driver {
 #[test]
 fn the_official_suite_passes() {
     let suite = std::env::var_os("GLOBALFS_CSI_SANITY");
-    let suite = suite.expect("csi-sanity is missing: run this test with `./x test`, or set GLOBALFS_CSI_SANITY");
+    let suite = suite.expect("csi-sanity is missing: run this test with `./x test --full`, or set GLOBALFS_CSI_SANITY");
     let cluster = Cluster::up(Options::default());
     let (driver, mut command) = (Driver::start(&cluster, "csi", &cluster.mount("us")), Command::new(suite));
     command.args(["--ginkgo.no-color", &format!("--csi.endpoint=unix://{}", driver.socket)]);

@@ -32,6 +32,7 @@ async fn silent_and_wrong_addresses_are_passed_over() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "system-tests"), ignore = "needs a network namespace and iproute2")]
 async fn connection_survives_a_falling_mtu() {
     const INSIDE: &str = "GLOBALFS_TEST_OWN_NETWORK";
     if std::env::var_os(INSIDE).is_none() {

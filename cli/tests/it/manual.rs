@@ -2,7 +2,6 @@
 //!
 //! The manual is `README.md`, `CONTRIBUTING.md` and every page below `docs`. Only its prose is read, not its fenced
 //! blocks.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::fs;

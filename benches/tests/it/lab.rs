@@ -1,5 +1,4 @@
 //! The lab as a whole: the same seed gives the same figures, and these are what the protocol promises.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::AtomicBool;
 
@@ -22,7 +21,7 @@ fn median(point: &Point, op: Op, scope: Scope) -> f64 {
 
 #[test]
 fn same_seed_gives_the_same_bytes_with_any_number_of_threads() {
-    let experiment = Experiment::parse(include_str!("../experiments/small.toml")).unwrap();
+    let experiment = Experiment::parse(include_str!("../../experiments/small.toml")).unwrap();
     let points = experiment.points().unwrap();
     let (costs, stop) = (Calibration::checked_in(), AtomicBool::new(false));
     let bytes = |threads, seed| {

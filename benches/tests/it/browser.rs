@@ -1,5 +1,4 @@
 //! The report in a real browser, at a phone's and at a desktop's width: everything is drawn, labelled and fits.
-#![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 use std::process::Command;
@@ -113,7 +112,7 @@ fn browse(folder: &Path, width: u32) -> String {
         .arg(format!("--user-data-dir={}", folder.join(format!("profile-{width}")).display()))
         .arg(format!("file://{}", folder.join("harness.html").display()))
         .output()
-        .expect("chromium is there: ./x setup tests installs it");
+        .expect("chromium is missing: ./x test --full installs it");
     let (page, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let console: Vec<&str> = log.lines().filter(|line| line.contains("CONSOLE")).collect();
     assert_eq!(console, Vec::<&str>::new());
@@ -122,6 +121,7 @@ fn browse(folder: &Path, width: u32) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "system-tests"), ignore = "needs Chromium")]
 fn report_is_whole_in_a_browser_at_both_widths() {
     let folder = tempfile::tempdir().unwrap();
     // To look at it by hand.

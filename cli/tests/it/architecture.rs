@@ -1,6 +1,5 @@
 //! Checks the arrows between the crates, between the top modules of those above the client, and between the layers of
 //! `metadata`.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -11,7 +11,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use test_tier::HANG;
 
-use crate::common::cluster::binary;
+/// The command under test: `GLOBALFS_BINARY`, or the one that was built with the tests.
+fn binary() -> String {
+    std::env::var("GLOBALFS_BINARY").unwrap_or_else(|_| env!("CARGO_BIN_EXE_globalfs").into())
+}
 
 fn globalfs<S: AsRef<OsStr>>(args: &[S]) -> Output {
     let folder = std::env::temp_dir();
@@ -235,6 +238,7 @@ fn placing_the_root_with_everything_in_it_is_refused() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "system-tests"), ignore = "needs root and /dev/fuse")]
 fn without_nodes_tools_end_with_4_and_one_line() {
     let folder = tempfile::tempdir().unwrap();
     // Ports that nobody listens on.
