@@ -1,4 +1,4 @@
-# `promtool test rules` runs these; so does `./x test`.
+# `promtool test rules` runs these; so does `./x ci`.
 rule_files: [alerts.yml]
 tests:
   - name: all replicas of a group are down, and another group was deleted

@@ -1,4 +1,4 @@
-//! The two sizes of every long test: the quick tier of `./x test`, and the full one of `./x test --full`.
+//! The two sizes of every long test: the quick tier of `./x test` and `./x ci`, and the full one of `./x test --full`.
 //!
 //! Both tiers make the same assertions. The quick size is the smallest that still reaches what the test is for.
 
