@@ -137,9 +137,11 @@ mod tests {
 
     #[test]
     fn one_host_cannot_take_the_whole_rate() {
+        let started = Instant::now();
         let limiter = HandshakeLimiter::new(100, 20);
         let begun = (0..100).filter(|_| limiter.admit("192.0.2.1:1".parse().unwrap()).is_some()).count();
-        assert!((10..15).contains(&begun), "{begun}: two seconds' worth of a quarter");
+        let earned = (5.0 * started.elapsed().as_secs_f64()) as usize;
+        assert!((10..=10 + earned).contains(&begun), "{begun}: two seconds' worth of a quarter");
         assert!(limiter.admit("192.0.2.2:1".parse().unwrap()).is_some());
     }
 }

@@ -2,11 +2,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use net::{ChannelKind, ClusterCa, Endpoint, EndpointConfig, Error, PeerName, Role, TrySendError};
+use test_tier::HANG;
 use tokio::time::timeout;
 
-use crate::common::{Cluster, ECHO, LOCAL, frame, open, serve_echo};
-
-const SOON: Duration = Duration::from_secs(10);
+use crate::common::{Cluster, ECHO, LOCAL, client_config, frame, node_config, open, serve_echo};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ping_pong_over_loopback_returns_each_frame() {
@@ -37,11 +36,11 @@ async fn pipelined_echo_keeps_order_over_all_sizes() {
         sender
     });
     for at in 0..5000 {
-        let frame = timeout(SOON, receiver.recv()).await.unwrap().unwrap().unwrap();
+        let frame = timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap();
         assert_eq!(frame, vec![at as u8; length(at)], "frame {at}");
     }
     drop(sending.await.unwrap());
-    assert!(timeout(SOON, receiver.recv()).await.unwrap().unwrap().is_none(), "the echo ends with us");
+    assert!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().is_none(), "the echo ends with us");
 }
 
 #[tokio::test]
@@ -71,10 +70,11 @@ async fn sender_to_slow_peer_is_bounded_and_goes_on_when_read() {
     let mut incoming = node.accept().await.unwrap();
     let mut sent = 1;
     let large = Bytes::from(vec![1; 50_000]);
+    let pause = Duration::from_millis(500);
     loop {
         match sender.try_send(large.clone()) {
             Ok(()) => sent += 1,
-            Err(TrySendError::Full(_)) if timeout(SOON / 20, sender.send(large.clone())).await.is_err() => break,
+            Err(TrySendError::Full(_)) if timeout(pause, sender.send(large.clone())).await.is_err() => break,
             Err(TrySendError::Full(_)) => sent += 1,
             Err(error) => panic!("{error:?}"),
         }
@@ -85,7 +85,7 @@ async fn sender_to_slow_peer_is_bounded_and_goes_on_when_read() {
         async move { sender.send(frame("last")).await }
     });
     for _ in 0..sent {
-        timeout(SOON, incoming.receiver.recv()).await.unwrap().unwrap().unwrap();
+        timeout(HANG, incoming.receiver.recv()).await.unwrap().unwrap().unwrap();
     }
     waiting.await.unwrap().unwrap();
     assert_eq!(incoming.receiver.recv().await.unwrap().unwrap(), frame("last"));
@@ -114,7 +114,7 @@ async fn sender_after_peer_dropped_receiver_fails() {
     let (connection, sender, mut receiver) = open(&client, &node, "us-1").await;
     sender.send(frame("x")).await.unwrap();
     drop(node.accept().await.unwrap());
-    timeout(SOON, async {
+    timeout(HANG, async {
         while sender.send(frame("y")).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -134,7 +134,7 @@ async fn endpoint_closed_tells_peers_at_once() {
     sender.send(frame("x")).await.unwrap();
     receiver.recv().await.unwrap().unwrap();
     node.close().await;
-    timeout(Duration::from_secs(2), connection.closed()).await.unwrap();
+    timeout(HANG, connection.closed()).await.unwrap();
     assert!(receiver.recv().await.is_err());
     assert!(node.accept().await.is_none());
 }
@@ -167,7 +167,7 @@ async fn many_clients_are_served_up_to_the_limit() {
     }
     assert_eq!(node.connections(), 3);
     let fourth = client.connect(node.local_addr(), "us-1").await.unwrap();
-    let reason = timeout(SOON, fourth.closed()).await.unwrap().to_string();
+    let reason = timeout(HANG, fourth.closed()).await.unwrap().to_string();
     assert!(reason.contains("too many clients"), "{reason}");
     let peer = cluster.node("us-2");
     let (_connection, sender, mut receiver) = open(&peer, &node, "us-1").await;
@@ -186,12 +186,10 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
         net::Identity::load(&file("node.crt"), &file("node.key"), &file("ca.crt")).unwrap()
     };
     let own = cluster.identity(Role::Node, "us-1");
-    let node = Endpoint::bind(EndpointConfig::node(LOCAL, load(&own))).unwrap();
+    let node = Endpoint::bind(node_config(load(&own))).unwrap();
     serve_echo(node.clone());
     let (laptop, phone) = (cluster.identity(Role::Client, "laptop"), cluster.identity(Role::Client, "phone"));
-    let [stolen, kept] = [&laptop, &phone].map(|identity| {
-        Endpoint::bind(EndpointConfig { bind: LOCAL, ..EndpointConfig::client(identity.clone()) }).unwrap()
-    });
+    let [stolen, kept] = [&laptop, &phone].map(|identity| Endpoint::bind(client_config(identity.clone())).unwrap());
     let (lost, ..) = open(&stolen, &node, "us-1").await;
     let (connection, sender, mut receiver) = open(&kept, &node, "us-1").await;
     sender.send(frame("one")).await.unwrap();
@@ -206,13 +204,13 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
     node.renew(&load(&successor.issue(Role::Node, "us-1").unwrap())).unwrap();
     assert!(node.renew(&load(&successor.issue(Role::Node, "us-2").unwrap())).is_err(), "another member's");
 
-    tokio::time::timeout(SOON, lost.closed()).await.unwrap();
+    tokio::time::timeout(HANG, lost.closed()).await.unwrap();
     let refused = async {
         let connection = stolen.connect(node.local_addr(), "us-1").await?;
         let (_sender, mut receiver) = connection.open(ECHO).await?;
         receiver.recv().await
     };
-    assert!(tokio::time::timeout(SOON, refused).await.unwrap().is_err(), "the refused peer cannot reconnect");
+    assert!(tokio::time::timeout(HANG, refused).await.unwrap().is_err(), "the refused peer cannot reconnect");
     sender.send(frame("two")).await.unwrap();
     assert_eq!(receiver.recv().await.unwrap().unwrap(), frame("two"));
     assert!(!connection.is_closed(), "other connections stay open");
@@ -226,7 +224,7 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted() {
     let (cluster, denylist) = (Cluster::new(), net::Denylist::default());
-    let bind = |identity: net::Identity| Endpoint::bind(EndpointConfig::node(LOCAL, identity)).unwrap();
+    let bind = |identity: net::Identity| Endpoint::bind(node_config(identity)).unwrap();
     let other = cluster.identity(Role::Node, "us-2");
     let serial = other.facts().unwrap().serial;
     let (node, other) = (bind(cluster.identity(Role::Node, "us-1").with_denylist(denylist.clone())), bind(other));
@@ -250,10 +248,10 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
     for (denied, reason) in [(by_name, "removed"), (by_serial, "revoked"), (by_key, "roster")] {
         denylist.set(net::Denied::default());
         let connections = [echo(&node, &other).await.unwrap(), echo(&other, &node).await.unwrap()];
-        let namesake = echo(&Endpoint::bind(EndpointConfig::client(namesake.clone())).unwrap(), &node).await.unwrap();
+        let namesake = echo(&Endpoint::bind(client_config(namesake.clone())).unwrap(), &node).await.unwrap();
         denylist.set(denied);
         for connection in connections {
-            tokio::time::timeout(SOON, connection.closed()).await.unwrap();
+            tokio::time::timeout(HANG, connection.closed()).await.unwrap();
         }
         assert!(echo(&node, &other).await.unwrap_err().to_string().contains(reason));
         assert!(echo(&other, &node).await.is_err());

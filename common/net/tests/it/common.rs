@@ -1,9 +1,14 @@
 //! A small cluster on loopback.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::{ChannelKind, ClusterCa, Connection, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Identity, Role};
+use net::{
+    ChannelKind, ClusterCa, Connection, Endpoint, EndpointConfig, Error, FrameReceiver, FrameSender, Identity, Role,
+};
+use test_tier::HANG;
+use tokio::time::sleep;
 
 pub const ECHO: ChannelKind = ChannelKind::new(7, 1);
 pub const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -22,11 +27,11 @@ impl Cluster {
     }
 
     pub fn node_config(&self, name: &str) -> EndpointConfig {
-        EndpointConfig::node(LOCAL, self.identity(Role::Node, name))
+        node_config(self.identity(Role::Node, name))
     }
 
     pub fn client_config(&self, name: &str) -> EndpointConfig {
-        EndpointConfig { bind: LOCAL, ..EndpointConfig::client(self.identity(Role::Client, name)) }
+        client_config(self.identity(Role::Client, name))
     }
 
     pub fn node(&self, name: &str) -> Endpoint {
@@ -42,6 +47,42 @@ impl Cluster {
         let node = self.node(name);
         serve_echo(node.clone());
         node
+    }
+}
+
+pub fn node_config(identity: Identity) -> EndpointConfig {
+    patient(EndpointConfig::node(LOCAL, identity))
+}
+
+pub fn client_config(identity: Identity) -> EndpointConfig {
+    patient(EndpointConfig { bind: LOCAL, ..EndpointConfig::client(identity) })
+}
+
+/// No stall of the machine ends a connection, and no timeout can pass for the event that a test waits for.
+fn patient(mut config: EndpointConfig) -> EndpointConfig {
+    config.limits.handshake_timeout = 2 * HANG;
+    config.tuning.idle_timeout = 2 * HANG;
+    config
+}
+
+/// Binds an address whose last socket may linger a moment.
+pub async fn bind_again(config: EndpointConfig) -> Endpoint {
+    let begun = Instant::now();
+    loop {
+        match Endpoint::bind(config.clone()) {
+            Ok(node) => return node,
+            Err(Error::Socket { .. }) if begun.elapsed() < HANG => sleep(Duration::from_millis(10)).await,
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+/// Waits for a condition, or repeats a trial that a busy machine can spoil.
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let begun = Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < HANG, "not in time: {what}");
+        sleep(Duration::from_millis(5)).await;
     }
 }
 

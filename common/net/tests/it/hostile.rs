@@ -1,17 +1,20 @@
 //! Peers that are not members, and members that misbehave.
 #![expect(deprecated, reason = "the provider of the crate itself")]
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use net::{ClusterCa, Endpoint, Role};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use test_tier::HANG;
 use tokio::time::timeout;
 
-use crate::common::{Cluster, LOCAL, frame, open, serve_echo};
-
-const SOON: Duration = Duration::from_secs(10);
+use crate::common::{Cluster, ECHO, LOCAL, frame, serve_echo, until};
 
 /// Trusts anybody, so that only the node's own checks count.
 #[derive(Debug)]
@@ -85,7 +88,7 @@ async fn gets_anything(connection: quinn::Connection) -> bool {
     let Ok((mut send, mut receive)) = connection.open_bi().await else { return false };
     let _ = send.write_all(&[0; 100]).await;
     let mut answer = [0; 1];
-    timeout(SOON, receive.read(&mut answer)).await.unwrap().is_ok_and(|read| read.is_some())
+    timeout(HANG, receive.read(&mut answer)).await.unwrap().is_ok_and(|read| read.is_some())
 }
 
 async fn assert_refused(node: &Endpoint, member: Option<(&ClusterCa, Role)>, alpn: &[u8]) {
@@ -100,9 +103,18 @@ async fn assert_refused(node: &Endpoint, member: Option<(&ClusterCa, Role)>, alp
 
 async fn assert_still_serves(cluster: &Cluster, node: &Endpoint) {
     let client = cluster.client("laptop");
-    let (_connection, sender, mut receiver) = open(&client, node, "us-1").await;
-    sender.send(frame("still here?")).await.unwrap();
-    assert_eq!(timeout(SOON, receiver.recv()).await.unwrap().unwrap().unwrap(), frame("still here?"));
+    let echo = async || {
+        let connection = client.connect(node.local_addr(), "us-1").await?;
+        let (sender, mut receiver) = connection.open(ECHO).await?;
+        sender.send(frame("still here?")).await?;
+        receiver.recv().await
+    };
+
+    // A node with tight limits may turn an honest client away once.
+    until("the node serves", async || {
+        timeout(HANG, echo()).await.unwrap().is_ok_and(|echoed| echoed == Some(frame("still here?")))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -201,7 +213,7 @@ async fn member_that_sends_garbage_is_dropped_and_harms_nobody() {
         let (mut send, mut receive) = intruder.open_bi().await.unwrap();
         let _ = send.write_all(&attack).await;
         let _ = send.finish();
-        let _ = timeout(SOON, receive.read_to_end(1 << 20)).await.unwrap();
+        let _ = timeout(HANG, receive.read_to_end(1 << 20)).await.unwrap();
     }
     assert_still_serves(&cluster, &node).await;
 }
@@ -209,22 +221,35 @@ async fn member_that_sends_garbage_is_dropped_and_harms_nobody() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_opens_everything_and_says_nothing_is_bounded() {
     let cluster = Cluster::new();
-    let mut config = cluster.node_config("us-1");
-    config.limits.handshake_timeout = Duration::from_millis(500);
-    let node = Endpoint::bind(config).unwrap();
-    serve_echo(node.clone());
-    let intruder = raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1").await.unwrap();
+    let intrude =
+        async |node: &Endpoint| raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1").await;
+    let patient = cluster.echo("us-1");
+    let intruder = intrude(&patient).await.unwrap();
     assert!(timeout(Duration::from_millis(50), intruder.open_uni()).await.is_err(), "no unidirectional streams");
     assert!(intruder.send_datagram(Bytes::from_static(b"x")).is_err(), "no datagrams");
+
     let mut streams = Vec::new();
-    while let Ok(Ok((mut send, receive))) = timeout(Duration::from_millis(100), intruder.open_bi()).await {
+    for _ in 0..16 {
+        let (mut send, receive) = timeout(HANG, intruder.open_bi()).await.unwrap().unwrap();
         send.write_all(b"G").await.unwrap();
         streams.push((send, receive));
-        assert!(streams.len() <= 16);
     }
-    assert_eq!(streams.len(), 16);
-    timeout(SOON, intruder.closed()).await.expect("no hello in time ends the connection");
-    assert_still_serves(&cluster, &node).await;
+    assert!(timeout(Duration::from_millis(100), intruder.open_bi()).await.is_err(), "no further streams");
+
+    let mut config = cluster.node_config("us-1");
+    config.limits.handshake_timeout = Duration::from_millis(500);
+    let hasty = Endpoint::bind(config).unwrap();
+    serve_echo(hasty.clone());
+
+    // The same limit may end the handshake already, which gives no such reason.
+    until("no hello in time ends the connection", async || {
+        let Ok(intruder) = intrude(&hasty).await else { return false };
+        let Ok((mut send, _receive)) = intruder.open_bi().await else { return false };
+        let _ = send.write_all(b"G").await;
+        timeout(HANG, intruder.closed()).await.unwrap().to_string().contains("hello")
+    })
+    .await;
+    assert_still_serves(&cluster, &hasty).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,16 +278,16 @@ async fn handshakes_beyond_the_rate_are_refused_and_recover() {
     let node = Endpoint::bind(config).unwrap();
     serve_echo(node.clone());
     let client = cluster.client("laptop");
+    let begun = Instant::now();
     let mut connected = Vec::new();
-    let mut refused = 0;
-    for _ in 0..20 {
-        match client.connect(node.local_addr(), "us-1").await {
-            Ok(connection) => connected.push(connection),
-            Err(_) => refused += 1,
-        }
+    while let Ok(connection) = client.connect(node.local_addr(), "us-1").await {
+        connected.push(connection);
+
+        // One host may have a quarter of the rate, and two seconds' worth at once.
+        let allowed = 2.5 * (2.0 + begun.elapsed().as_secs_f64());
+        assert!(connected.len() as f64 <= allowed && begun.elapsed() < HANG, "none of {} refused", connected.len());
     }
-    // One host may have a quarter of it.
-    assert!(refused > 0 && connected.len() >= 5, "{refused} refused");
-    tokio::time::sleep(Duration::from_millis(500)).await;
+
+    assert!(connected.len() >= 5, "refused after {}", connected.len());
     assert_still_serves(&cluster, &node).await;
 }

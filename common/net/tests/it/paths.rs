@@ -3,12 +3,11 @@
 use std::{net::UdpSocket, process::Command, time::Duration};
 
 use bytes::Bytes;
-use net::{Endpoint, Error};
+use net::Error;
+use test_tier::HANG;
 use tokio::time::{sleep, timeout};
 
 use crate::common::{Cluster, LOCAL, frame, open};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn silent_and_wrong_addresses_are_passed_over() {
@@ -17,14 +16,11 @@ async fn silent_and_wrong_addresses_are_passed_over() {
     let stranger = cluster.echo("b");
     let silent = UdpSocket::bind(LOCAL).unwrap();
 
-    // Waiting for the silent address to time out must not be enough.
-    let mut config = cluster.client_config("c");
-    config.limits.handshake_timeout = 2 * PATIENCE;
-    config.tuning.idle_timeout = 2 * PATIENCE;
-    let client = Endpoint::bind(config).unwrap();
+    // Its attempt at the silent address outlasts the test.
+    let client = cluster.client("c");
 
     let addresses = [silent.local_addr().unwrap(), stranger.local_addr(), node.local_addr()];
-    let connection = timeout(PATIENCE, client.connect_any(&addresses, "a")).await.unwrap().unwrap();
+    let connection = timeout(HANG, client.connect_any(&addresses, "a")).await.unwrap().unwrap();
     assert_eq!(connection.remote_address(), node.local_addr());
 
     assert!(matches!(client.connect_any(&addresses[1..], "d").await, Err(Error::Connect { .. })));
@@ -56,7 +52,7 @@ async fn connection_survives_a_falling_mtu() {
         set_mtu(mtu);
         for _ in 0..200 {
             sender.send(message.clone()).await.unwrap();
-            assert_eq!(timeout(PATIENCE, receiver.recv()).await.unwrap().unwrap().unwrap(), message);
+            assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap(), message);
         }
     }
 }
@@ -78,5 +74,5 @@ async fn only_a_connection_without_data_is_stalled() {
         }
     };
     assert_eq!(connection.unless_stalled(limit, trickle).await, Some(()));
-    assert_eq!(connection.unless_stalled(limit, sleep(PATIENCE)).await, None);
+    assert_eq!(connection.unless_stalled(limit, sleep(HANG)).await, None);
 }

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use net::{Endpoint, FrameReceiver, FrameSender};
+use test_tier::HANG;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::common::{Cluster, ECHO, LOCAL, serve_echo};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Stands between one client and a node.
 #[derive(Default)]
@@ -76,7 +75,7 @@ fn listening(bind: impl Fn() -> Endpoint) -> Endpoint {
 async fn echo((sender, receiver): &mut (FrameSender, FrameReceiver)) {
     let message = Bytes::from_iter((0..3_000_000u32).map(|at| (at % 251) as u8));
     sender.send(message.clone()).await.unwrap();
-    assert!(timeout(PATIENCE, receiver.recv()).await.unwrap().unwrap().unwrap() == message);
+    assert!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap() == message);
 }
 
 #[tokio::test]
@@ -99,7 +98,7 @@ async fn one_connection_outlives_cut_tunnels_and_moves_between_tcp_and_udp() {
             sleep(Duration::from_millis(100)).await
         }
     };
-    timeout(PATIENCE, returned).await.unwrap();
+    timeout(HANG, returned).await.unwrap();
     echo(&mut channel).await;
     assert!(client.tunnelled().is_empty());
 
@@ -129,9 +128,9 @@ async fn strangers_get_few_handshakes_and_little_time() {
         listening(|| Endpoint::bind(config.clone()).unwrap())
     };
     let knock = async |node: &Endpoint| TcpStream::connect(node.local_addr()).await.unwrap();
-    let is_closed = async |mut stream: TcpStream| timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.is_ok();
+    let is_closed = async |mut stream: TcpStream| timeout(HANG, stream.read_to_end(&mut Vec::new())).await.is_ok();
 
-    let patient = limited(2 * PATIENCE);
+    let patient = limited(2 * HANG);
     let [mut first, _second, third] = [knock(&patient).await, knock(&patient).await, knock(&patient).await];
     assert!(is_closed(third).await, "one host gets half of the handshakes");
     first.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
