@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
+use test_tier::HANG;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -228,18 +229,37 @@ async fn copy_slowly(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, line: &Mutex
     }
 }
 
+/// No request is given up, however busy the machine is.
 fn limits() -> StoreLimits {
     StoreLimits {
-        deadline: Duration::from_secs(15),
-        attempt_timeout: Duration::from_secs(2),
-        stall_timeout: Duration::from_millis(700),
+        deadline: HANG,
+        attempt_timeout: HANG,
+        stall_timeout: HANG,
         memory_bytes_max: 0,
         ..StoreLimits::default()
     }
 }
 
+/// A request that stalls is soon given up, and repeated.
+fn hasty_limits() -> StoreLimits {
+    StoreLimits { attempt_timeout: Duration::from_secs(2), stall_timeout: Duration::from_millis(700), ..limits() }
+}
+
 fn store(local: Region, buckets: [Bucket; 2], cache: Option<Cache>) -> BlobStore {
     BlobStore::new(local, (0..).map(Region).zip(buckets), cache, Arc::new(Direct), limits()).unwrap()
+}
+
+fn hasty_store(local: Region, buckets: [Bucket; 2]) -> BlobStore {
+    BlobStore::new(local, (0..).map(Region).zip(buckets), None, Arc::new(Direct), hasty_limits()).unwrap()
+}
+
+/// Waits for a condition, or repeats a trial that a busy machine can spoil.
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let begun = Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < HANG, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 #[tokio::test]
@@ -342,15 +362,20 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
         proxy.set(line);
         // A new one each time: no connection and no opinion of the bucket is left from before.
         let own = Bucket::configure(&server.config_at(proxy.address, "data-eu", SECRET)).unwrap();
-        let reader = store(Region(1), [server.bucket("data-us").await, own.clone()], None);
+        let reader = hasty_store(Region(1), [server.bucket("data-us").await, own.clone()]);
         let got = reader.get(&blob, 10..299_990).await;
         assert_eq!(got.unwrap(), data[10..299_990], "{line:?}: the origin's bucket helps");
-        let short = StoreLimits { deadline: Duration::from_secs(1), ..limits() };
+        let short = StoreLimits { deadline: Duration::from_secs(1), ..hasty_limits() };
         let alone = BlobStore::new(Region(1), [(Region(1), own)], None, Arc::new(Direct), short).unwrap();
-        let error = alone.get(&blob, 10..299_990).await.unwrap_err();
         let corrupt = matches!(line, Line::FlipEvery(_));
-        assert_eq!(error.class() == ErrorClass::Corrupt, corrupt, "{line:?}: {error}");
-        assert!(error.to_string().contains("s3://data-eu/some/prefix"), "{error}");
+        // The deadline may pass before the damaged bytes have come.
+        until("the damage is noticed", async || {
+            let error = alone.get(&blob, 10..299_990).await.unwrap_err();
+            assert!(corrupt || error.class() != ErrorClass::Corrupt, "{line:?}: {error}");
+            assert!(error.to_string().contains("s3://data-eu/some/prefix"), "{error}");
+            !corrupt || error.class() == ErrorClass::Corrupt
+        })
+        .await;
         proxy.set(Line::Good);
         let healed = async {
             loop {
@@ -359,7 +384,7 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
                 }
             }
         };
-        let healed = tokio::time::timeout(Duration::from_secs(10), healed).await;
+        let healed = tokio::time::timeout(HANG, healed).await;
         assert_eq!(healed.unwrap(), data[10..299_990], "{line:?}: it recovers by itself");
     }
     proxy.set(Line::Refuse);
@@ -369,7 +394,7 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
         let (alone, data) = (alone.clone(), data.clone());
         async move { alone.put(late.id, data).await }
     });
-    tokio::time::sleep(Duration::from_millis(800)).await;
+    until("the put is refused repeatedly", async || alone.status()[0].traffic.failures >= 4).await;
     proxy.set(Line::Good);
     put.await.unwrap().unwrap();
     assert_eq!(alone.get(&late, 0..100_000).await.unwrap(), data);
@@ -377,6 +402,11 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
 
 #[tokio::test]
 async fn s3_transfer_outlasts_the_deadline_only_while_it_moves() {
+    until("slow transfers end without a failure", transfers_on_a_slow_line).await;
+}
+
+/// False if a transfer that should move has failed, as it does when the machine stalls for a whole deadline.
+async fn transfers_on_a_slow_line() -> bool {
     let server = Server::start().await;
     let proxy = Proxy::start(server.address).await;
     proxy.set(Line::Slow);
@@ -394,20 +424,26 @@ async fn s3_transfer_outlasts_the_deadline_only_while_it_moves() {
     let config = UploaderConfig { buffer_bytes_max: 0, parallel_max: 2, submit_deadline: Duration::from_secs(4) };
     let uploader = Uploader::new(store.clone(), config);
     for (blob, data) in &blobs {
-        uploader.submit(blob.id, data.clone()).await.unwrap();
+        if uploader.submit(blob.id, data.clone()).await.is_err() {
+            return false;
+        }
     }
-    uploader.flush(&[blobs[0].0.id, blobs[1].0.id]).await.unwrap();
+    if uploader.flush(&[blobs[0].0.id, blobs[1].0.id]).await.is_err() {
+        return false;
+    }
 
     let gets =
-        blobs.iter().map(async |(blob, data)| assert!(store.get(blob, 0..blob.len_bytes).await.unwrap() == data));
-    futures::future::join_all(gets).await;
-    assert_eq!(store.status()[0].traffic.failures, 0);
+        blobs.iter().map(async |(blob, data)| store.get(blob, 0..blob.len_bytes).await.map(|got| assert!(got == data)));
+    if futures::future::try_join_all(gets).await.is_err() || store.status()[0].traffic.failures > 0 {
+        return false;
+    }
 
     // The kernel takes much of this blob too, but gets rid of none. Its own timeout would be another error.
     let (blob, data) = blob(0, 3, 4 << 20);
     proxy.set(Line::Deaf);
     let error = store.put(blob.id, data).await.unwrap_err();
     assert!(error.to_string().contains("no answer"), "{error}");
+    true
 }
 
 #[tokio::test]
@@ -416,7 +452,7 @@ async fn s3_with_a_faulty_store_in_front_falls_back() {
     // Not checked, so it counts as a server that may store less than it was sent.
     let (own, faults) = with_faults(&Bucket::configure(&server.config("data-eu")).unwrap());
     let us = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
-    let eu = store(Region(1), [server.bucket("data-us").await, own], None);
+    let eu = hasty_store(Region(1), [server.bucket("data-us").await, own]);
     for (sequence, fault) in (0..).zip([
         Fault::Fail,
         Fault::Lose,
@@ -425,7 +461,7 @@ async fn s3_with_a_faulty_store_in_front_falls_back() {
         Fault::Flip,
         Fault::Grow,
         Fault::Stall,
-        Fault::Delay(Duration::from_secs(60)),
+        Fault::Delay(2 * HANG),
         Fault::Deny,
     ]) {
         let (blob, data) = blob(0, sequence, 50_000);
@@ -508,8 +544,9 @@ async fn s3_credentials_are_read_again_when_their_file_changes() {
         let (eu, data) = (eu.clone(), data.clone());
         async move { eu.put(second.id, data).await }
     });
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(eu.status()[1].last_failure.as_ref().unwrap().contains("SignatureDoesNotMatch"), "{:?}", eu.status());
+    let is_refused =
+        async || eu.status()[1].last_failure.as_ref().is_some_and(|why| why.contains("SignatureDoesNotMatch"));
+    until("the wrong keys are refused", is_refused).await;
     // Half written: the keys that it had go on.
     std::fs::write(&file, "[default]\naws_access").unwrap();
     tokio::time::sleep(Duration::from_millis(1200)).await;

@@ -40,7 +40,7 @@ fn fetched(store: &BlobStore) -> Vec<u64> {
     store.status().iter().map(|bucket| bucket.traffic.read_bytes / u64::from(LEN)).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn guesses_at_a_far_bucket_stop_until_they_are_read() {
     let regions = Regions::with_blobs(40).await;
     for (region, unread, later) in [(0, 40, 40), (1, 16, 36)] {
@@ -77,7 +77,7 @@ async fn reader_does_not_wait_for_a_hanging_disk() {
     assert_eq!(fetched(&store), [200, 0, 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn readers_and_copies_prefer_a_bucket_in_their_cloud() {
     let regions = Regions::with_blobs(3).await;
     let first = regions.store(1);

@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn seeded_blob_is_kept_if_correct_and_replaced_if_wrong() {
         let world = World::new().await;
         world.plant(TARGET, DATA).await;
@@ -230,7 +230,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_copy_comes_from_any_bucket_that_has_the_right_bytes() {
         let world = World::new().await;
         world.plant(ORIGIN, b"the content of a blot").await;
@@ -241,7 +241,7 @@ mod tests {
         assert!(world.target_has_it().await);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_target_that_refuses_or_lies_has_no_copy_until_it_is_mended() {
         for fault in [Fault::Full, Fault::Deny, Fault::Hang, Fault::Claim, Fault::Flip, Fault::Truncate] {
             let world = World::new().await;
@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unreported_copy_counts_when_its_source_is_gone() {
         let world = World::new().await;
         world.plant(TARGET, DATA).await;
@@ -277,7 +277,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn new_blob_goes_to_a_fallback_while_its_bucket_fails() {
         for fault in [Fault::Fail, Fault::Deny, Fault::Full] {
             let world = World::new().await;
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(stored().await, [false, false]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn deleter_with_an_old_epoch_deletes_nothing() {
         let world = World::new().await;
         let store = world.store(ORIGIN);
@@ -334,7 +334,7 @@ mod tests {
         assert!(!store.verify(&world.blob, ORIGIN).await.unwrap());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unreadable_epoch_prevents_deletion_in_that_bucket() {
         let world = World::new().await;
         let store = world.store(ORIGIN);
@@ -347,7 +347,7 @@ mod tests {
         assert!(store.verify(&world.blob, ORIGIN).await.unwrap());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_bucket_without_the_regions_stamp_gets_no_copy() {
         let mut world = World::new().await;
         let (cluster, authority, region_name) = ("c".into(), "a".into(), "target".into());

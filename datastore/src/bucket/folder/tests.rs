@@ -1,3 +1,5 @@
+//! A paused clock stands still while a blocking thread works, so no timeout depends on the disk.
+
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader};
@@ -36,7 +38,7 @@ async fn listed(bucket: &Bucket) -> Vec<ListedObject> {
     all
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_put_is_there_whole_and_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
@@ -48,7 +50,7 @@ async fn folder_put_is_there_whole_and_leaves_nothing_behind() {
     assert_eq!(listed(&bucket).await.len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_put_over_existing_object_only_on_demand() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
@@ -61,7 +63,7 @@ async fn folder_put_over_existing_object_only_on_demand() {
     assert_eq!(leftovers(folder.path()), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leftover_files_are_removed_unless_their_writer_lives() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
@@ -77,7 +79,7 @@ async fn leftover_files_are_removed_unless_their_writer_lives() {
     assert_eq!(leftovers(folder.path()), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_cleaned_while_putting_starts_again() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
@@ -99,7 +101,7 @@ async fn folder_cleaned_while_putting_starts_again() {
     assert_eq!(listed(&bucket).await.len(), 100);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_gone_is_an_outage_and_is_not_created_again() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("bucket");
@@ -123,7 +125,7 @@ async fn folder_gone_is_an_outage_and_is_not_created_again() {
     bucket.put_new(&path(2), Bytes::from_static(b"data")).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_missing_or_no_folder_is_a_clear_error() {
     let parent = tempfile::tempdir().unwrap();
     let missing = parent.path().join("missing");
@@ -138,7 +140,7 @@ async fn folder_missing_or_no_folder_is_a_clear_error() {
     assert!(error.to_string().contains("not a directory"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_that_cannot_be_written_fails_its_check() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
@@ -150,7 +152,7 @@ async fn folder_that_cannot_be_written_fails_its_check() {
     assert!(error.to_string().contains(folder.path().to_str().unwrap()), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_killed_writer_leaves_whole_blobs_only() {
     let folder = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();

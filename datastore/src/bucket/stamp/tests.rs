@@ -64,7 +64,7 @@ fn damaged_or_newer_stamp_differs_from_a_foreign_one() {
     assert!(owner.objection(later.as_bytes()).unwrap().contains("layout 7"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_is_marked_once_and_refused_to_everybody_else() {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("bucket");
@@ -98,7 +98,7 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
     folder(&path, false).owned_by(in_doubt).check().await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bare_directory_is_refused_unless_it_may_be_new() {
     let mount_point = tempfile::tempdir().unwrap();
     let path = mount_point.path();
@@ -116,7 +116,7 @@ async fn bare_directory_is_refused_unless_it_may_be_new() {
     assert!(store.delete(&[own.id, copy.id]).await.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_bucket_is_stamped_if_it_holds_the_regions_blobs() {
     for (origin, is_marked) in [(0, true), (1, false)] {
         let folder_of = tempfile::tempdir().unwrap();
@@ -148,7 +148,7 @@ async fn bucket_is_stamped_even_if_missing_objects_are_denied() {
     assert_eq!(error.class(), ErrorClass::Retry, "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn folder_that_is_mounted_again_is_known_by_its_stamp() {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("bucket");

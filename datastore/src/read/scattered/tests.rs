@@ -49,7 +49,7 @@ fn traffic(store: &BlobStore) -> (u64, u32) {
     (traffic.requests, traffic.read_bytes as u32)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reads_fetch_their_blocks_until_the_blob_is_popular() {
     let (stored, folder) = (Stored::new(None).await, tempfile::tempdir().unwrap());
     let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
@@ -86,7 +86,7 @@ async fn overlapping_prefetches_and_reads_fetch_each_block_once() {
     assert_eq!(store.unread_bytes(), u64::from((1 << 20) - BLOCK_BYTES));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damaged_or_leftover_blocks_on_disk_are_not_used() {
     let (stored, folder) = (Stored::new(None).await, tempfile::tempdir().unwrap());
     let open = || Cache::open(CacheConfig::new(folder.path())).unwrap();
@@ -112,7 +112,7 @@ async fn object_without_a_table_is_fetched_whole() {
     assert_eq!(traffic(&store), (3, 2 * LEN), "it is not asked for a range again");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn directory_serves_blocks_until_a_tool_drops_the_table() {
     let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, LEN as usize));
     let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
@@ -138,7 +138,7 @@ async fn other_blob_with_its_own_table_is_refused() {
     assert_eq!(error.class(), ErrorClass::Corrupt, "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn copy_in_another_bucket_serves_blocks_too() {
     let (stored, far) = (Stored::new(None).await, memory_bucket("far").0);
     let buckets = [(Region(0), stored.bucket.clone()), (Region(1), far)];

@@ -250,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn failed_deletion_is_retried_soon_unless_denied() {
         let (bucket, faults) = memory_bucket("here");
         let limits = StoreLimits { deadline: Duration::from_secs(2), ..StoreLimits::default() };
