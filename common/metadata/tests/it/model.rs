@@ -370,7 +370,15 @@ fn random_updates_reach_every_kind_of_outcome() {
 /// If conflicts are not heeded, the model must notice: else it would prove nothing about footprints.
 #[test]
 fn ignored_conflicts_are_noticed() {
-    std::panic::set_hook(Box::new(|_| {}));
+    // The hook belongs to the process, so the panics of other tests must pass through.
+    let own = std::thread::current().id();
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if std::thread::current().id() != own {
+            report(panic);
+        }
+    }));
+
     let runs = |heeds_conflicts| {
         let wrong = (0..100).filter(|seed| {
             let run = || {
