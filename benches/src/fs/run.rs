@@ -254,7 +254,7 @@ mod tests {
         Plan {
             dirs,
             threads: vec![1, 3],
-            time: Duration::from_millis(100),
+            time: test_tier::HANG,
             count: 7,
             size: (2 << 20) + 5,
             workloads: Workload::ALL.to_vec(),
