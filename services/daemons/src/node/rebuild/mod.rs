@@ -308,6 +308,8 @@ fn works_without(
 mod tests {
     use multicast::Membership;
     use multicast::ids::GroupId;
+    use partition_replica::status::ReplicaRole;
+    use test_tier::HANG;
 
     use super::rejoin::tests::{me, members, node};
     use super::*;
@@ -396,6 +398,24 @@ mod tests {
         assert_eq!(found.into_keys().collect::<Vec<u16>>(), all, "it may be any");
     }
 
+    /// Repeats an attempt that a busy machine can spoil.
+    fn wait_for<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+        let begun = Instant::now();
+        loop {
+            if let Some(found) = attempt() {
+                return found;
+            }
+            assert!(begun.elapsed() < HANG);
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn incarnations_of(node: &partition_replica::Node) -> Vec<String> {
+        let have_reported = |groups: &Vec<GroupStatus>| groups.iter().all(|group| group.role != ReplicaRole::Late);
+        let groups = wait_for(|| Some(node.status().groups).filter(have_reported));
+        groups.into_iter().map(|group| group.incarnation).collect()
+    }
+
     #[test]
     fn start_goes_on_wherever_beginning_anew_was_interrupted() -> Result<()> {
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).expect("a plan");
@@ -414,18 +434,27 @@ mod tests {
             let me = &cluster.nodes[0];
             let mut config = config_of(&cluster, me)?;
             config.listen.set_port(0);
+
+            // A node that shuts down does not wait for a slow disk, and holds its directory until that is done.
+            let start_again = || {
+                wait_for(|| match start(&cluster, me, config.clone(), &runtime, &Progress::default()) {
+                    Err(failure) if failure.message().contains("another node process") => None,
+                    started => Some(started),
+                })
+            };
+
             // A founding node whose log is damaged.
             partition_replica::Node::start(config.clone()).map_err(start_failure)?.shutdown();
             interrupt(&config.data_dir)?;
-            let RunningNode { node, rejoin } = start(&cluster, me, config.clone(), &runtime, &Progress::default())?;
+            let RunningNode { node, rejoin } = start_again()?;
             assert!(rejoin.is_some(), "{at}: nobody has said what it is to its groups");
-            let incarnations = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
+            let incarnations = incarnations_of(&node);
             assert!(!incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"), "{at}: {incarnations:?}");
             assert_eq!(folder::phase(&config.data_dir)?, Some(Phase::NewDisk));
             node.shutdown();
             // A node that is killed before its groups answer asks again, and keeps its incarnation.
-            let RunningNode { node, rejoin } = start(&cluster, me, config, &runtime, &Progress::default())?;
-            let again = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
+            let RunningNode { node, rejoin } = start_again()?;
+            let again = incarnations_of(&node);
             assert!(rejoin.is_some() && again == incarnations, "{at}: {again:?}");
             node.shutdown();
         }
