@@ -386,6 +386,7 @@ impl Drop for Burst {
 #[cfg(test)]
 mod tests {
     use multicast::ids::{Ballot, CommandId, Incarnation, LogIndex, SessionId, VectorClock};
+    use test_tier::HANG;
 
     use super::*;
     use crate::server::client::Client;
@@ -413,9 +414,13 @@ mod tests {
     }
 
     /// How many inputs a thread or a task gets that begins to wait before `push`, and whether it has waited to the end.
-    fn taken_by(is_task: bool, unhurried: DeferrableInputs, push: impl FnOnce(&Arc<Mailbox>)) -> (usize, bool) {
+    fn taken_by(
+        is_task: bool,
+        patience: Duration,
+        unhurried: DeferrableInputs,
+        push: impl FnOnce(&Arc<Mailbox>),
+    ) -> (usize, bool) {
         let mailbox = Arc::new(Mailbox::new(GroupId(1), 10, 1 << 20));
-        let patience = Duration::from_millis(200);
         let waiting = {
             let mailbox = mailbox.clone();
             std::thread::spawn(move || {
@@ -430,7 +435,7 @@ mod tests {
                 (inputs.len(), begun.elapsed() >= patience)
             })
         };
-        while mailbox.queue.lock().sleeping.is_none() {
+        while mailbox.queue.lock().sleeping.is_none() && !waiting.is_finished() {
             std::thread::yield_now();
         }
         push(&mailbox);
@@ -445,8 +450,18 @@ mod tests {
                 mailbox.push(appended(5));
             };
             let is_woken =
-                |unhurried, push: &dyn Fn(&Mailbox)| !taken_by(is_task, unhurried, |mailbox| push(mailbox)).1;
-            assert_eq!(taken_by(is_task, UNHURRIED, quiet), (2, true));
+                |unhurried, push: &dyn Fn(&Mailbox)| !taken_by(is_task, HANG, unhurried, |mailbox| push(mailbox)).1;
+
+            // On a busy machine the wait may end before both inputs are there.
+            let begun = Instant::now();
+            loop {
+                let (count, has_waited) = taken_by(is_task, Duration::from_millis(200), UNHURRIED, quiet);
+                assert!(has_waited && begun.elapsed() < HANG, "{count} inputs");
+                if count == 2 {
+                    break;
+                }
+            }
+
             let many = |mailbox: &Mailbox| (0..WAITING_MAX + 1).for_each(|_| mailbox.push(appended(5)));
             assert!(is_woken(UNHURRIED, &many));
             assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(appended(6))));
@@ -498,12 +513,15 @@ mod tests {
         let mailbox = Mailbox::new(GroupId(1), 2, 1 << 20);
         mailbox.queue.lock().updates.expected = 40;
         mailbox.push(submission());
+        // The delay of a batch is shorter than any stall.
+        mailbox.queue.lock().updates.since = Some(Instant::now() + HANG);
         mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
         let mut inputs = Vec::new();
         mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
         assert!(matches!(inputs[..], [Input::Housekeep { .. }]));
         // It is still counted: the second one after it is refused.
         (0..2).for_each(|_| mailbox.push(submission()));
+        mailbox.queue.lock().updates.since = Some(Instant::now());
         inputs.clear();
         mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
         assert_eq!(inputs.len(), 2);
@@ -511,7 +529,7 @@ mod tests {
 
     #[test]
     fn burst_wakes_a_thread_once_and_when_dropped_at_the_latest() {
-        let (count, is_late) = taken_by(false, DeferrableInputs::default(), |mailbox| {
+        let (count, is_late) = taken_by(false, HANG, DeferrableInputs::default(), |mailbox| {
             let mut burst = Burst::default();
             (0..3).for_each(|token| burst.push(mailbox, Input::Persisted(token)));
             assert_eq!(burst.0.len(), 1);

@@ -349,6 +349,7 @@ pub(super) mod tests {
     use multicast::Contributions;
     use multicast::command::Command;
     use multicast::ids::{CommandId, LogIndex, VectorClock};
+    use test_tier::HANG;
 
     use super::*;
     use crate::storage::state::StateDb;
@@ -381,7 +382,7 @@ pub(super) mod tests {
     }
 
     fn later() -> Time {
-        Clock::start().now().after_ms(60_000)
+        Clock::start().now().after_ms(HANG.as_millis() as u64)
     }
 
     fn advance(view: &View, index: u64, locked: &[(Key, u64)], changed: &[Key]) {
@@ -433,19 +434,30 @@ pub(super) mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn read_ahead_of_replica_waits_and_follows_its_event() {
-        let Fixture { view, .. } = &fixture(&Limits::default());
-        let client = Client::test(1);
-        let later = later();
-        view.subscribe(SessionId(1), client.ticket(1));
-        view.serve(read(&client, 2, 3, later));
-        view.serve(read(&client, 3, 5, later));
-        assert_eq!(taken(&client), ["session at 3", "read 2 at 3"]);
-        advance(view, 4, &[], &[]);
-        assert!(view.serve_parked().is_some_and(|deadline| deadline < later));
-        assert_eq!(taken(&client), ["event 4 -0"]);
-        advance(view, 5, &[], &ReadOp::GetAttr { ino: InodeId::ROOT }.keys());
-        assert_eq!(view.serve_parked(), None);
-        assert_eq!(taken(&client), ["event 5 -1", "read 3 at 5"]);
+        let begun = std::time::Instant::now();
+        loop {
+            let Fixture { view, .. } = &fixture(&Limits::default());
+            let client = Client::test(1);
+            let later = later();
+            let asked = std::time::Instant::now();
+            view.subscribe(SessionId(1), client.ticket(1));
+            view.serve(read(&client, 2, 3, later));
+            view.serve(read(&client, 3, 5, later));
+            assert_eq!(taken(&client), ["session at 3", "read 2 at 3"]);
+
+            advance(view, 4, &[], &[]);
+            let first = (view.serve_parked().map(|deadline| deadline < later), taken(&client));
+            advance(view, 5, &[], &ReadOp::GetAttr { ino: InodeId::ROOT }.keys());
+            let second = (view.serve_parked(), taken(&client));
+
+            // After a stall the read is rightly sent elsewhere.
+            if asked.elapsed() < Duration::from_nanos(LAG_WAIT_NS) {
+                assert_eq!(first, (Some(true), vec!["event 4 -0".into()]));
+                assert_eq!(second, (None, vec!["event 5 -1".into(), "read 3 at 5".into()]));
+                return;
+            }
+            assert!(begun.elapsed() < HANG);
+        }
     }
 
     #[test]

@@ -396,11 +396,11 @@ mod tests {
         let alive = |request| client.push(&ToClient::Reply { request, body: Reply::Alive });
         alive(1);
         alive(2);
-        let soon = |pauses| tokio::time::timeout(pauses * DRAIN_PAUSE, drain(&client, &limits));
-        soon(1000).await.unwrap();
+        let within = |limit| tokio::time::timeout(limit, drain(&client, &limits));
+        within(test_tier::HANG).await.unwrap();
         alive(3);
-        assert!(soon(10).await.is_err());
+        assert!(within(10 * DRAIN_PAUSE).await.is_err());
         client.taken();
-        soon(1000).await.unwrap();
+        within(test_tier::HANG).await.unwrap();
     }
 }

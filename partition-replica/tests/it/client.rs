@@ -18,10 +18,11 @@ use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
 use net::{ChannelKind, Connection, Endpoint, EndpointConfig, FrameSender};
 use parking_lot::Mutex;
+use test_tier::HANG;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-use crate::cluster::{Cluster, SOON};
+use crate::cluster::{Cluster, wait_for, wait_until};
 
 pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
 
@@ -104,8 +105,8 @@ impl Client {
 
     pub fn subscribe(&mut self, cluster: &Cluster, node: u32, group: GroupId) -> Position {
         let session = self.session;
-        match self.ask(cluster, ReplicaId(node), Request::Subscribe { group, session }) {
-            Some(Reply::Session(position)) => position,
+        match self.ask_replica(cluster, node, &Request::Subscribe { group, session }) {
+            Reply::Session(position) => position,
             other => panic!("{other:?}"),
         }
     }
@@ -138,9 +139,22 @@ impl Client {
         reply
     }
 
+    /// Tries until the node has answered.
+    pub fn answer(&mut self, cluster: &Cluster, node: ReplicaId, body: &Request) -> Reply {
+        wait_for("the node answers", || self.ask(cluster, node, body.clone()))
+    }
+
+    /// Tries until the node's replica is there and has caught up.
+    fn ask_replica(&mut self, cluster: &Cluster, node: u32, body: &Request) -> Reply {
+        wait_for("the replica answers", || match self.ask(cluster, ReplicaId(node), body.clone())? {
+            Reply::Behind { .. } | Reply::Unavailable { .. } | Reply::UnknownGroup { .. } => None,
+            reply => Some(reply),
+        })
+    }
+
     /// Tries until the group's primary has answered.
     pub fn ask_primary(&mut self, cluster: &Cluster, group: GroupId, body: &Request) -> Reply {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + HANG;
         let voters = cluster.nodes_to_ask(group);
         for attempt in 0.. {
             let node = self.primaries.get(&group).copied().unwrap_or(voters[attempt % voters.len()]);
@@ -148,7 +162,13 @@ impl Client {
                 Some(Reply::NotPrimary { primary: Some(primary), .. }) if primary != node => {
                     self.primaries.insert(group, primary);
                 }
-                None | Some(Reply::NotPrimary { .. } | Reply::Unavailable { .. } | Reply::UnknownGroup { .. }) => {
+                None
+                | Some(
+                    Reply::NotPrimary { .. }
+                    | Reply::Unavailable { .. }
+                    | Reply::UnknownGroup { .. }
+                    | Reply::Behind { .. },
+                ) => {
                     self.primaries.remove(&group);
                     std::thread::sleep(Duration::from_millis(50));
                 }
@@ -187,6 +207,20 @@ impl Client {
     pub fn update(&mut self, cluster: &Cluster, op: &FsOp) -> Outcome {
         let command = self.command(op);
         self.submit(cluster, &command).0
+    }
+
+    /// Sends updates of one group all at once. Those that meet an election are made again, and may then have happened
+    /// twice.
+    pub fn update_all(&mut self, cluster: &Cluster, group: GroupId, ops: &[FsOp]) {
+        let primary = cluster.wait_for_primary(group);
+        let requests = ops.iter().map(|op| Request::Update { group, command: self.command(op) }).collect();
+        for (op, reply) in ops.iter().zip(self.pipeline(cluster, primary.0, requests)) {
+            match reply {
+                Reply::Updated { outcome: Ok(_), .. } => {}
+                Reply::NotPrimary { .. } | Reply::Unavailable { .. } => _ = self.update(cluster, op),
+                other => panic!("{other:?}"),
+            }
+        }
     }
 
     pub fn create(&mut self, cluster: &Cluster, parent: NodeRef, name: &str, node: NewNode, home: GroupId) -> NodeRef {
@@ -237,17 +271,13 @@ impl Client {
     /// From one node's replica, over a new connection if the node was restarted.
     pub fn read(&mut self, cluster: &Cluster, node: u32, group: GroupId, op: ReadOp) -> ReadResult {
         let request = self.read_request(group, op, false);
-        for _ in 0..5 {
-            match self.ask(cluster, ReplicaId(node), request.clone()) {
-                Some(Reply::Read { result, position }) => {
-                    self.learn(group, &position);
-                    return result;
-                }
-                None => std::thread::sleep(Duration::from_millis(50)),
-                other => panic!("{other:?}"),
+        match self.ask_replica(cluster, node, &request) {
+            Reply::Read { result, position } => {
+                self.learn(group, &position);
+                result
             }
+            other => panic!("{other:?}"),
         }
-        panic!("node {node} does not answer");
     }
 
     pub fn lookup(&mut self, cluster: &Cluster, node: u32, parent: NodeRef, name: &str) -> Option<Dirent> {
@@ -266,7 +296,7 @@ impl Client {
     /// Sends many requests at once and waits for all replies.
     pub fn pipeline(&mut self, cluster: &Cluster, node: u32, bodies: Vec<Request>) -> Vec<Reply> {
         let first = self.requests.fetch_add(bodies.len() as u64, Ordering::Relaxed);
-        let channel = self.channel(cluster, ReplicaId(node)).unwrap();
+        let channel = self.connected(cluster, ReplicaId(node));
         let (sender, shared) = (channel.sender.clone(), channel.shared.clone());
         self.runtime.block_on(async move {
             let mut answers = Vec::new();
@@ -278,15 +308,15 @@ impl Client {
             }
             let mut replies = Vec::new();
             for answered in answers {
-                replies.push(tokio::time::timeout(SOON, answered).await.unwrap().unwrap());
+                replies.push(tokio::time::timeout(HANG, answered).await.unwrap().unwrap());
             }
             replies
         })
     }
 
-    /// Whether node 1 ends a channel of this kind unasked.
+    /// Whether node 1 ends a channel of this kind unasked, within two seconds.
     pub fn is_refused(&mut self, cluster: &Cluster, kind: ChannelKind) -> bool {
-        let connection = self.channel(cluster, ReplicaId(1)).unwrap().connection.clone();
+        let connection = self.connected(cluster, ReplicaId(1)).connection.clone();
         self.runtime.block_on(async {
             let Ok((_sender, mut receiver)) = connection.open(kind).await else { return true };
             matches!(tokio::time::timeout(Duration::from_secs(2), receiver.recv()).await, Ok(Err(_) | Ok(None)))
@@ -294,7 +324,12 @@ impl Client {
     }
 
     pub fn raw_channel(&mut self, cluster: &Cluster, node: u32) -> FrameSender {
-        self.channel(cluster, ReplicaId(node)).unwrap().sender.clone()
+        self.connected(cluster, ReplicaId(node)).sender.clone()
+    }
+
+    fn connected(&mut self, cluster: &Cluster, node: ReplicaId) -> &Channel {
+        wait_until("the node accepts a connection", || self.channel(cluster, node).is_some());
+        &self.channels[&node]
     }
 
     fn channel(&mut self, cluster: &Cluster, node: ReplicaId) -> Option<&Channel> {

@@ -5,19 +5,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::outcome::Done;
 use multicast::ids::{GroupId, ReplicaId};
-use partition_replica::{Limits, Timeouts};
+use partition_replica::Limits;
 
 use crate::client::{Client, ROOT};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, timeouts, wait_until};
 
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 
 /// Node 1 is the preferred primary of the global group, and the only voter of group 1.
 #[test]
 fn wrong_clock_of_a_primary_or_an_only_voter_is_reported_and_enters_no_log() {
-    let timeouts = Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() };
     let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
-    let cluster = Cluster::stopped(timeouts, limits, 0);
+    let cluster = Cluster::stopped(timeouts(), limits, 0);
     let start = |node, wall: &dyn Fn() -> SystemTime| {
         let mut config = cluster.config(node);
         config.groups[1].voters = vec![ReplicaId(1)];

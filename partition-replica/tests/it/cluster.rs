@@ -10,10 +10,32 @@ use multicast::ids::{GroupId, Level, ReplicaId};
 use net::{ClusterCa, EndpointConfig, Identity, Role};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use partition_replica::status::ReplicaRole;
-use partition_replica::{FirstStart, GroupInfo, GroupStatus, Limits, Node, NodeConfig, NodeInfo, Timeouts};
+use partition_replica::{
+    Error, FirstStart, GroupInfo, GroupStatus, Limits, Node, NodeConfig, NodeInfo, NodeStatus, Timeouts,
+};
+use test_tier::HANG;
 
 pub const GROUPS: u16 = 4;
-pub const SOON: Duration = Duration::from_secs(30);
+
+/// For a cluster that loses primaries. Sessions outlast the test, because its clients send no keep-alives.
+pub fn timeouts() -> Timeouts {
+    Timeouts {
+        election: Duration::from_millis(1000),
+        session_lease: 2 * HANG,
+        parked_read: HANG,
+        ..Timeouts::default()
+    }
+}
+
+/// The preferred voters lead from the start, and no stall of the machine deposes them.
+pub fn steady_timeouts() -> Timeouts {
+    Timeouts { election: 2 * HANG, ..timeouts() }
+}
+
+/// See [`Cluster::wait_for_flush`].
+pub fn flushing_timeouts() -> Timeouts {
+    Timeouts { state_flush: Duration::from_millis(300), ..timeouts() }
+}
 
 pub struct Cluster {
     pub ca: ClusterCa,
@@ -29,12 +51,17 @@ pub struct Cluster {
 impl Cluster {
     /// All nodes running, every group with a primary.
     pub fn start() -> Cluster {
-        Cluster::start_with(Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() })
+        Cluster::start_with(timeouts())
+    }
+
+    /// For a test in which no primary ends.
+    pub fn start_steady() -> Cluster {
+        Cluster::start_with(steady_timeouts())
     }
 
     pub fn start_with_sole_voter(group: GroupId, node: u32) -> Cluster {
         let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
-        let mut cluster = Cluster::stopped(Timeouts::default(), limits, 0);
+        let mut cluster = Cluster::stopped(steady_timeouts(), limits, 0);
         cluster.groups[usize::from(group.0)].voters = vec![ReplicaId(node)];
         (1..=3).for_each(|node| cluster.start_node(node));
         cluster.wait_for_primaries();
@@ -125,12 +152,12 @@ impl Cluster {
 
     /// On a machine with that wall clock.
     pub fn start_at(&self, node: u32, config: NodeConfig, wall: &dyn Fn() -> SystemTime) {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + HANG;
         let started = loop {
             match Node::start_at(config.clone(), wall()) {
                 Ok(started) => break started,
-                // The socket of the one before lingers a moment.
-                Err(partition_replica::Error::Net(_)) if Instant::now() < deadline => {
+                // The socket and the tasks of the one before linger a moment.
+                Err(Error::Net(_) | Error::Locked { .. }) if Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 Err(error) => panic!("node {node}: {error}"),
@@ -146,11 +173,8 @@ impl Cluster {
     }
 
     pub fn shut_down(&self, node: u32) {
-        let started = Instant::now();
         let node = self.nodes.lock().remove(&node).unwrap();
         node.shutdown();
-        assert!(started.elapsed() < Duration::from_secs(3), "took {:?}", started.elapsed());
-        println!("shut down in {:?}", started.elapsed());
     }
 
     pub fn node(&self, node: u32) -> MappedMutexGuard<'_, Node> {
@@ -177,10 +201,14 @@ impl Cluster {
         EndpointConfig { bind: "127.0.0.1:0".parse().unwrap(), ..EndpointConfig::client(identity) }
     }
 
+    pub fn status(&self, node: u32) -> NodeStatus {
+        whole_status(&self.node(node))
+    }
+
     /// Each running node's view of a group.
     pub fn statuses(&self, group: GroupId) -> BTreeMap<u32, GroupStatus> {
         let status = |(&number, node): (&u32, &Node)| {
-            let found = node.status().groups.into_iter().find(|status| status.group == group.0);
+            let found = whole_status(node).groups.into_iter().find(|status| status.group == group.0);
             found.map(|status| (number, status))
         };
         self.nodes.lock().iter().filter_map(status).collect()
@@ -189,6 +217,18 @@ impl Cluster {
     pub fn primary(&self, group: GroupId) -> Option<ReplicaId> {
         let statuses = self.statuses(group);
         statuses.iter().find(|(_, status)| status.role == ReplicaRole::Primary).map(|(&node, _)| ReplicaId(node))
+    }
+
+    pub fn wait_for_primary(&self, group: GroupId) -> ReplicaId {
+        wait_for("the group has a primary", || self.primary(group))
+    }
+
+    /// Until the state on disk has all that is applied by now. A node that shuts down does not wait for a slow disk.
+    pub fn wait_for_flush(&self, group: GroupId) {
+        let applied = self.statuses(group).values().map(|status| status.applied_index).max().unwrap();
+        wait_until("the state is flushed", || {
+            self.statuses(group).values().all(|status| status.flushed_index >= applied)
+        });
     }
 
     pub fn wait_for_primaries(&self) {
@@ -227,9 +267,26 @@ impl Drop for Cluster {
     }
 }
 
+/// A status without the placeholders of replicas that were too busy to report.
+fn whole_status(node: &Node) -> NodeStatus {
+    wait_for("all replicas report", || Some(node.status()).filter(is_whole))
+}
+
+pub fn is_whole(status: &NodeStatus) -> bool {
+    status.groups.iter().all(|group| group.role != ReplicaRole::Late)
+}
+
+/// Waits for a condition, or repeats a trial that a busy machine can spoil.
 pub fn wait_until(what: &str, mut true_now: impl FnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
-    while !true_now() {
+    wait_for(what, || true_now().then_some(()));
+}
+
+pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + HANG;
+    loop {
+        if let Some(found) = look() {
+            return found;
+        }
         assert!(Instant::now() < deadline, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }

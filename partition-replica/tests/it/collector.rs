@@ -7,6 +7,7 @@ use metadata::wire::types::{BlobId, BlobRange, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
+use test_tier::HANG;
 
 use crate::client::{Client, ROOT};
 use crate::cluster::{Cluster, wait_until};
@@ -36,11 +37,11 @@ fn write_blob(cluster: &Cluster, client: &mut Client, node: NodeRef, blob: BlobI
 
 #[test]
 fn blobs_are_deleted_once_nothing_refers_to_them_and_then_forgotten() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let bucket = Arc::new(Bucket::default());
     let times = CollectorTimes {
-        lag_max: Duration::from_secs(60),
+        lag_max: HANG,
         interval: Duration::from_millis(100),
         grace: Duration::from_millis(300),
         blobs_per_second: 100,
@@ -72,7 +73,7 @@ fn blobs_are_deleted_once_nothing_refers_to_them_and_then_forgotten() {
 
 #[test]
 fn blobs_that_a_bucket_keeps_do_not_hold_up_others() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let blob = |sequence| BlobId { origin: 0, writer: 1, sequence };
     // More than are deleted at once, and before all others.
@@ -80,7 +81,7 @@ fn blobs_that_a_bucket_keeps_do_not_hold_up_others() {
     let kept: Vec<BlobId> = (1..=count).map(blob).collect();
     let bucket = Arc::new(Bucket { kept, ..Bucket::default() });
     let times = CollectorTimes {
-        lag_max: Duration::from_secs(60),
+        lag_max: HANG,
         interval: Duration::from_millis(100),
         grace: Duration::from_millis(300),
         blobs_per_second: 100_000,
@@ -99,7 +100,7 @@ fn blobs_that_a_bucket_keeps_do_not_hold_up_others() {
 /// So the blob is in the garbage list at every round.
 #[test]
 fn a_blob_that_becomes_garbage_again_between_two_rounds_gets_a_new_grace_period() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let bucket = Arc::new(Bucket::default());
     let (interval, grace) = (Duration::from_secs(1), Duration::from_secs(6));
@@ -133,7 +134,7 @@ fn backlog_is_deleted_in_concurrent_batches() {
             self.1.delete(group, blobs)
         }
     }
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let file = client.create(&cluster, ROOT, "a", NewNode::File, GroupId::GLOBAL);
     (0..=600).for_each(|sequence| write_blob(&cluster, &mut client, file, BlobId { origin: 0, writer: 1, sequence }));

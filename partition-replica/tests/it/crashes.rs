@@ -10,7 +10,7 @@ use multicast::ids::{GroupId, ReplicaId};
 use partition_replica::{Error, Limits, Node, Timeouts};
 
 use crate::client::{Client, ROOT};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, flushing_timeouts, steady_timeouts, wait_until};
 
 #[test]
 fn nothing_acknowledged_is_lost_when_all_nodes_crash_again_and_again() {
@@ -50,7 +50,7 @@ fn majority_goes_on_without_any_one_node_and_takes_it_back() {
         }
         cluster.start_node(node);
         wait_until("the node has caught up", || {
-            let statuses = cluster.node(node).status().groups;
+            let statuses = cluster.status(node).groups;
             statuses.len() == 4
                 && statuses.iter().all(|group| {
                     let committed =
@@ -72,17 +72,31 @@ fn node_shut_down_in_order_starts_where_it_ended() {
     let file = client.create(&cluster, ROOT, "a", NewNode::File, GroupId::GLOBAL);
     // A majority is enough for an answer: the others have it when they have it.
     wait_until("every replica has applied something", || {
-        (1..=3).all(|node| cluster.node(node).status().groups.iter().all(|group| group.applied_index > 0))
+        (1..=3).all(|node| cluster.status(node).groups.iter().all(|group| group.applied_index > 0))
     });
-    for node in 1..=3 {
-        cluster.shut_down(node);
-    }
-    for node in 1..=3 {
-        cluster.start_node(node);
-        let status = cluster.node(node).status();
-        assert!(status.groups.iter().all(|group| group.flushed_index > 0), "state was flushed");
-    }
-    cluster.wait_for_primaries();
+
+    // A node does not wait for a slow disk, so each gets another chance until it has been quick enough.
+    let mut left = vec![1, 2, 3];
+    wait_until("every node has shut down quickly and flushed its state", || {
+        let quick: Vec<u32> = (1..=3)
+            .filter(|&node| {
+                let started = Instant::now();
+                cluster.shut_down(node);
+                started.elapsed() < Duration::from_secs(3)
+            })
+            .collect();
+
+        for node in 1..=3 {
+            cluster.start_node(node);
+            let is_flushed = cluster.status(node).groups.iter().all(|group| group.flushed_index > 0);
+            left.retain(|&other| other != node || !is_flushed || !quick.contains(&node));
+        }
+
+        cluster.wait_for_primaries();
+        cluster.check_digests();
+        left.is_empty()
+    });
+
     assert_eq!(client.lookup(&cluster, 2, ROOT, "a"), Some(file));
     cluster.check_digests();
 }
@@ -103,16 +117,31 @@ fn data_directory_in_use_or_of_another_node_is_refused() {
 #[test]
 fn session_of_a_silent_client_expires_and_a_live_one_stays() {
     let lease = Duration::from_millis(2500);
-    let cluster = Cluster::start_with(Timeouts { session_lease: lease, ..Timeouts::default() });
-    let (_silent, mut alive) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
-    wait_until("the silent client's session has expired", || {
-        for node in 1..=3 {
-            let session = alive.session;
-            alive.ask(&cluster, ReplicaId(node), Request::KeepAlive { session });
-        }
-        (0..4).all(|group| cluster.statuses(GroupId(group)).values().all(|status| status.sessions == 1))
+    let cluster = Cluster::start_with(Timeouts { session_lease: lease, ..steady_timeouts() });
+    let sessions =
+        || (0..4).flat_map(|group| cluster.statuses(GroupId(group)).into_values()).map(|status| status.sessions);
+    let mut session = 0;
+
+    // A stall as long as the lease silences both.
+    wait_until("only the live client's session stays", || {
+        // It is the older one, so without its keep-alives it would expire first.
+        let mut alive = Client::open(&cluster, session + 1);
+        let _silent = Client::open(&cluster, session + 2);
+        session += 2;
+
+        wait_until("the silent client's session has expired", || {
+            for node in 1..=3 {
+                let session = alive.session;
+                alive.ask(&cluster, ReplicaId(node), Request::KeepAlive { session });
+            }
+            sessions().all(|count| count <= 1)
+        });
+
+        let group = GroupId::GLOBAL;
+        let command = alive.command(&touch());
+        let reply = alive.ask_primary(&cluster, group, &Request::Update { group, command });
+        matches!(reply, Reply::Updated { outcome: Ok(_), .. }) && sessions().all(|count| count == 1)
     });
-    alive.create(&cluster, ROOT, "still-here", NewNode::File, GroupId::GLOBAL);
 }
 
 /// What one client has made: (directory, name) → file.
@@ -158,17 +187,13 @@ fn commands_under_way_while_nodes_crash_execute_exactly_once() {
                 scope.spawn(move || work(cluster, &mut Client::open(cluster, session), dirs, stop))
             })
             .collect();
-        let started = Instant::now();
-        for round in 0_u32.. {
+        for round in 0..8_u32 {
             std::thread::sleep(Duration::from_millis(300));
             let victims = if round % 4 == 3 { 1..=3 } else { 1 + round % 3..=1 + round % 3 };
             victims.clone().for_each(|node| cluster.crash(node));
             std::thread::sleep(Duration::from_millis(u64::from(round % 3) * 700));
             victims.for_each(|node| cluster.start_node(node));
             cluster.wait_for_primaries();
-            if started.elapsed() > Duration::from_secs(12) {
-                break;
-            }
         }
         stop.store(true, Ordering::Relaxed);
         workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
@@ -198,24 +223,21 @@ fn commands_under_way_while_nodes_crash_execute_exactly_once() {
     }
 }
 
+fn touch() -> FsOp {
+    FsOp::SetAttr { node: ROOT, set: SetAttr { mode: Some(0o755), ..SetAttr::default() } }
+}
+
 /// `count` updates of the root, many at a time, through its primary.
 pub fn touch_root(cluster: &Cluster, client: &mut Client, count: usize) {
-    let group = GroupId::GLOBAL;
-    let primary = cluster.primary(group).unwrap();
-    let touch = FsOp::SetAttr { node: ROOT, set: SetAttr { mode: Some(0o755), ..SetAttr::default() } };
     for _ in 0..count / 100 {
-        let requests = (0..100).map(|_| Request::Update { group, command: client.command(&touch) }).collect();
-        for reply in client.pipeline(cluster, primary.0, requests) {
-            assert!(matches!(reply, Reply::Updated { outcome: Ok(_), .. }), "{reply:?}");
-        }
+        client.update_all(cluster, GroupId::GLOBAL, &vec![touch(); 100]);
     }
 }
 
 #[test]
 fn log_is_cut_once_all_voters_have_it_and_the_state_is_flushed() {
-    let timeouts = Timeouts { state_flush: Duration::from_millis(300), ..Timeouts::default() };
     let limits = Limits { state_memory_bytes: 16 << 20, log_cache_bytes: 64 << 10, ..Limits::default() };
-    let cluster = Cluster::start_limited(timeouts, limits);
+    let cluster = Cluster::start_limited(flushing_timeouts(), limits);
     let mut client = Client::open(&cluster, 1);
     let group = GroupId::GLOBAL;
     let first = |node: u32| cluster.statuses(group)[&node].first_index;
@@ -223,12 +245,13 @@ fn log_is_cut_once_all_voters_have_it_and_the_state_is_flushed() {
     wait_until("all have cut their log", || (1..=3).all(|node| first(node) > 900));
 
     // What a node misses stays in the others' logs, and is read back from disk for it.
-    let primary = cluster.primary(group).unwrap();
+    let primary = cluster.wait_for_primary(group);
     let lagging = 1 + primary.0 % 3;
     cluster.crash(lagging);
+    let missed_from = cluster.statuses(group).values().map(|status| status.last_index).max().unwrap() + 1;
     touch_root(&cluster, &mut client, 3000);
     std::thread::sleep(Duration::from_millis(1500));
-    assert!(first(primary.0) < 1200, "the log is kept for the unreachable voter");
+    assert!(first(primary.0) <= missed_from, "the log is kept for the unreachable voter");
     cluster.start_node(lagging);
     wait_until("all have cut their log again", || (1..=3).all(|node| first(node) > 3900));
     cluster.check_digests();

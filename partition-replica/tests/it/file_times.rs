@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metadata::wire::op::{FsOp, NewNode};
 use metadata::wire::types::{NodeRef, TimeNs};
 use multicast::ids::GroupId;
-use partition_replica::{Limits, Timeouts};
+use partition_replica::Limits;
+use test_tier::HANG;
 
 use crate::client::{Client, ROOT};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, timeouts, wait_until};
 
 #[test]
 fn times_of_new_and_changed_inodes_follow_the_corrected_clocks() {
-    let timeouts = Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() };
     let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
-    let cluster = Cluster::stopped(timeouts, limits, 0);
+    let cluster = Cluster::stopped(timeouts(), limits, 0);
     let (mut far, mut count) = (None, 0);
     // The last clocks have caught up with the timestamps.
     for (session, days) in (1..).zip([30, 0, 1, 31]) {
@@ -29,7 +29,7 @@ fn times_of_new_and_changed_inodes_follow_the_corrected_clocks() {
                 .unwrap();
             let new = done.inodes().next().unwrap();
             let off = wall().duration_since(UNIX_EPOCH).unwrap().abs_diff(Duration::from_nanos(new.mtime.0 as u64));
-            assert!(off < Duration::from_secs(15), "day {days}: off by {off:?}");
+            assert!(off < HANG, "day {days}: off by {off:?}");
             if parent.home == home {
                 let dir = &done.directories()[0];
                 assert_eq!((dir.mtime, dir.ctime), (new.mtime, new.mtime), "day {days}");

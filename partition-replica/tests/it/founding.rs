@@ -1,15 +1,13 @@
 //! What a node and its groups are founded with is written once, and counts from then on.
 
-use std::time::Duration;
-
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{Founded, Level};
-use partition_replica::{Error, ErrorClass, FirstStart, GroupInfo, Node, NodeConfig, Timeouts};
+use partition_replica::{Error, ErrorClass, FirstStart, GroupInfo, Node, NodeConfig};
 
 use crate::client::Client;
-use crate::cluster::{Cluster, GROUPS, wait_until};
+use crate::cluster::{Cluster, GROUPS, wait_for, wait_until};
 
 /// A group that the cluster was not founded with.
 const YOUNG: GroupId = GroupId(GROUPS);
@@ -17,7 +15,12 @@ const YOUNG: GroupId = GroupId(GROUPS);
 fn refused(cluster: &Cluster, change: impl FnOnce(&mut partition_replica::NodeConfig)) -> Error {
     let mut config = cluster.config(1);
     change(&mut config);
-    Node::start(config).expect_err("the node must not start")
+
+    wait_for("the node before it has let go", || match Node::start(config.clone()) {
+        Ok(_) => panic!("the node must not start"),
+        Err(Error::Locked { .. } | Error::Net(_)) => None,
+        Err(error) => Some(error),
+    })
 }
 
 #[test]
@@ -38,8 +41,7 @@ fn volume_is_what_it_was_founded_with_whatever_is_configured_later() {
 
 #[test]
 fn node_whose_group_has_other_voters_in_the_configuration_is_refused() {
-    let timeouts = Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() };
-    let cluster = Cluster::start_with(timeouts);
+    let cluster = Cluster::start();
     cluster.crash(1);
     let error = refused(&cluster, |config| config.groups[0].voters = vec![ReplicaId(1)]);
     assert_eq!(error.class(), ErrorClass::Caller);

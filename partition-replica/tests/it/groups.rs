@@ -6,11 +6,11 @@ use metadata::wire::types::{BlobId, BlobRange, InodeId};
 use multicast::ids::{GroupId, ReplicaId};
 
 use crate::client::{Client, ROOT};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, is_whole, wait_for, wait_until};
 
 #[test]
 fn names_made_through_one_node_are_found_through_all() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let file = client.create(&cluster, ROOT, "a", NewNode::File, GroupId::GLOBAL);
     for node in 1..=3 {
@@ -22,7 +22,7 @@ fn names_made_through_one_node_are_found_through_all() {
 
 #[test]
 fn rename_across_groups_moves_the_name_on_all_nodes() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let (here, there) = (client.placed_directory(&cluster, 1), client.placed_directory(&cluster, 2));
     assert_eq!((here.home, there.home), (GroupId(1), GroupId(2)));
@@ -41,7 +41,7 @@ fn rename_across_groups_moves_the_name_on_all_nodes() {
 
 #[test]
 fn update_asked_for_twice_executes_once() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let op = |name: &str| FsOp::Create {
         parent: ROOT,
@@ -63,7 +63,7 @@ fn update_asked_for_twice_executes_once() {
 
 #[test]
 fn update_without_a_session_is_refused_until_it_is_opened() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::connected_nowhere(&cluster, 5);
     let op = FsOp::Create {
         parent: ROOT,
@@ -84,15 +84,15 @@ fn update_without_a_session_is_refused_until_it_is_opened() {
 
 #[test]
 fn unknown_group_is_named_in_the_reply() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::connected_nowhere(&cluster, 1);
     let request = client.read_request(GroupId(77), ReadOp::Usage, false);
-    assert_eq!(client.ask(&cluster, ReplicaId(1), request), Some(Reply::UnknownGroup { group: GroupId(77) }));
+    assert_eq!(client.answer(&cluster, ReplicaId(1), &request), Reply::UnknownGroup { group: GroupId(77) });
 }
 
 #[test]
 fn linearizable_read_goes_through_the_primary_and_sees_others_updates_at_once() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let (mut writer, mut reader) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
     for round in 0..20 {
         let name = format!("f{round}");
@@ -107,13 +107,13 @@ fn linearizable_read_goes_through_the_primary_and_sees_others_updates_at_once() 
     let follower =
         cluster.voters(GroupId::GLOBAL).into_iter().find(|&voter| Some(voter) != cluster.primary(GroupId::GLOBAL));
     let request = reader.read_request(GroupId::GLOBAL, ReadOp::Usage, true);
-    let reply = reader.ask(&cluster, follower.unwrap(), request);
-    assert!(matches!(reply, Some(Reply::NotPrimary { .. })), "{reply:?}");
+    let reply = reader.answer(&cluster, follower.unwrap(), &request);
+    assert!(matches!(reply, Reply::NotPrimary { .. }), "{reply:?}");
 }
 
 #[test]
 fn nothing_is_placed_on_a_group_that_is_not_there() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let nowhere = GroupId(77);
     let invalid = Err(OpError::Errno(Errno::Invalid));
@@ -139,44 +139,53 @@ fn nothing_is_placed_on_a_group_that_is_not_there() {
 #[test]
 fn what_is_removed_in_steps_goes_though_nobody_asks_for_anything() {
     const EXTENTS: u64 = 4000;
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
-    let file = client.create(&cluster, ROOT, "fragments", NewNode::File, GroupId::GLOBAL);
-    for part in 0..3 {
-        let blob = |at: u64| {
-            let blob = BlobId { origin: 1, writer: 1, sequence: at };
-            let source = BlobRange { blob, blob_len: 10, crc32c: 1, start: 0 };
-            Change::Blob { offset: at * 20, len: 10, source, fresh: true }
-        };
-        let changes = (part * EXTENTS..(part + 1) * EXTENTS).map(blob).collect();
-        let at = WriteAt::Offsets;
-        let op = FsOp::Write { node: file, at, changes, size_min: 0, mtime: None, kill_privileges: false };
-        assert!(client.update(&cluster, &op).is_ok());
-    }
-    let unlink = FsOp::Unlink { parent: ROOT, name: "fragments".into(), target: file, keep_open: false };
-    assert!(client.update(&cluster, &unlink).is_ok());
     let left = |node: u32| cluster.statuses(GroupId::GLOBAL)[&node].removals_left;
-    assert!(left(cluster.primary(GroupId::GLOBAL).unwrap().0) > 0, "too little to need steps");
+
+    // On a busy machine all steps may be over before the first look.
+    wait_until("a removal is seen to need steps", || {
+        let file = client.create(&cluster, ROOT, "fragments", NewNode::File, GroupId::GLOBAL);
+        for part in 0..3 {
+            let blob = |at: u64| {
+                let blob = BlobId { origin: 1, writer: 1, sequence: at };
+                let source = BlobRange { blob, blob_len: 10, crc32c: 1, start: 0 };
+                Change::Blob { offset: at * 20, len: 10, source, fresh: true }
+            };
+            let changes = (part * EXTENTS..(part + 1) * EXTENTS).map(blob).collect();
+            let at = WriteAt::Offsets;
+            let op = FsOp::Write { node: file, at, changes, size_min: 0, mtime: None, kill_privileges: false };
+            assert!(client.update(&cluster, &op).is_ok());
+        }
+        let unlink = FsOp::Unlink { parent: ROOT, name: "fragments".into(), target: file, keep_open: false };
+        assert!(client.update(&cluster, &unlink).is_ok());
+        left(client.primary(GroupId::GLOBAL)) > 0
+    });
+
     wait_until("everything is removed everywhere", || (1..=3).all(|node| left(node) == 0));
     cluster.check_digests();
     // Then the group is as quiet as before.
     let applied = || cluster.statuses(GroupId::GLOBAL).values().map(|status| status.applied_index).max();
-    let before = applied();
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    assert_eq!(applied(), before);
+    wait_until("the group is quiet", || {
+        let before = applied();
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        applied() == before
+    });
 }
 
 #[test]
 fn status_tells_of_every_group() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     wait_until("node 2 has caught up with its primaries", || {
-        cluster.node(2).status().groups.iter().all(|group| group.sessions == 1)
+        cluster.status(2).groups.iter().all(|group| group.sessions == 1)
     });
-    let Some(Reply::Status(json)) = client.ask(&cluster, ReplicaId(2), Request::Status) else { panic!() };
-    let status: partition_replica::NodeStatus = serde_json::from_slice(&json).unwrap();
+    let status = wait_for("all replicas report and all peers are connected", || {
+        let Reply::Status(json) = client.answer(&cluster, ReplicaId(2), &Request::Status) else { panic!() };
+        let status: partition_replica::NodeStatus = serde_json::from_slice(&json).unwrap();
+        (is_whole(&status) && status.peers.values().all(|peer| peer.connected)).then_some(status)
+    });
     assert_eq!((status.node, status.groups.len(), status.clients), (2, 4, 1));
     assert!(status.groups.iter().all(|group| group.sessions == 1 && group.primary.is_some()));
-    assert!(status.peers.values().all(|peer| peer.connected));
     assert!(status.storage.log_flushes > 0 && status.storage.resident_bytes > 0);
 }

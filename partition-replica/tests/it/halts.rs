@@ -1,7 +1,5 @@
 //! Log entries that some replicas, or all, cannot execute.
 
-use std::time::Duration;
-
 use metadata::wire::op::{FsOp, NewNode, SetAttr};
 use metadata::wire::operate::{OPERATOR, Operated, Operation, Refusal};
 use metadata::wire::outcome::{Errno, OpError};
@@ -12,10 +10,10 @@ use multicast::Level;
 use multicast::command::Command;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use partition_replica::status::{HaltStatus, ReplicaRole};
-use partition_replica::{Limits, NodeConfig, Timeouts};
+use partition_replica::{Limits, NodeConfig};
 
 use crate::client::Client;
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, flushing_timeouts, wait_until};
 use crate::disks::change_rows;
 
 const GROUP: GroupId = GroupId(1);
@@ -24,6 +22,7 @@ const SKIPPED: OpError = OpError::Errno(Errno::Malformed);
 /// Changes the inode's row on these nodes while they are stopped.
 fn change_inode(cluster: &Cluster, nodes: &[u32], inode: NodeRef, change: fn(&[u8]) -> Vec<u8>) {
     cluster.check_digests();
+    cluster.wait_for_flush(GROUP);
     nodes.iter().for_each(|&node| cluster.shut_down(node));
     for &node in nodes {
         assert_eq!(change_rows(&cluster.config(node).data_dir.join("state"), inode.ino, change), 1);
@@ -74,9 +73,9 @@ fn common_halt(cluster: &Cluster) -> HaltStatus {
     halt
 }
 
-fn ask_to_skip(cluster: &Cluster, certificate: &str, index: u64) -> Option<Reply> {
+fn ask_to_skip(cluster: &Cluster, certificate: &str, index: u64) -> Reply {
     let skip = Request::Operate(Operation::Skip { group: GROUP, index: LogIndex(index) });
-    Client::with_certificate(cluster, 99, certificate).ask(cluster, ReplicaId(1), skip)
+    Client::with_certificate(cluster, 99, certificate).answer(cluster, ReplicaId(1), &skip)
 }
 
 fn skip(cluster: &Cluster, index: u64) {
@@ -94,7 +93,7 @@ fn restart_all(cluster: &Cluster) {
 /// The intact voter needs the votes of the halted ones.
 #[test]
 fn majority_with_a_bad_row_halts_and_gets_copies_from_the_intact_voter() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(flushing_timeouts());
     let mut client = Client::open(&cluster, 1);
     let dir = client.placed_directory(&cluster, GROUP.0);
     let file = client.create(&cluster, dir, "file", NewNode::File, GROUP);
@@ -115,7 +114,7 @@ fn majority_with_a_bad_row_halts_and_gets_copies_from_the_intact_voter() {
 
 #[test]
 fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(flushing_timeouts());
     let mut client = Client::open(&cluster, 1);
     let (dir, elsewhere) = (client.placed_directory(&cluster, GROUP.0), client.placed_directory(&cluster, 2));
     let bad = client.create(&cluster, dir, "bad", NewNode::Directory { placement: None }, GROUP);
@@ -127,7 +126,7 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
     assert_eq!((&*halt.operation, halt.command.clone()), ("Create", Some(commands[1].id.to_string())));
     assert!(halt.problem.contains("overflow") && halt.subjects[0].contains("fatal"), "{halt}");
     let read = client.read_request(GROUP, ReadOp::GetAttr { ino: dir.ino }, false);
-    assert!(matches!(client.ask(&cluster, ReplicaId(1), read), Some(Reply::UnknownGroup { .. })));
+    assert!(matches!(client.answer(&cluster, ReplicaId(1), &read), Reply::UnknownGroup { .. }));
 
     restart_all(&cluster);
     assert_eq!(common_halt(&cluster), halt, "the replay meets the same entry");
@@ -135,7 +134,7 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
     other.open_session(&cluster, elsewhere.home);
     other.create(&cluster, elsewhere, "file", NewNode::File, elsewhere.home);
     let refusal = |certificate, index| match ask_to_skip(&cluster, certificate, index) {
-        Some(Reply::Operated(Operated::Refused(refusal))) => refusal,
+        Reply::Operated(Operated::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
     };
     assert_eq!(refusal("somebody", halt.index), Refusal::NotPermitted);
@@ -159,9 +158,8 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
 /// The cluster is at the level of the last release, as it is when a new program is installed to get it going again.
 #[test]
 fn skipped_contribution_is_refused_by_all_destinations_and_unlocks_their_keys() {
-    let timeouts = Timeouts { election: Duration::from_millis(1000), ..Timeouts::default() };
     let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
-    let cluster = Cluster::stopped(timeouts, limits, 0);
+    let cluster = Cluster::stopped(flushing_timeouts(), limits, 0);
     for node in 1..=3 {
         cluster.start_configured(node, NodeConfig { founding_level: Level(4), ..cluster.config(node) });
     }

@@ -19,7 +19,7 @@ fn random(seed: &mut u64) -> u64 {
 
 #[test]
 fn garbage_ends_its_own_connection_and_nothing_else() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut good = Client::open(&cluster, 1);
     let mut seed = 0x1234_5678;
     for round in 0..40 {
@@ -50,7 +50,7 @@ fn garbage_ends_its_own_connection_and_nothing_else() {
 
 #[test]
 fn commands_that_make_no_sense_change_nothing() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let destinations = [
         vec![],
@@ -84,8 +84,7 @@ fn commands_that_make_no_sense_change_nothing() {
             };
             for node in 1..=3 {
                 let group = GroupId(0);
-                let reply = client.ask(&cluster, ReplicaId(node), Request::Update { group, command: command.clone() });
-                assert!(reply.is_some());
+                client.answer(&cluster, ReplicaId(node), &Request::Update { group, command: command.clone() });
             }
         }
     }
@@ -96,11 +95,11 @@ fn commands_that_make_no_sense_change_nothing() {
 
 #[test]
 fn made_up_sessions_cannot_subscribe_others_or_exhaust_the_node() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     for session in 0..2000 {
         let body = Request::KeepAlive { session: SessionId(session) };
-        assert!(client.ask(&cluster, ReplicaId(1), body).is_some());
+        client.answer(&cluster, ReplicaId(1), &body);
     }
     client.create(&cluster, ROOT, "fine", NewNode::File, GroupId::GLOBAL);
 }

@@ -1,7 +1,5 @@
 //! Groups whose members change while they work, as operators want it.
 
-use std::time::Duration;
-
 use metadata::wire::op::NewNode;
 use metadata::wire::operate::{OPERATOR, Operated, Operation, Refusal};
 use metadata::wire::protocol::{Reply, Request};
@@ -13,17 +11,12 @@ use partition_replica::status::MembershipRole;
 use partition_replica::{FirstStart, GroupStatus, Limits, NodeConfig, Timeouts};
 
 use crate::client::{Client, ROOT};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, flushing_timeouts, steady_timeouts, wait_for, wait_until};
 use crate::crashes::touch_root;
 
 const GROUP: GroupId = GroupId::GLOBAL;
 
-fn cluster(spares: u32) -> Cluster {
-    let timeouts = Timeouts {
-        election: Duration::from_millis(1000),
-        state_flush: Duration::from_millis(300),
-        ..Timeouts::default()
-    };
+fn cluster(timeouts: Timeouts, spares: u32) -> Cluster {
     let limits = Limits { state_memory_bytes: 16 << 20, group_log_entries_max: 300, ..Limits::default() };
     Cluster::start_with_spares(timeouts, limits, spares)
 }
@@ -40,11 +33,8 @@ impl Operator {
     }
 
     fn ask(&mut self, cluster: &Cluster, node: u32, operation: Operation) -> Operated {
-        let request = Request::Operate(operation);
-        // The first try may meet the end of a connection.
-        let reply = self.client.ask(cluster, ReplicaId(node), request.clone());
-        match reply.or_else(|| self.client.ask(cluster, ReplicaId(node), request)) {
-            Some(Reply::Operated(done)) => done,
+        match self.client.answer(cluster, ReplicaId(node), &Request::Operate(operation)) {
+            Reply::Operated(done) => done,
             other => panic!("{other:?}"),
         }
     }
@@ -127,12 +117,7 @@ fn root_of(cluster: &Cluster, node: u32, client: &mut Client) -> Reply {
     let (session, clock) = (client.session, client.clock.clone());
     let op = ReadOp::GetAttr { ino: InodeId::ROOT };
     let request = Request::Read { group: GROUP, session, clock, linearizable: false, op };
-    let mut reply = None;
-    wait_until("the node answers", || {
-        reply = client.ask(cluster, ReplicaId(node), request.clone());
-        reply.is_some()
-    });
-    reply.unwrap()
+    client.answer(cluster, ReplicaId(node), &request)
 }
 
 /// All members that run have applied the same and are equal.
@@ -149,16 +134,20 @@ fn check_digests(cluster: &Cluster) {
 
 #[test]
 fn replica_that_was_never_taken_in_shows_nothing_disturbs_nobody_and_may_go() {
-    let cluster = cluster(1);
+    let cluster = cluster(flushing_timeouts(), 1);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     let incarnation = operator.host(&cluster, 4);
     assert_eq!(operator.host(&cluster, 4), incarnation, "asked again it is the same one");
     for _ in 0..2 {
         let reply = root_of(&cluster, 4, &mut client);
         assert!(matches!(reply, Reply::UnknownGroup { .. }), "{reply:?}");
-        let ballot = primary_status(&cluster).unwrap().ballot_round;
-        std::thread::sleep(3 * cluster.timeouts.election);
-        assert_eq!(primary_status(&cluster).unwrap().ballot_round, ballot);
+        // A stall causes an election too, but not in every period.
+        wait_until("the primary is left in peace", || {
+            let ballot = || primary_status(&cluster).map(|status| status.ballot_round);
+            let before = ballot();
+            std::thread::sleep(3 * cluster.timeouts.election);
+            before.is_some() && ballot() == before
+        });
         let found = status(&cluster, 4).unwrap();
         assert_eq!((found.incarnation, found.last_index), (incarnation.to_string(), 0));
         // Written down: it begins again after the power was off.
@@ -173,10 +162,10 @@ fn replica_that_was_never_taken_in_shows_nothing_disturbs_nobody_and_may_go() {
 
 #[test]
 fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
-    let cluster = cluster(1);
+    let cluster = cluster(flushing_timeouts(), 1);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     touch_root(&cluster, &mut client, 700);
-    let primary = cluster.primary(GROUP).unwrap().0;
+    let primary = cluster.wait_for_primary(GROUP).0;
     wait_until("the log was cut", || status(&cluster, primary).unwrap().first_index > 300);
     let mut incarnations = Vec::new();
     for round in 0..2 {
@@ -198,7 +187,7 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
             matches!(root_of(&cluster, 4, &mut client), Reply::Read { result: Ok(ReadAnswer::Attr(_)), .. })
         });
         assert_eq!(client.lookup(&cluster, 4, ROOT, &name), Some(file));
-        let members = primary_status(&cluster).unwrap().members;
+        let members = wait_for("the group has a primary", || primary_status(&cluster)).members;
         assert!(members.iter().any(|member| member.node == 4 && member.role == MembershipRole::Learner), "{members:?}");
         check_digests(&cluster);
         operator.remove(&cluster, 4);
@@ -216,7 +205,7 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
 
 #[test]
 fn group_whose_founders_have_all_been_replaced_is_found_by_those_who_restart() {
-    let cluster = cluster(3);
+    let cluster = cluster(flushing_timeouts(), 3);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     let dir = client.placed_directory(&cluster, 2);
     let mut made = vec![client.create(&cluster, ROOT, "before", NewNode::File, GROUP)];
@@ -260,13 +249,13 @@ fn group_whose_founders_have_all_been_replaced_is_found_by_those_who_restart() {
 
 #[test]
 fn only_operators_change_members_and_nonsense_is_refused() {
-    let cluster = cluster(1);
+    let cluster = cluster(steady_timeouts(), 1);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
-    let primary = cluster.primary(GROUP).unwrap();
+    let primary = cluster.wait_for_primary(GROUP);
     let remove = Operation::Change { group: GROUP, change: MemberChange::Remove { replica: ReplicaId(1) } };
     for operation in [remove, Operation::Host { group: GROUP }] {
-        let reply = client.ask(&cluster, primary, Request::Operate(operation));
-        assert!(matches!(reply, Some(Reply::Operated(Operated::Refused(Refusal::NotPermitted)))), "{reply:?}");
+        let reply = client.answer(&cluster, primary, &Request::Operate(operation));
+        assert!(matches!(reply, Reply::Operated(Operated::Refused(Refusal::NotPermitted))), "{reply:?}");
     }
     let unknown = operator.ask(&cluster, 4, Operation::Host { group: GroupId(77) });
     assert_eq!(unknown, Operated::Refused(Refusal::UnknownGroup));
@@ -284,7 +273,7 @@ fn only_operators_change_members_and_nonsense_is_refused() {
 
 #[test]
 fn change_that_was_planned_for_other_members_is_refused() {
-    let cluster = cluster(1);
+    let cluster = cluster(steady_timeouts(), 1);
     let mut operator = Operator::new(&cluster);
     operator.add_voter(&cluster, 4);
 

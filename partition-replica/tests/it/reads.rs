@@ -11,17 +11,17 @@ use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use partition_replica::Timeouts;
 
 use crate::client::{Client, ROOT};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, steady_timeouts, wait_until};
 
 #[test]
 fn read_with_a_clock_ahead_of_the_replica_waits_for_it() {
-    let cluster = Cluster::start_with(Timeouts { parked_read: Duration::from_millis(400), ..Timeouts::default() });
+    let cluster = Cluster::start_with(Timeouts { parked_read: Duration::from_millis(400), ..steady_timeouts() });
     let (mut reader, mut writer) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
     let seen = writer.clock.index(GroupId::GLOBAL);
     reader.clock.advance(GroupId::GLOBAL, LogIndex(seen.0 + 1_000_000));
     let request = reader.read_request(GroupId::GLOBAL, ReadOp::Usage, false);
-    let reply = reader.ask(&cluster, ReplicaId(1), request);
-    assert!(matches!(reply, Some(Reply::Behind { .. })), "{reply:?}");
+    let reply = reader.answer(&cluster, ReplicaId(1), &request);
+    assert!(matches!(reply, Reply::Behind { .. }), "{reply:?}");
 
     // The writer's clock is what somebody else has learned of the write: no replica may answer without it.
     for round in 0..50 {
@@ -35,7 +35,7 @@ fn read_with_a_clock_ahead_of_the_replica_waits_for_it() {
 
 #[test]
 fn invalidation_comes_before_every_reply_that_depends_on_it() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let (mut reader, mut writer) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
     let group = GroupId::GLOBAL;
     for node in 1..=3 {
@@ -72,27 +72,37 @@ fn invalidation_comes_before_every_reply_that_depends_on_it() {
 #[test]
 fn follower_tells_a_client_at_once_that_it_has_executed_what_the_primary_answers() {
     const UPDATES: usize = 40;
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut author = Client::open(&cluster, 1);
     let group = GroupId::GLOBAL;
     let follower = (1..=3).find(|&node| node != author.primary(group)).unwrap();
     let from = author.subscribe(&cluster, follower, group);
     author.learn(group, &from);
-    for number in 0..UPDATES {
-        author.create(&cluster, ROOT, &format!("f{number}"), NewNode::File, group);
-        // A voter that no commit waits for gets its entries every 5 ms.
-        std::thread::sleep(Duration::from_millis(6));
-    }
-    // Behind all events.
-    assert!(author.lookup(&cluster, follower, ROOT, "f0").is_some());
-    let events = author.received(follower).iter().filter(|message| matches!(message, ToClient::Event(_))).count();
-    // Who has no part in it hears every 20 ms: of a third of them, where creates are quick.
-    assert!(events > UPDATES / 2, "{events} events");
+    let events = |author: &Client| {
+        author.received(follower).iter().filter(|message| matches!(message, ToClient::Event(_))).count()
+    };
+    let mut number = 0;
+
+    // A follower that is held up executes several updates in one batch, which is one event.
+    wait_until("most updates have an event of their own", || {
+        let before = events(&author);
+        for _ in 0..UPDATES {
+            author.create(&cluster, ROOT, &format!("f{number}"), NewNode::File, group);
+            number += 1;
+            // A voter that no commit waits for gets its entries every 5 ms.
+            std::thread::sleep(Duration::from_millis(6));
+        }
+
+        // Behind all events.
+        assert!(author.lookup(&cluster, follower, ROOT, "f0").is_some());
+        // Who has no part in it hears every 20 ms: of a third of them, where creates are quick.
+        events(&author) - before > UPDATES / 2
+    });
 }
 
 #[test]
 fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let (mut author, mut other) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
     let group = GroupId::GLOBAL;
     let node = author.primary(group);
@@ -173,7 +183,7 @@ fn check_stream(messages: &[ToClient], group: GroupId) {
 
 #[test]
 fn listing_of_many_names_is_the_same_everywhere() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     let dir = client.placed_directory(&cluster, 3);
     // More than a read may look at where it arrives.

@@ -113,12 +113,12 @@ impl Scene {
     }
 
     fn is_refused(&mut self, request: Request) -> bool {
-        matches!(self.tenant.ask(&self.cluster, ReplicaId(1), request), Some(Reply::Invalid(_)))
+        matches!(self.tenant.answer(&self.cluster, ReplicaId(1), &request), Reply::Invalid(_))
     }
 
     fn denial(&self, introduction: Introduction) -> Option<Denial> {
-        match stranger(&self.cluster, 0, None).ask(&self.cluster, ReplicaId(1), Request::Introduce(introduction)) {
-            Some(Reply::Introduced { result, .. }) => result.err(),
+        match stranger(&self.cluster, 0, None).answer(&self.cluster, ReplicaId(1), &Request::Introduce(introduction)) {
+            Reply::Introduced { result, .. } => result.err(),
             other => panic!("{other:?}"),
         }
     }
@@ -363,12 +363,9 @@ fn clock_that_a_silent_group_cannot_confirm_is_declined() {
     scene.update(&chmod(scene.own.file, 0)).unwrap();
     scene.tenant.clock.advance(ON_NODE_3, LogIndex(5000));
     let command = scene.tenant.command(&chmod(scene.own.file, 0));
-    let reply = scene.tenant.ask(
-        &scene.cluster,
-        scene.cluster.primary(HOME).unwrap(),
-        Request::Update { group: HOME, command },
-    );
-    assert!(matches!(reply, Some(Reply::Unavailable { .. })), "{reply:?}");
+    let primary = scene.cluster.wait_for_primary(HOME);
+    let reply = scene.tenant.answer(&scene.cluster, primary, &Request::Update { group: HOME, command });
+    assert!(matches!(reply, Reply::Unavailable { .. }), "{reply:?}");
     scene.as_victim(&chmod(scene.own.file, 0)).unwrap();
     assert!(scene.victim.clock.index(ON_NODE_3) < LogIndex(5000));
 }
@@ -386,7 +383,7 @@ fn status_rows_and_foreign_keys_are_refused() {
         assert!(scene.is_refused(Request::Key { label: FOREIGN, version, voucher }));
     }
     assert!(!scene.is_refused(Request::Key { label: OWN, version, voucher: None }));
-    assert!(scene.tenant.is_refused(&scene.cluster, INSPECT_CHANNEL));
+    wait_until("the channel is refused at once", || scene.tenant.is_refused(&scene.cluster, INSPECT_CHANNEL));
     assert!(!scene.victim.is_refused(&scene.cluster, INSPECT_CHANNEL));
 }
 
@@ -416,8 +413,8 @@ fn connections_sessions_and_requests_are_limited() {
     other.read(&scene.cluster, 2, HOME, ReadOp::Usage).unwrap();
     let open = Request::OpenSession { group: HOME, session: other.session, label: String::new() };
     assert_eq!(
-        other.ask(&scene.cluster, ReplicaId(2), open),
-        Some(Reply::Unavailable { group: HOME, why: Denial::Busy.to_string() })
+        other.answer(&scene.cluster, ReplicaId(2), &open),
+        Reply::Unavailable { group: HOME, why: Denial::Busy.to_string() }
     );
     let started = std::time::Instant::now();
     scene.tenant.pipeline(&scene.cluster, 1, vec![Request::Members; 700]);

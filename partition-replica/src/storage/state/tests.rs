@@ -56,7 +56,7 @@ fn fast_state_transfer_is_throttled_until_merged() {
     assert!(was_behind);
     let begun = std::time::Instant::now();
     while staged.is_behind().unwrap() {
-        assert!(begun.elapsed() < std::time::Duration::from_secs(30), "compaction never catches up");
+        assert!(begun.elapsed() < test_tier::HANG, "compaction never catches up");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use test_tier::HANG;
 
 use super::recovery::recover;
 use super::writer::{Tables, Writer};
@@ -311,7 +311,7 @@ fn group_that_keeps_the_log_is_named() {
         let trim = WalRecord::Trim { group: GroupId(1), through: LogIndex(index), ballot: ballot(1) };
         let done = done.clone();
         wal.submit(vec![append(1), append(2), trim], Box::new(move || done.send(()).unwrap()));
-        written.recv_timeout(Duration::from_secs(5)).unwrap();
+        written.recv_timeout(HANG).unwrap();
     }
     let kept = wal.stats().kept_by.unwrap();
     assert_eq!(kept, LogRetention { group: GroupId(2), from: LogIndex(1), bytes: 100_000 });
@@ -485,7 +485,7 @@ fn log_damaged_in_its_last_batch_is_refused() {
         let wal = Wal::open(Arc::new(disk.clone()), config(64 << 10), Box::new(|_| {})).unwrap();
         let (done, acknowledged) = mpsc::channel();
         wal.submit(append(), Box::new(move || done.send(()).unwrap()));
-        acknowledged.recv_timeout(Duration::from_secs(5)).unwrap();
+        acknowledged.recv_timeout(HANG).unwrap();
         end(&wal);
         disk.damage(name, offset);
         disk
@@ -497,7 +497,7 @@ fn log_damaged_in_its_last_batch_is_refused() {
         // One after the other: this one is done once the mark is.
         let (done, marked) = mpsc::channel();
         wal.submit(Vec::new(), Box::new(move || done.send(()).unwrap()));
-        marked.recv_timeout(Duration::from_secs(5)).unwrap();
+        marked.recv_timeout(HANG).unwrap();
         wal.abandon();
     });
     assert!(matches!(open_error(&killed_later, STAMP), Error::Corrupt { offset: 4096, .. }));
@@ -583,10 +583,10 @@ fn log_whose_disk_fails_acknowledges_nothing_and_says_so() {
     };
     let sender = done.clone();
     wal.submit(vec![append(1)], Box::new(move || sender.send(1).unwrap()));
-    assert_eq!(acknowledged.recv_timeout(Duration::from_secs(5)), Ok(1));
+    assert_eq!(acknowledged.recv_timeout(HANG), Ok(1));
     disk.fail_after(disk.op_count() + 1);
     wal.submit(vec![append(2)], Box::new(move || done.send(2).unwrap()));
-    assert!(matches!(failure.recv_timeout(Duration::from_secs(5)), Ok(Error::LogFailed { .. })));
+    assert!(matches!(failure.recv_timeout(HANG), Ok(Error::LogFailed { .. })));
     assert!(acknowledged.try_recv().is_err());
 }
 
@@ -613,13 +613,13 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
         may_go.recv().unwrap();
     };
     wal.submit(vec![append(2)], Box::new(done));
-    has_begun.recv_timeout(Duration::from_secs(5)).unwrap();
+    has_begun.recv_timeout(HANG).unwrap();
     assert!(!wal.try_write_inline(&[append(3)]));
     let (third, is_third) = mpsc::channel();
     wal.submit(vec![append(3)], Box::new(move || third.send(()).unwrap()));
     assert!(!wal.try_write_inline(&[append(4)]), "the write would overtake queued writes");
     go.send(()).unwrap();
-    is_third.recv_timeout(Duration::from_secs(5)).unwrap();
+    is_third.recv_timeout(HANG).unwrap();
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(3));
 
     // Of a failure everybody hears, and nothing is written behind it.
@@ -628,7 +628,7 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     }
     disk.fail_after(disk.op_count() + 1);
     assert!(!wal.try_write_inline(&[append(4)]));
-    assert!(matches!(failure.recv_timeout(Duration::from_secs(5)), Ok(Error::LogFailed { .. })));
+    assert!(matches!(failure.recv_timeout(HANG), Ok(Error::LogFailed { .. })));
     disk.fail_after(usize::MAX);
     let before = disk.op_count();
     assert!(!wal.try_write_inline(&[append(4)]));
@@ -673,7 +673,7 @@ fn entry_damaged_after_it_was_written_is_not_given_out() {
     let bytes = Bytes::from(vec![3; 900]);
     let record = WalRecord::Append { group: GroupId(0), index: LogIndex(1), ballot: ballot(1), bytes };
     wal.submit(vec![record], Box::new(move || done.send(()).unwrap()));
-    acknowledged.recv_timeout(Duration::from_secs(5)).unwrap();
+    acknowledged.recv_timeout(HANG).unwrap();
     let read = || wal.read(GroupId(0), LogIndex(1), LogIndex(1), 1000);
     assert_eq!(read().unwrap().len(), 1);
     disk.damage("log-0000000000000001", BLOCK + 300);
