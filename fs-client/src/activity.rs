@@ -197,6 +197,8 @@ mod tests {
         let log = AccessLog::default();
         assert!(!log.is_watched());
         let (_, mut after) = log.read(None);
+        // However long the accesses take, the reader has not left.
+        log.kept.lock().asked = Some(Instant::now() + test_tier::HANG);
         (0..10_000).for_each(|_| log.push(Access { path: "x".repeat(2000), ..Access::default() }));
         let mut numbers = Vec::new();
         while after < 10_000 {

@@ -29,6 +29,7 @@ use metadata::{MemStore, Namespace};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use parking_lot::Mutex;
+use test_tier::HANG;
 
 use crate::config::{ClientConfig, Consistency, Creation, Durability, GroupInfo, NodeInfo};
 use crate::errno::Errno;
@@ -164,7 +165,10 @@ impl MemCluster {
         let groups = self.state.lock().groups.keys().copied().collect::<Vec<_>>();
         let groups = groups.into_iter().map(|id| GroupInfo { id, name: id.to_string(), voters: vec![ReplicaId(1)] });
         let mut config = ClientConfig::new("here", vec![node], groups.collect());
-        config.timeouts.deadline = Duration::from_secs(5);
+        config.timeouts.deadline = HANG;
+        config.timeouts.close = HANG;
+        // However slowly a test runs, only what it does itself flushes its files.
+        config.timeouts.flush_after = 2 * HANG;
         config.consistency = *self.consistency.lock();
         config.creation = *self.creation.lock();
         config.durability = *self.durability.lock();
@@ -206,7 +210,8 @@ pub async fn store(folder: &std::path::Path) -> datastore::BlobStore {
     let unique = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
     let cache = Cache::open(CacheConfig::new(folder.join(format!("cache-{unique}")))).unwrap();
     let buckets = [(Region(0), bucket)];
-    BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), StoreLimits::default()).unwrap()
+    let limits = StoreLimits { deadline: HANG, attempt_timeout: HANG, stall_timeout: HANG, ..StoreLimits::default() };
+    BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), limits).unwrap()
 }
 
 impl State {

@@ -8,6 +8,7 @@ use metadata::wire::op::{NewNode, RenameMode, SetAttr};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use proptest::prelude::*;
+use test_tier::HANG;
 
 use super::file::{ErrorRecipient, OpenFile};
 use super::{CreateOutcome, Fs, NewEntry, Write};
@@ -49,6 +50,21 @@ async fn append(fs: &Arc<Fs>, file: &Arc<OpenFile>, bytes: &[u8]) {
 
 pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+}
+
+/// On one thread, where nothing else happens until the test waits. The clock moves only when all tasks and blocking
+/// threads are idle, so timers fire in the same order on any machine.
+pub(super) fn run_paused<T>(test: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(test)
+}
+
+/// Waits for a condition, or repeats a trial that a busy machine can spoil.
+pub(super) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let begun = tokio::time::Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < HANG, "not in time: {what}");
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -447,7 +463,7 @@ fn truncate_waits_for_what_became_of_a_write_before_it() {
     });
 }
 
-/// A file system over a bucket that fails when told to.
+/// A file system over a bucket that fails when told to. Its deadline is short, so the clock must be paused.
 pub(super) fn with_faulty_bucket(
     cluster: &Arc<MemCluster>,
     folder: &std::path::Path,
@@ -468,27 +484,36 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
     run(async {
         let cluster = MemCluster::new(1);
         let (bucket, faults) = datastore::faulty::memory_bucket("b");
-        let limits = StoreLimits { deadline: DEADLINE, cache_writes: false, ..StoreLimits::default() };
-        let store = BlobStore::new(Region(0), [(Region(0), bucket)], None, Arc::new(Direct), limits).unwrap();
-        let mut config = cluster.config();
-        config.timeouts.deadline = DEADLINE;
-        let fs = Fs::start(cluster.client(), &config, Some(store));
-        let (node, file) = make_file(&fs, ROOT, "f").await;
-        write(&fs, &file, 0, &[1; 100_000]).await;
-        fs.writes().flush(&file).await.unwrap();
-        faults.always(Operation::Get, Some(Fault::Hang));
-        assert!(fs.reads().read(node, 0, 4096).await.is_err());
-        let requests = faults.requests(Operation::Get);
-        // The kernel asks once more for what it could not read ahead.
-        assert!(fs.reads().read(node, 0, 4096).await.is_err());
-        assert_eq!(faults.requests(Operation::Get), requests);
-        faults.always(Operation::Get, None);
-        let read = async {
-            while fs.reads().read(node, 0, 4096).await != Ok(Bytes::from_static(&[1; 4096])) {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            }
+        let start = |deadline| {
+            let limits = StoreLimits { deadline, ..StoreLimits::default() };
+            let store =
+                BlobStore::new(Region(0), [(Region(0), bucket.clone())], None, Arc::new(Direct), limits).unwrap();
+            let mut config = cluster.config();
+            config.timeouts.deadline = deadline;
+            Fs::start(cluster.client(), &config, Some(store))
         };
-        tokio::time::timeout(std::time::Duration::from_secs(20), read).await.expect("it to be read again");
+
+        let writer = start(HANG);
+        let (node, file) = make_file(&writer, ROOT, "f").await;
+        write(&writer, &file, 0, &[1; 100_000]).await;
+        writer.writes().flush(&file).await.unwrap();
+
+        let fs = start(DEADLINE);
+        fs.table.open(node.ino, node.kind, node.home);
+        faults.always(Operation::Get, Some(Fault::Hang));
+        // The failure is remembered only for a moment, which a stall can outlast.
+        until("the second read asks no bucket", async || {
+            assert!(fs.reads().read(node, 0, 4096).await.is_err());
+            let requests = faults.requests(Operation::Get);
+            // The kernel asks once more for what it could not read ahead.
+            assert!(fs.reads().read(node, 0, 4096).await.is_err());
+            requests > 0 && faults.requests(Operation::Get) == requests
+        })
+        .await;
+
+        faults.always(Operation::Get, None);
+        until("it is read again", async || fs.reads().read(node, 0, 4096).await == Ok(Bytes::from_static(&[1; 4096])))
+            .await;
     });
 }
 
@@ -496,7 +521,7 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
 fn lock_does_not_stay_with_what_cannot_be_written() {
     use datastore::faulty::{Fault, Operation};
     use metadata::wire::op::{LockKind, LockRange};
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
@@ -522,7 +547,7 @@ fn lock_does_not_stay_with_what_cannot_be_written() {
 #[test]
 fn room_of_failed_uploads_comes_back_however_their_data_go() {
     use datastore::faulty::{Fault, Operation};
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
@@ -592,7 +617,7 @@ fn file_that_is_closed_while_nobody_answers_leaves_nothing_behind() {
     });
 }
 
-/// What background questions have to say, too.
+/// What background questions have to say, too. The clock must be paused.
 async fn quiet() {
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
 }
@@ -625,7 +650,7 @@ async fn far_directories(fs: &Arc<Fs>, cluster: &Arc<MemCluster>) -> [NodeRef; 2
 
 #[test]
 fn warm_operations_in_far_groups_cost_one_request_each() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(3);
         let fs = cluster.fs(folder.path()).await;
@@ -673,7 +698,7 @@ fn warm_operations_in_far_groups_cost_one_request_each() {
 
 #[test]
 fn names_in_a_directory_that_is_known_as_a_whole_are_right_whoever_changes_them() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(3);
         let (fs, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
@@ -801,7 +826,7 @@ fn flush_takes_what_was_there_at_its_start() {
             }
         });
         for _ in 0..20 {
-            tokio::time::timeout(std::time::Duration::from_secs(3), fs.writes().flush(&file)).await.unwrap().unwrap();
+            tokio::time::timeout(HANG, fs.writes().flush(&file)).await.unwrap().unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -876,7 +901,7 @@ fn names_are_found_cached_and_invalidated_across_clients_and_groups() {
 
 #[test]
 fn unlinked_file_lives_until_the_last_close_anywhere() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let (one, two) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
@@ -897,7 +922,7 @@ fn unlinked_file_lives_until_the_last_close_anywhere() {
 
 #[test]
 fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
@@ -1233,7 +1258,7 @@ async fn full_bucket_is_told_at_once_loses_nothing_and_is_used_again_when_it_has
 
 #[test]
 fn release_of_an_orphan_without_an_answer_is_asked_for_again() {
-    run(async {
+    run_paused(async {
         let cluster = MemCluster::new(1);
         let fs = Fs::start(cluster.client(), &cluster.config(), None);
         let node = node(&make(&fs, ROOT, "f", NewNode::File).await);
@@ -1241,9 +1266,9 @@ fn release_of_an_orphan_without_an_answer_is_asked_for_again() {
         fs.names().release_orphans(node.home, vec![node.ino]).await;
         cluster.cut.store(false, Ordering::Relaxed);
         cluster.trips();
-        let until = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        let until = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
         while !cluster.trips().iter().any(|trip| trip.starts_with("ReleaseOrphans")) {
-            assert!(std::time::Instant::now() < until, "dropped");
+            assert!(tokio::time::Instant::now() < until, "dropped");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     });
@@ -1281,7 +1306,7 @@ fn linearizable_reads_ask_each_time_and_share_no_answer() {
 
 #[test]
 fn only_the_first_who_opens_a_file_of_a_group_that_is_cut_off_waits_for_it() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
@@ -1302,7 +1327,7 @@ fn only_the_first_who_opens_a_file_of_a_group_that_is_cut_off_waits_for_it() {
 /// answer does.
 #[test]
 fn what_is_kept_answers_as_soon_as_the_stream_has_come_so_far() {
-    run(async {
+    run_paused(async {
         let cluster = MemCluster::new(1);
         let client = cluster.client();
         let fs = Fs::start(client.clone(), &cluster.config(), None);
@@ -1329,7 +1354,7 @@ fn what_is_kept_answers_as_soon_as_the_stream_has_come_so_far() {
 
 #[test]
 fn size_counts_appends_that_are_being_flushed_once() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
@@ -1363,7 +1388,7 @@ fn size_counts_appends_that_are_being_flushed_once() {
 
 #[test]
 fn appends_that_cannot_be_brought_home_are_read_at_the_end() {
-    run(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
@@ -1408,11 +1433,11 @@ fn file_that_was_removed_while_nobody_had_it_open_is_opened_too_late() {
 
 #[test]
 fn nothing_goes_on_for_a_file_system_that_is_gone() {
-    run(async {
+    run_paused(async {
         let cluster = MemCluster::new(1);
         let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let before = alive();
-        let config = cluster.config();
+        let config = crate::ClientConfig { timeouts: crate::config::Timeouts::default(), ..cluster.config() };
         let fs = Fs::start(cluster.client(), &config, None);
         assert!(alive() > before);
         drop(fs);

@@ -24,7 +24,6 @@ use metadata::wire::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use multicast::levels::JOURNAL_LEVEL;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
 use super::volume::{BoxFuture, ExpiryHandler, OrphanBox, Update, Volume};
@@ -57,8 +56,19 @@ pub struct Journaling {
 }
 
 /// Counts sleep: after it, the leases may long be gone.
+#[cfg(not(test))]
 fn now() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+}
+
+/// Follows the runtime's clock, which tests pause so that no stall of the machine ends a lease.
+#[cfg(test)]
+fn now() -> Duration {
+    use std::{sync::LazyLock, time::Instant};
+    // Before the start of every test's runtime.
+    static BOOT: LazyLock<Instant> = LazyLock::new(|| Instant::now() - Duration::from_secs(3600));
+    tokio::time::Instant::now().into_std().duration_since(*BOOT)
 }
 
 impl Journaling {

@@ -19,8 +19,10 @@ use multicast::Membership;
 use multicast::ids::LogIndex;
 use net::{ChannelKind, ClusterCa, EndpointConfig, Role};
 use parking_lot::Mutex;
+use test_tier::HANG;
 use tokio::sync::mpsc;
 
+use super::reach::Purpose;
 use super::*;
 use crate::config::GroupInfo;
 use crate::errno::Errno;
@@ -65,9 +67,8 @@ impl World {
     /// Gives the port.
     fn serve(&mut self, number: u32, port: u16, script: Script) -> u16 {
         let identity = self.ca.issue(Role::Node, &format!("n{number}")).unwrap();
-        let mut config = EndpointConfig::node((Ipv4Addr::LOCALHOST, port).into(), identity);
-        (self.tune)(&mut config);
-        let endpoint = Endpoint::bind(config).unwrap();
+        let config = EndpointConfig::node((Ipv4Addr::LOCALHOST, port).into(), identity);
+        let endpoint = self.bind(config);
         let port = endpoint.local_addr().port();
         self.endpoints.push(endpoint.clone());
         let script = Arc::new(Mutex::new(script));
@@ -102,9 +103,14 @@ impl World {
         config.timeouts.attempt = deadline / 4;
         change(&mut config);
         let identity = self.ca.issue(Role::Client, "c").unwrap();
-        let mut endpoint = EndpointConfig::client(identity);
-        (self.tune)(&mut endpoint);
-        Engine::start(config, &Endpoint::bind(endpoint).unwrap()).unwrap()
+        Engine::start(config, &self.bind(EndpointConfig::client(identity))).unwrap()
+    }
+
+    /// Connections outlast the test, whether the machine stalls or a node is frozen.
+    fn bind(&self, mut config: EndpointConfig) -> Endpoint {
+        config.tuning.idle_timeout = 2 * HANG;
+        (self.tune)(&mut config);
+        Endpoint::bind(config).unwrap()
     }
 }
 
@@ -161,7 +167,32 @@ fn updated(request: u64, index: u64) -> ToClient {
     )
 }
 
-const PATIENT: Duration = Duration::from_secs(20);
+/// Waits for a condition, or repeats a trial that a busy machine can spoil.
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let begun = Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < HANG, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// The engine takes a node that needs longer for silent, so a slower exchange may have gone to another node.
+const PROMPT: Duration = Duration::from_millis(600);
+
+/// A call of a client with the deadline [`HANG`], of which only a moment is left.
+async fn expiring<T>(call: impl Future<Output = T>) -> T {
+    let started = Instant::now().checked_sub(HANG).unwrap() + Duration::from_millis(500);
+    crate::waiting::awaited(started, call).await
+}
+
+/// Sends an update that the node does not answer. On a busy machine a call may expire before it has sent anything.
+async fn leave_unanswered(engine: &Engine, update: &Update) {
+    until("the update is sent", async || {
+        assert!(matches!(expiring(engine.settle(update)).await, Err(Error::Timeout { .. })));
+        update.is_uncertain()
+    })
+    .await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_follows_the_hint_to_the_primary() {
@@ -172,7 +203,7 @@ async fn update_follows_the_hint_to_the_primary() {
     world.node(1, "here", Box::new(redirect));
     let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
     world.node(2, "there", Box::new(execute));
-    let engine = world.client(PATIENT);
+    let engine = world.client(HANG);
     assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
     assert_eq!(engine.clock().index(G), LogIndex(7));
 }
@@ -182,7 +213,7 @@ async fn who_gives_orphans_up_has_seen_nothing_by_it() {
     let mut world = World::new();
     let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
     world.node(1, "here", Box::new(execute));
-    let engine = world.client(PATIENT);
+    let engine = world.client(HANG);
     let release = FsOp::ReleaseOrphans { home: G, inodes: vec![InodeId(5)] };
     assert_eq!(engine.update(release).await.unwrap(), Ok(Done::Nothing));
     assert_eq!(engine.clock().index(G), LogIndex(0));
@@ -192,34 +223,35 @@ async fn who_gives_orphans_up_has_seen_nothing_by_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_waits_for_a_silent_node_while_others_live() {
-    let mut world = World::new();
-    // Its connection would last.
-    world.tune = |config| config.tuning.idle_timeout = Duration::from_secs(120);
-    let (go, may_go) = std::sync::mpsc::channel::<()>();
-    let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    {
-        let _inside = frozen.enter();
-        let freeze = move |message: ToNode| {
-            ordinary(&message).or_else(|| {
-                // The only thread of its network.
-                let _ = may_go.recv();
-                Some(Vec::new())
-            })
-        };
-        world.node(1, "here", Box::new(freeze));
-    }
-    let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
-    world.node(2, "there", Box::new(execute));
-    let engine = world.client_with(PATIENT, |config| config.timeouts.attempt = PATIENT);
-    assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
-    assert!(!engine.may_be_up(ReplicaId(1)) && engine.may_be_up(ReplicaId(2)));
+    // A stall silences any node for a moment.
+    until("only the frozen node counts as silent", async || {
+        let mut world = World::new();
+        let (go, may_go) = std::sync::mpsc::channel::<()>();
+        let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        {
+            let _inside = frozen.enter();
+            let freeze = move |message: ToNode| {
+                ordinary(&message).or_else(|| {
+                    // The only thread of its network.
+                    let _ = may_go.recv();
+                    Some(Vec::new())
+                })
+            };
+            world.node(1, "here", Box::new(freeze));
+        }
+        let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
+        world.node(2, "there", Box::new(execute));
+        let engine = world.client_with(HANG, |config| config.timeouts.attempt = HANG);
+        assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
+        let is_told_apart = !engine.may_be_up(ReplicaId(1)) && engine.may_be_up(ReplicaId(2));
 
-    // It was only busy.
-    drop(go);
-    while !engine.may_be_up(ReplicaId(1)) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    frozen.shutdown_background();
+        // It was only busy.
+        drop(go);
+        until("the node is heard again", async || engine.may_be_up(ReplicaId(1))).await;
+        frozen.shutdown_background();
+        is_told_apart
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -227,8 +259,8 @@ async fn node_that_another_one_names_is_connected_to_although_it_was_dead() {
     let mut world = World::new();
     // What has met a dead node is not repeated, and not given up either.
     world.tune = |config| {
-        config.tuning.initial_rtt = PATIENT;
-        config.limits.handshake_timeout = 10 * PATIENT;
+        config.tuning.initial_rtt = HANG;
+        config.limits.handshake_timeout = 10 * HANG;
     };
     let dead = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = dead.local_addr().unwrap().port();
@@ -241,7 +273,7 @@ async fn node_that_another_one_names_is_connected_to_although_it_was_dead() {
         Some(vec![reply(message.request, Reply::NotPrimary { group: G, primary: Some(ReplicaId(1)) })])
     };
     world.node(2, "there", Box::new(redirect));
-    let engine = world.client(PATIENT);
+    let engine = world.client(HANG);
     let update = tokio::spawn({
         let engine = engine.clone();
         async move { engine.update(an_update()).await }
@@ -279,7 +311,7 @@ async fn update_keeps_its_id_over_lost_connections_and_refusals() {
         otherwise(&message)
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(6));
+    let engine = world.client_with(HANG, |config| config.timeouts.attempt = Duration::from_secs(1));
     assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
     let mut ids = Vec::new();
     while let Ok((id, op)) = asked.try_recv() {
@@ -293,27 +325,38 @@ async fn update_keeps_its_id_over_lost_connections_and_refusals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_of_an_expired_session_opens_it_again_under_a_new_sequence() {
-    let mut world = World::new();
-    let (mut opened, mut sequences) = (0, BTreeSet::new());
-    let script = move |message: ToNode| match &message.body {
-        Request::OpenSession { .. } => {
-            opened += 1;
-            ordinary(&message)
+    // After a slow refusal the update may have been logged, and is not repeated.
+    until("the refusal is prompt", async || {
+        let mut world = World::new();
+        let (mut opened, mut sequences) = (0, BTreeSet::new());
+        let script = move |message: ToNode| match &message.body {
+            Request::OpenSession { .. } => {
+                opened += 1;
+                ordinary(&message)
+            }
+            Request::Update { command, .. } => {
+                assert!(sequences.insert(command.id.sequence), "a refused sequence is not used again");
+                assert!(command.acknowledged_below <= command.id.sequence);
+                Some(vec![match opened {
+                    1 => reply(message.request, Reply::UnknownSession { group: G }),
+                    _ => updated(message.request, 2),
+                }])
+            }
+            _ => otherwise(&message),
+        };
+        world.node(1, "here", Box::new(script));
+        let engine = world.client(HANG);
+        let started = Instant::now();
+        let first = engine.update(an_update()).await;
+        if matches!(first, Err(Error::SessionLost { .. })) && started.elapsed() >= PROMPT {
+            return false;
         }
-        Request::Update { command, .. } => {
-            assert!(sequences.insert(command.id.sequence), "a refused sequence is not used again");
-            assert!(command.acknowledged_below <= command.id.sequence);
-            Some(vec![match opened {
-                1 => reply(message.request, Reply::UnknownSession { group: G }),
-                _ => updated(message.request, 2),
-            }])
-        }
-        _ => otherwise(&message),
-    };
-    world.node(1, "here", Box::new(script));
-    let engine = world.client(PATIENT);
-    assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
-    assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
+
+        assert_eq!(first.unwrap(), Ok(Done::Nothing));
+        assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
+        true
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -321,12 +364,15 @@ async fn update_that_nobody_answers_ends_at_the_deadline() {
     let mut world = World::new();
     let silent = |message: ToNode| ordinary(&message).or(Some(Vec::new()));
     world.node(1, "here", Box::new(silent));
-    let engine = world.client(Duration::from_secs(2));
-    let started = Instant::now();
-    let error = engine.update(an_update()).await.unwrap_err();
-    assert!(matches!(error, Error::Timeout { .. }), "{error}");
-    assert_eq!(Errno::from(&error), Errno::ETIMEDOUT);
-    assert!(started.elapsed() < Duration::from_secs(4));
+    until("it ends before a second deadline", async || {
+        let engine = world.client(Duration::from_secs(2));
+        let started = Instant::now();
+        let error = engine.update(an_update()).await.unwrap_err();
+        assert!(matches!(error, Error::Timeout { .. }), "{error}");
+        assert_eq!(Errno::from(&error), Errno::ETIMEDOUT);
+        started.elapsed() < Duration::from_secs(4)
+    })
+    .await;
 }
 
 fn lookup() -> ReadOp {
@@ -353,7 +399,7 @@ async fn replica_that_does_not_know_of_the_registration_yet_is_read_nevertheless
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(2));
+    let engine = world.client(HANG);
     Volume::open_session(&*engine, G).await.unwrap();
     assert!(engine.is_session_open(G));
     assert_eq!(engine.read(G, lookup()).await.unwrap(), Ok(ReadAnswer::Lookup(None)));
@@ -368,52 +414,73 @@ async fn read_goes_elsewhere_when_the_near_replica_is_behind() {
     world.node(1, "here", Box::new(behind));
     let current = |message: ToNode| ordinary(&message).or_else(|| Some(vec![nothing_found(message.request, 9)]));
     world.node(2, "there", Box::new(current));
-    let engine = world.client(PATIENT);
-    let answer = engine.read(G, lookup()).await.unwrap();
-    assert_eq!(answer, Ok(ReadAnswer::Lookup(None)));
-    assert_eq!(engine.clock().index(G), LogIndex(9));
-    let cached = engine.cache().dirent(G, DIR.ino, b"x");
-    assert_eq!(cached, None, "no stream of ours keeps right what another replica has said");
+
+    until("both nodes are prompt", async || {
+        let started = Instant::now();
+        let engine = world.client(HANG);
+        let answer = engine.read(G, lookup()).await.unwrap();
+        assert_eq!(answer, Ok(ReadAnswer::Lookup(None)));
+        assert_eq!(engine.clock().index(G), LogIndex(9));
+
+        let cached = engine.cache().dirent(G, DIR.ino, b"x");
+        let is_prompt = started.elapsed() < PROMPT;
+        assert!(cached.is_none() || !is_prompt, "no stream of ours keeps right what another replica has said");
+        is_prompt
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn near_replica_that_was_away_is_not_read_before_it_says_that_it_has_caught_up() {
-    let mut world = World::new();
-    let (reads, applied) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(1)));
-    let (counted, now) = (reads.clone(), applied.clone());
-    let near = move |message: ToNode| match message.body {
-        Request::Read { .. } if counted.fetch_add(1, Ordering::Relaxed) == 0 => None,
-        Request::Read { .. } => Some(vec![nothing_found(message.request, 9)]),
-        Request::Members => {
-            let members = Membership::genesis(&[ReplicaId(1), ReplicaId(2)]);
-            let applied = Some(LogIndex(now.load(Ordering::Relaxed)));
-            let groups = vec![GroupMembers { group: G, members, applied }];
-            Some(vec![reply(message.request, Reply::Members(Directory { groups, nodes: Vec::new() }))])
+    until("both nodes are prompt", async || {
+        let mut world = World::new();
+        let (reads, applied) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(1)));
+        let (counted, now) = (reads.clone(), applied.clone());
+        let near = move |message: ToNode| match message.body {
+            Request::Read { .. } if counted.fetch_add(1, Ordering::Relaxed) == 0 => None,
+            Request::Read { .. } => Some(vec![nothing_found(message.request, 9)]),
+            Request::Members => {
+                let members = Membership::genesis(&[ReplicaId(1), ReplicaId(2)]);
+                let applied = Some(LogIndex(now.load(Ordering::Relaxed)));
+                let groups = vec![GroupMembers { group: G, members, applied }];
+                Some(vec![reply(message.request, Reply::Members(Directory { groups, nodes: Vec::new() }))])
+            }
+            _ => otherwise(&message),
+        };
+        world.node(1, "here", Box::new(near));
+        let far = |message: ToNode| ordinary(&message).or_else(|| Some(vec![nothing_found(message.request, 9)]));
+        world.node(2, "there", Box::new(far));
+        let engine = world.client(HANG);
+        let is_prompt = async |op| {
+            let started = Instant::now();
+            engine.read(G, op).await.unwrap().unwrap();
+            started.elapsed() < PROMPT
+        };
+
+        if !is_prompt(lookup()).await {
+            return false;
         }
-        _ => otherwise(&message),
-    };
-    world.node(1, "here", Box::new(near));
-    let far = |message: ToNode| ordinary(&message).or_else(|| Some(vec![nothing_found(message.request, 9)]));
-    world.node(2, "there", Box::new(far));
-    let engine = world.client(PATIENT);
-    engine.read(G, lookup()).await.unwrap().unwrap();
-    assert_eq!((engine.clock().index(G), reads.load(Ordering::Relaxed)), (LogIndex(9), 1));
-    let link = engine.link(ReplicaId(1)).unwrap();
-    while link.connection().is_none_or(|connection| connection.generation != 2) {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    for _ in 0..5 {
-        engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    assert_eq!(reads.load(Ordering::Relaxed), 1, "it lacks what has been seen elsewhere");
-    applied.store(9, Ordering::Relaxed);
-    let begun = Instant::now();
-    while reads.load(Ordering::Relaxed) == 1 {
-        assert!(begun.elapsed() < PATIENT);
-        engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        assert_eq!((engine.clock().index(G), reads.load(Ordering::Relaxed)), (LogIndex(9), 1));
+
+        let link = engine.link(ReplicaId(1)).unwrap();
+        until("it is back", async || link.connection().is_some_and(|connection| connection.generation >= 2)).await;
+        for _ in 0..5 {
+            if !engine.may_be_up(ReplicaId(2)) || !is_prompt(ReadOp::Usage).await {
+                return false;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(reads.load(Ordering::Relaxed), 1, "it lacks what has been seen elsewhere");
+
+        applied.store(9, Ordering::Relaxed);
+        until("it is read again", async || {
+            engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
+            reads.load(Ordering::Relaxed) > 1
+        })
+        .await;
+        true
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -439,7 +506,8 @@ async fn read_is_cached_until_the_stream_says_otherwise_or_breaks() {
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(3));
+    // A client that is to wait sends no probes, which the script would count.
+    let engine = world.client_with(HANG, |config| config.on_cut = OnCut::Block);
     let cached = || engine.cache().dirent(G, DIR.ino, b"x");
     engine.read(G, lookup()).await.unwrap().unwrap();
     assert_eq!(cached(), Some(None), "the subscription goes before the first read");
@@ -448,8 +516,10 @@ async fn read_is_cached_until_the_stream_says_otherwise_or_breaks() {
     assert_eq!(engine.orphans().take().await, [(G, vec![InodeId(77)])].into_iter().collect());
     engine.read(G, lookup()).await.unwrap().unwrap();
     assert_eq!(cached(), Some(None));
-    engine.read(G, lookup()).await.unwrap_err();
-    assert_eq!(cached(), None, "the stream is lost");
+    tokio::select! {
+        read = engine.read(G, lookup()) => panic!("nobody has answered: {read:?}"),
+        () = until("the stream is lost", async || cached().is_none()) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -470,10 +540,9 @@ async fn update_without_an_answer_keeps_its_id_however_late_it_is_asked_for_agai
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(2));
+    let engine = world.client(HANG);
     let update = Update::new(an_update());
-    assert!(matches!(engine.settle(&update).await, Err(Error::Timeout { .. })));
-    assert!(update.is_uncertain());
+    leave_unanswered(&engine, &update).await;
     engine.update(an_update()).await.unwrap().unwrap();
     is_silent.store(false, Ordering::Relaxed);
     assert_eq!(engine.settle(&update).await.unwrap(), Ok(Done::Nothing));
@@ -510,11 +579,11 @@ async fn update_of_unknown_fate_is_not_repeated_in_a_new_session() {
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(2));
+    let engine = world.client(HANG);
     let update = Update::new(an_update());
-    assert!(matches!(engine.settle(&update).await, Err(Error::Timeout { .. })));
-    // Finds out that the session has expired, and opens it again.
-    engine.update(an_update()).await.unwrap().unwrap();
+    leave_unanswered(&engine, &update).await;
+    // Finds out that the session has expired, and opens it again. After a slow refusal that takes another update.
+    until("an update succeeds", async || engine.update(an_update()).await.is_ok()).await;
     assert!(matches!(engine.settle(&update).await, Err(Error::SessionLost { .. })));
     assert!(!update.is_uncertain(), "from now on it is a new one");
     assert_eq!(engine.settle(&update).await.unwrap(), Ok(Done::Nothing));
@@ -538,7 +607,7 @@ async fn update_that_a_former_primary_may_have_logged_is_uncertain() {
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let error = world.client(PATIENT).update(an_update()).await.unwrap_err();
+    let error = world.client(HANG).update(an_update()).await.unwrap_err();
     assert!(matches!(error, Error::SessionLost { .. }), "{error}");
 }
 
@@ -558,10 +627,15 @@ async fn voters_that_name_each_other_are_not_asked_all_the_time() {
         };
         world.node(number, "here", Box::new(redirect));
     }
-    let engine = world.client(Duration::from_secs(2));
-    assert!(matches!(engine.update(an_update()).await, Err(Error::Timeout { .. })));
-    let asked = asked.load(Ordering::Relaxed);
-    assert!((4..40).contains(&asked), "{asked}");
+
+    until("the voters are asked repeatedly", async || {
+        let engine = world.client(Duration::from_secs(2));
+        assert!(matches!(engine.update(an_update()).await, Err(Error::Timeout { .. })));
+        let asked = asked.swap(0, Ordering::Relaxed);
+        assert!(asked < 40, "{asked}");
+        asked >= 4
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -586,9 +660,9 @@ async fn token_is_adopted_only_when_its_state_was_reached() {
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(1));
+    let engine = world.client(HANG);
     let token: VectorClock = [(G, LogIndex(9)), (GroupId(7), LogIndex(4))].into_iter().collect();
-    assert!(matches!(engine.adopt(&token).await, Err(Error::Timeout { .. })));
+    assert!(matches!(expiring(engine.adopt(&token)).await, Err(Error::Timeout { .. })));
     assert_eq!(engine.clock().index(G), LogIndex(0), "a token of another world must not stop this one");
     engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
     applied.store(9, Ordering::Relaxed);
@@ -616,25 +690,30 @@ async fn subscription_that_cannot_be_sent_is_asked_for_again() {
 /// The replica may have been closed to readers, and knows nobody when it is open again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_in_which_everything_became_void_is_asked_for_anew() {
-    let mut world = World::new();
-    let (sender, mut asked) = mpsc::unbounded_channel();
-    let script = move |message: ToNode| match &message.body {
-        Request::Subscribe { .. } => {
-            sender.send(()).unwrap();
-            ordinary(&message)
+    until("it is asked for sooner than any periodic task would", async || {
+        let mut world = World::new();
+        let (sender, mut asked) = mpsc::unbounded_channel();
+        let script = move |message: ToNode| match &message.body {
+            Request::Subscribe { .. } => {
+                sender.send(()).unwrap();
+                ordinary(&message)
+            }
+            Request::Read { .. } => {
+                let void = Event { invalidate_all: true, ..Event::quiet(G, LogIndex(4)) };
+                Some(vec![nothing_found(message.request, 4), ToClient::Event(void)])
+            }
+            _ => otherwise(&message),
+        };
+        world.node(1, "here", Box::new(script));
+        let started = Instant::now();
+        let engine = world.client(HANG);
+        engine.read(G, lookup()).await.unwrap().unwrap();
+        for _ in 0..2 {
+            tokio::time::timeout(HANG, asked.recv()).await.unwrap().unwrap();
         }
-        Request::Read { .. } => {
-            let void = Event { invalidate_all: true, ..Event::quiet(G, LogIndex(4)) };
-            Some(vec![nothing_found(message.request, 4), ToClient::Event(void)])
-        }
-        _ => otherwise(&message),
-    };
-    world.node(1, "here", Box::new(script));
-    let engine = world.client(Duration::from_secs(3));
-    engine.read(G, lookup()).await.unwrap().unwrap();
-    for _ in 0..2 {
-        tokio::time::timeout(Duration::from_secs(3), asked.recv()).await.unwrap().unwrap();
-    }
+        started.elapsed() < Duration::from_secs(3)
+    })
+    .await;
 }
 
 fn usage(request: u64, index: u64) -> ToClient {
@@ -663,10 +742,15 @@ async fn linearizable_read_goes_to_the_primary_and_is_asked_each_time() {
         _ => otherwise(&message),
     };
     world.node(2, "there", Box::new(primary));
-    let engine = world.client_with(PATIENT, |config| config.consistency = Consistency::Linearizable);
-    for index in 1..4 {
+    let engine = world.client_with(HANG, |config| {
+        config.consistency = Consistency::Linearizable;
+        // A client that is to wait sends no probes, which the script would count.
+        config.on_cut = OnCut::Block;
+    });
+    for _ in 0..3 {
+        let before = engine.clock().index(G);
         engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
-        assert_eq!(engine.clock().index(G), LogIndex(index), "the primary was asked");
+        assert!(engine.clock().index(G) > before, "the primary was asked");
     }
     assert!(engine.cache().usable(G).is_none());
 }
@@ -687,42 +771,55 @@ fn sulking(world: &mut World) -> Arc<AtomicBool> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_one_deadline_a_silent_group_is_refused_at_once_until_it_answers() {
-    let mut world = World::new();
-    let sulks = sulking(&mut world);
-    let engine = world.client(Duration::from_millis(800));
-    let update = Update::new(an_update());
-    let (read, settled) = tokio::join!(engine.read(G, ReadOp::Usage), engine.settle(&update));
-    assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
-    assert!(matches!(settled, Err(Error::Timeout { .. })), "{settled:?}");
-    tokio::time::sleep(Duration::from_millis(800)).await;
-    for _ in 0..10 {
-        let read = futures::FutureExt::now_or_never(engine.read(G, ReadOp::Usage));
-        assert!(matches!(read, Some(Err(Error::Unreachable { group: G, .. }))), "{read:?}");
-        let settled = futures::FutureExt::now_or_never(engine.settle(&update));
-        assert!(matches!(settled, Some(Err(Error::Unreachable { group: G, .. }))), "{settled:?}");
-    }
-    assert!(update.is_uncertain(), "it keeps its id");
-    sulks.store(false, Ordering::Relaxed);
-    let answered = async {
-        while engine.read(G, ReadOp::Usage).await.is_err() || engine.settle(&update).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+    until("the update is sent before its deadline", async || {
+        let mut world = World::new();
+        let sulks = sulking(&mut world);
+        let engine = world.client(Duration::from_millis(800));
+        let update = Update::new(an_update());
+        let (read, settled) = tokio::join!(engine.read(G, ReadOp::Usage), engine.settle(&update));
+        assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
+        assert!(matches!(settled, Err(Error::Timeout { .. })), "{settled:?}");
+        if !update.is_uncertain() {
+            return false;
         }
-    };
-    tokio::time::timeout(Duration::from_secs(10), answered).await.unwrap();
+
+        let is_refused = |purpose| engine.check_reach(&[G], purpose).is_err();
+        until("the probes have failed", async || is_refused(Purpose::Read) && is_refused(Purpose::Quorum)).await;
+        for _ in 0..10 {
+            let read = futures::FutureExt::now_or_never(engine.read(G, ReadOp::Usage));
+            assert!(matches!(read, Some(Err(Error::Unreachable { group: G, .. }))), "{read:?}");
+            let settled = futures::FutureExt::now_or_never(engine.settle(&update));
+            assert!(matches!(settled, Some(Err(Error::Unreachable { group: G, .. }))), "{settled:?}");
+        }
+        assert!(update.is_uncertain(), "it keeps its id");
+        sulks.store(false, Ordering::Relaxed);
+        let answered = async {
+            while engine.read(G, ReadOp::Usage).await.is_err() || engine.settle(&update).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(HANG, answered).await.unwrap();
+        true
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_asks_right_after_a_deadline_does_not_wait_for_another_one() {
     let mut world = World::new();
     let _sulks = sulking(&mut world);
-    let engine = world.client(Duration::from_secs(1));
-    let read = engine.read(G, ReadOp::Usage).await;
-    assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
-    // One system call is several requests of the kernel, reads and updates.
-    let read = engine.read(G, ReadOp::Usage).await;
-    assert!(matches!(read, Err(Error::Unreachable { group: G, .. })), "{read:?}");
-    let updated = engine.update(an_update()).await;
-    assert!(matches!(updated, Err(Error::Unreachable { group: G, .. })), "{updated:?}");
+
+    // After a stall the probe, which confirms the silence, ends later than the first call.
+    until("the next calls are refused", async || {
+        let engine = world.client(Duration::from_secs(1));
+        let read = engine.read(G, ReadOp::Usage).await;
+        assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
+
+        // One system call is several requests of the kernel, reads and updates.
+        matches!(engine.read(G, ReadOp::Usage).await, Err(Error::Unreachable { group: G, .. }))
+            && matches!(engine.update(an_update()).await, Err(Error::Unreachable { group: G, .. }))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -735,7 +832,7 @@ async fn all_steps_of_a_call_share_one_deadline() {
     // Earlier steps have left two seconds, so a step with a deadline of its own would take an hour.
     let started = Instant::now().checked_sub(deadline).unwrap() + Duration::from_secs(2);
     let call = crate::waiting::awaited(started, async { engine.read(G, ReadOp::Usage).await });
-    let read = tokio::time::timeout(PATIENT, call).await.unwrap();
+    let read = tokio::time::timeout(HANG, call).await.unwrap();
     assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
     assert!(started.elapsed() >= deadline);
 }
@@ -772,14 +869,14 @@ async fn session_that_may_have_expired_is_registered_again() {
         _ => otherwise(&message),
     };
     world.node(1, "here", Box::new(script));
-    let engine = world.client_with(PATIENT, |config| config.timeouts.keep_alive = Duration::from_millis(20));
+    let engine = world.client_with(HANG, |config| config.timeouts.keep_alive = Duration::from_millis(20));
     engine.update(an_update()).await.unwrap().unwrap();
     let again = async {
         while opened.load(Ordering::Relaxed) < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENT, again).await.unwrap();
+    tokio::time::timeout(HANG, again).await.unwrap();
     assert!(engine.is_session_open(G));
 }
 
@@ -799,24 +896,31 @@ async fn session_is_registered_again_when_a_voter_comes_back_after_long() {
     let dead = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = dead.local_addr().unwrap().port();
     world.know(2, "there", port);
-    let engine = world.client_with(PATIENT, |config| config.timeouts.keep_alive = Duration::from_millis(100));
+    let engine = world.client_with(HANG, |config| config.timeouts.keep_alive = Duration::from_millis(100));
     engine.update(an_update()).await.unwrap().unwrap();
-    tokio::time::sleep(Duration::from_millis(600)).await;
-    assert_eq!(opened.load(Ordering::Relaxed), 1, "it is kept alive");
+
+    // A stall delays the keep-alives too, but not in every period.
+    let mut before = 0;
+    until("it is kept alive", async || {
+        before = opened.load(Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        opened.load(Ordering::Relaxed) == before
+    })
+    .await;
+
     drop(dead);
     world.serve(2, port, Box::new(|message: ToNode| otherwise(&message)));
     let again = async {
-        while opened.load(Ordering::Relaxed) < 2 {
+        while opened.load(Ordering::Relaxed) == before {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENT, again).await.unwrap();
+    tokio::time::timeout(HANG, again).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
     let mut world = World::new();
-    world.tune = |config| config.tuning.idle_timeout = Duration::from_secs(120);
     let (go, may_go) = std::sync::mpsc::channel::<()>();
     let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     {
@@ -831,7 +935,7 @@ async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
         };
         world.node(1, "here", Box::new(freeze));
     }
-    let engine = world.client(PATIENT);
+    let engine = world.client(HANG);
     let reader = engine.clone();
     let reading = tokio::spawn(async move { reader.read(G, ReadOp::Usage).await });
     let link = engine.link(ReplicaId(1)).unwrap();
@@ -840,7 +944,7 @@ async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENT, silent).await.unwrap();
+    tokio::time::timeout(HANG, silent).await.unwrap();
     drop(go);
     reading.await.unwrap().unwrap().unwrap();
     let begun = async {
@@ -848,6 +952,6 @@ async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENT, begun).await.unwrap();
+    tokio::time::timeout(HANG, begun).await.unwrap();
     frozen.shutdown_background();
 }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::testing::MemCluster;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn question_from_before_an_effect_was_seen_does_not_answer_who_saw_it() {
         let cluster = MemCluster::new(1);
         let client = cluster.client();

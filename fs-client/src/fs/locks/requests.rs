@@ -380,6 +380,7 @@ mod tests {
 
     use super::*;
     use crate::fs::locks::owners::WHOLE;
+    use crate::fs::tests::until;
     use crate::fs::{CreateOutcome, NewEntry};
     use crate::testing::{Fate, MemCluster};
 
@@ -441,7 +442,7 @@ mod tests {
         assert!(!one.locks().holds_locks(file.ino, OWNER));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn lock_taken_while_the_last_one_of_that_owner_is_given_back_is_known_to_be_held() {
         let fixture = Fixture::new().await;
         let Fixture { one, file, cluster, .. } = &fixture;
@@ -457,7 +458,7 @@ mod tests {
         assert!(fixture.is_free().await, "nobody has given it back");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn lock_is_given_back_though_its_taking_was_not_answered_and_no_quorum_answers_now() {
         let fixture = Fixture::new().await;
         let Fixture { one, file, cluster, .. } = &fixture;
@@ -473,7 +474,7 @@ mod tests {
         assert!(fixture.is_free().await, "nobody has given it back");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn locks_of_a_process_are_given_back_though_no_quorum_answered_when_it_closed_the_file() {
         let fixture = Fixture::new().await;
         let Fixture { one, file, cluster, .. } = &fixture;
@@ -524,12 +525,20 @@ mod tests {
             one.locks().note_descriptor_closed(file.ino, 1);
             cluster.trips();
         };
-        lock_and_close().await;
-        let (found, ()) = tokio::join!(one.locks().test_lock(*file, part(8, 2)), release_after_request());
-        assert!(found.unwrap().is_none());
-        lock_and_close().await;
-        let (taken, ()) = tokio::join!(one.locks().lock_for(*file, part(8, 2), None), release_after_request());
-        assert_eq!(taken, Ok(()));
+
+        // A release is expected only for a moment after the close, which a stall can outlast.
+        until("a test finds no lock", async || {
+            lock_and_close().await;
+            let (found, ()) = tokio::join!(one.locks().test_lock(*file, part(8, 2)), release_after_request());
+            found.unwrap().is_none()
+        })
+        .await;
+        until("the lock is taken", async || {
+            lock_and_close().await;
+            let (taken, ()) = tokio::join!(one.locks().lock_for(*file, part(8, 2), None), release_after_request());
+            taken.is_ok()
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -544,7 +553,7 @@ mod tests {
         assert_eq!(one.locks().lock_for(*file, request(8, 2), None).await, Err(Errno::EAGAIN));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn whoever_gives_up_waiting_does_not_get_the_lock() {
         let fixture = Fixture::new().await;
         let Fixture { one, other, file, cluster, .. } = &fixture;

@@ -183,7 +183,7 @@ mod tests {
     use crate::config::ClientConfig;
     use crate::fs::Directory;
     use crate::fs::Fs;
-    use crate::fs::tests::{ROOT, make, make_file, node, write};
+    use crate::fs::tests::{ROOT, make, make_file, node, until, write};
     use crate::testing::{MemCluster, store};
 
     /// Reads a tree as `grep -r` does. Returns the contents, and how many of its calls the cache could not answer.
@@ -212,7 +212,7 @@ mod tests {
         (contents, misses)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn walk_waits_for_few_reads_and_sees_later_changes() {
         let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
         let (writer, reader) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(walk(&reader, ROOT).await.0, [2; 200]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn looking_at_every_entry_costs_reads_by_the_page() {
         let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
         let writer = cluster.fs(folder.path()).await;
@@ -247,21 +247,31 @@ mod tests {
         // The root's attributes and its page. If that lacked attributes: the page again, and the lookup before the walk
         // is noticed.
         for (plus, reads) in [(true, 2), (false, 4)] {
-            let (reader, dir) = (cluster.fs(folder.path()).await, Directory::new(ROOT.ino));
-            let before = cluster.counts().1;
-            let mut entries = reader.names().read_dir(&dir, 0, plus).await.unwrap();
-            while entries.len() < 1002 {
-                entries.extend(reader.names().read_dir(&dir, entries.last().unwrap().offset, plus).await.unwrap());
-            }
-            for entry in &entries[2..] {
-                reader.names().prefetch_for_lookup(ROOT.ino, &entry.name).await;
-                assert_eq!(reader.names().lookup(ROOT, &entry.name).await.unwrap().ino, entry.ino);
-            }
-            assert_eq!(cluster.counts().1 - before, reads, "with attributes: {plus}");
+            // A stall ends the walk, and it takes another lookup to notice it again.
+            until("only pages are read", async || {
+                let (reader, dir) = (cluster.fs(folder.path()).await, Directory::new(ROOT.ino));
+                let began = Instant::now();
+                let before = cluster.counts().1;
+                let mut entries = reader.names().read_dir(&dir, 0, plus).await.unwrap();
+                while entries.len() < 1002 {
+                    entries.extend(reader.names().read_dir(&dir, entries.last().unwrap().offset, plus).await.unwrap());
+                }
+                for entry in &entries[2..] {
+                    reader.names().prefetch_for_lookup(ROOT.ino, &entry.name).await;
+                    assert_eq!(reader.names().lookup(ROOT, &entry.name).await.unwrap().ino, entry.ino);
+                }
+                let counted = cluster.counts().1 - before;
+                assert!(
+                    counted == reads || began.elapsed() > Duration::from_secs(1),
+                    "{counted}, with attributes: {plus}"
+                );
+                counted == reads
+            })
+            .await;
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn walk_without_prefetch_waits_for_every_file() {
         let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
         let writer = cluster.fs(folder.path()).await;

@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
     use crate::config::Durability;
-    use crate::fs::tests::{ROOT, make, make_file, with_faulty_bucket, write};
+    use crate::fs::tests::{ROOT, make, make_file, run_paused, with_faulty_bucket, write};
     use crate::testing::MemCluster;
 
     const DIRECTORY: NewNode = NewNode::Directory { placement: None };
@@ -144,8 +144,7 @@ mod tests {
     fn run_alone(test: impl AsyncFnOnce(Arc<MemCluster>, &std::path::Path)) {
         let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
         *cluster.durability.lock() = Durability::Fsync;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(test(cluster, folder.path()));
+        run_paused(test(cluster, folder.path()));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use metadata::wire::op::{FsOp, NewNode, RenameMode};
 use super::*;
 use crate::config::{Consistency, Durability};
 use crate::fs::Fs;
-use crate::fs::tests::{ROOT, make, node, run};
+use crate::fs::tests::{ROOT, make, node, run_paused};
 use crate::testing::MemCluster;
 
 /// Entries that fit into the kernel's buffer.
@@ -71,7 +71,7 @@ async fn check_renaming_pass(cluster: &Arc<MemCluster>, count: usize, by_another
 #[test]
 fn listing_ends_although_its_entries_are_renamed() {
     for (count, by_another_mount) in [(150, false), (150, true), (MANY, false), (MANY, true)] {
-        run(check_renaming_pass(&MemCluster::new(1), count, by_another_mount));
+        run_paused(check_renaming_pass(&MemCluster::new(1), count, by_another_mount));
     }
 }
 
@@ -80,7 +80,7 @@ fn listing_ends_although_its_entries_are_renamed_in_a_journal() {
     for count in [150, MANY] {
         let cluster = MemCluster::new(1);
         *cluster.durability.lock() = Durability::Fsync;
-        run(check_renaming_pass(&cluster, count, false));
+        run_paused(check_renaming_pass(&cluster, count, false));
     }
 }
 
@@ -88,12 +88,12 @@ fn listing_ends_although_its_entries_are_renamed_in_a_journal() {
 fn linearizable_listing_ends_although_its_entries_are_renamed() {
     let cluster = MemCluster::new(1);
     *cluster.consistency.lock() = Consistency::Linearizable;
-    run(check_renaming_pass(&cluster, 150, true));
+    run_paused(check_renaming_pass(&cluster, 150, true));
 }
 
 #[test]
 fn seeking_keeps_the_end_of_a_listing_and_rewinding_renews_it() {
-    run(async {
+    run_paused(async {
         let (cluster, folder) = (MemCluster::new(1), tempfile::tempdir().unwrap());
         let fs = cluster.fs(folder.path()).await;
         let dir = directory_of(&fs, MANY - 1).await;
@@ -111,7 +111,7 @@ fn seeking_keeps_the_end_of_a_listing_and_rewinding_renews_it() {
 
 #[test]
 fn end_of_a_small_listing_costs_no_request() {
-    run(async {
+    run_paused(async {
         let (cluster, folder) = (MemCluster::new(1), tempfile::tempdir().unwrap());
         // Without caches every read shows.
         *cluster.consistency.lock() = Consistency::Linearizable;
@@ -125,7 +125,7 @@ fn end_of_a_small_listing_costs_no_request() {
 
 #[test]
 fn symlink_of_an_unreachable_group_is_not_listed_shorter_than_its_target() {
-    run(async {
+    run_paused(async {
         let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
         let (fs, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
         let dir = directory_of(&other, 0).await;

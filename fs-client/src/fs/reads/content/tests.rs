@@ -11,6 +11,7 @@ use multicast::ids::GroupId;
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::fs::tests::run_paused;
 use crate::fs::{CreateOutcome, Fs, NewEntry, Write};
 use crate::testing::MemCluster;
 
@@ -55,8 +56,7 @@ async fn read_through(fs: &Arc<Fs>, node: NodeRef, blobs: u64) {
 #[test]
 fn readers_without_a_disk_cache_fetch_every_blob_once() {
     const BLOBS: u64 = 12;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(async {
+    run_paused(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let writer = cluster.fs(folder.path()).await;

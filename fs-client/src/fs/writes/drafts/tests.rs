@@ -1,11 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
-use std::future::Future;
-
 use metadata::wire::op::RenameMode;
 use metadata::wire::types::NodeRef;
 
 use super::*;
+use crate::fs::tests::run_paused;
 use crate::fs::{Write, asked_by};
 use crate::testing::{Fate, MemCluster};
 
@@ -13,10 +12,6 @@ const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, h
 
 const AUTHOR: Thread = 1;
 const OTHER: Thread = 2;
-
-fn run<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
-}
 
 fn entry() -> NewEntry {
     NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 }
@@ -78,7 +73,7 @@ impl Deferred {
 
 #[test]
 fn file_and_its_first_content_are_one_update() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let (node, file) = mount.open("f");
         mount.write(&file, 0, b"hello").await;
@@ -108,7 +103,7 @@ fn file_and_its_first_content_are_one_update() {
 
 #[test]
 fn questions_that_only_the_metadata_can_answer_bring_a_draft_home() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let fs = &mount.fs;
         let name = |name: &'static str| Bytes::from(name);
@@ -143,7 +138,7 @@ fn questions_that_only_the_metadata_can_answer_bring_a_draft_home() {
 
 #[test]
 fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (draft, file) = mount.open("f");
@@ -183,7 +178,7 @@ fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
 
 #[test]
 fn late_open_of_a_replaced_draft_must_look_up_again() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (draft, file) = mount.open("f");
@@ -199,7 +194,7 @@ fn late_open_of_a_replaced_draft_must_look_up_again() {
 
 #[test]
 fn what_stands_in_the_way_is_told_by_close() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (_, file) = mount.open("d");
@@ -221,7 +216,7 @@ fn what_stands_in_the_way_is_told_by_close() {
 
 #[test]
 fn draft_comes_into_being_once_whatever_becomes_of_the_answer() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         for (name, fate, other) in
             [("a", Fate::AnswerLost, false), ("b", Fate::Late, true), ("c", Fate::SessionLost, false)]
@@ -243,7 +238,7 @@ fn draft_comes_into_being_once_whatever_becomes_of_the_answer() {
 
 #[test]
 fn numbers_of_another_time_do_not_matter() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         mount.fs.writes.drafts.numbers.lock().get_mut(&ROOT.home).unwrap().left =
             std::iter::once(1 << 40..1 << 41).collect();
@@ -258,7 +253,7 @@ fn numbers_of_another_time_do_not_matter() {
 
 #[test]
 fn file_that_stays_open_is_seen_by_others_soon() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let (_, file) = mount.open("log");
         mount.write(&file, 0, b"x").await;
@@ -280,7 +275,7 @@ async fn make(fs: &Arc<Fs>, thread: Thread, name: &'static str) {
 
 #[test]
 fn nothing_that_may_follow_from_a_draft_is_there_before_it() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let fs = &mount.fs;
         let updates = || {
@@ -311,7 +306,7 @@ fn nothing_that_may_follow_from_a_draft_is_there_before_it() {
 
 #[test]
 fn nothing_that_was_written_after_a_draft_was_opened_is_there_before_it() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let (_, log) = mount.open("log");
         mount.fs.writes().flush(&log).await.unwrap();
@@ -333,7 +328,7 @@ fn nothing_that_was_written_after_a_draft_was_opened_is_there_before_it() {
 
 #[test]
 fn new_file_is_there_for_others_before_a_long_upload_ends() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (_, file) = mount.open("f");
@@ -357,7 +352,7 @@ fn new_file_is_there_for_others_before_a_long_upload_ends() {
 
 #[test]
 fn content_is_not_left_behind_when_a_draft_becomes_another_file() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (_, file) = mount.open("f");
@@ -377,7 +372,7 @@ fn content_is_not_left_behind_when_a_draft_becomes_another_file() {
 
 #[test]
 fn synced_directory_has_its_new_files() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let (_, file) = mount.open("f");
         mount.write(&file, 0, b"x").await;
@@ -392,7 +387,7 @@ fn synced_directory_has_its_new_files() {
 /// Nobody knows whether the name is there when its content is.
 #[test]
 fn content_of_a_file_whose_name_was_not_answered_for_stays() {
-    run(async {
+    run_paused(async {
         for append in [false, true] {
             let mount = deferred().await;
             let (_, file) = mount.open("f");
@@ -416,7 +411,7 @@ fn content_of_a_file_whose_name_was_not_answered_for_stays() {
 
 #[test]
 fn nothing_is_opened_in_a_directory_that_is_known_to_be_removed() {
-    run(async {
+    run_paused(async {
         let mount = deferred().await;
         let (fs, name) = (&mount.fs, Bytes::from("d"));
         let entry_of_dir = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };

@@ -10,7 +10,7 @@ use multicast::ids::GroupId;
 
 use super::*;
 use crate::config::Durability;
-use crate::fs::tests::{ROOT, make, make_file, node, run, with_faulty_bucket, write};
+use crate::fs::tests::{ROOT, make, make_file, node, run_paused, with_faulty_bucket, write};
 use crate::fs::{Fs, asked_by};
 use crate::testing::MemCluster;
 
@@ -63,14 +63,9 @@ impl Pair {
     }
 }
 
-/// On one thread nothing is sent until the test waits.
-fn run_alone(test: impl Future<Output = ()>) {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
-}
-
 #[test]
 fn fsync_of_a_clean_file_without_a_data_policy_needs_no_request_even_if_nothing_is_cached() {
-    run(async {
+    run_paused(async {
         let pair = pair().await;
         let fs = &pair.plain;
         let (new, file) = make_file(fs, ROOT, "clean").await;
@@ -86,7 +81,7 @@ fn fsync_of_a_clean_file_without_a_data_policy_needs_no_request_even_if_nothing_
 
 #[test]
 fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
-    run(async {
+    run_paused(async {
         let pair = pair().await;
         let fs = &pair.journaling;
         let dir = node(&make(fs, ROOT, "d", DIRECTORY).await);
@@ -113,7 +108,7 @@ fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
 
 #[test]
 fn another_mount_gets_a_leased_directory_with_all_that_was_answered_there() {
-    run(async {
+    run_paused(async {
         let pair = pair().await;
         make(&pair.journaling, ROOT, "lock", DIRECTORY).await;
         let entry = crate::fs::NewEntry { node: DIRECTORY, mode: 0o755, umask: 0, uid: 0, gid: 0 };
@@ -128,7 +123,7 @@ fn another_mount_gets_a_leased_directory_with_all_that_was_answered_there() {
 
 #[test]
 fn a_change_in_another_group_follows_the_entries_before_it() {
-    run_alone(async {
+    run_paused(async {
         let pair = pair().await;
         let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
         let fs = &pair.journaling;
@@ -144,7 +139,7 @@ fn a_change_in_another_group_follows_the_entries_before_it() {
 
 #[test]
 fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
-    run_alone(asked_by(std::process::id(), async {
+    run_paused(asked_by(std::process::id(), async {
         let pair = pair().await;
         let fs = &pair.journaling;
         let (kept, _) = make_file(fs, ROOT, "kept").await;
@@ -169,7 +164,7 @@ fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
 
 #[test]
 fn fsync_of_a_file_commits_its_name() {
-    run_alone(async {
+    run_paused(async {
         let pair = pair().await;
         let (_, file) = make_file(&pair.journaling, ROOT, "synced").await;
         assert!(pair.journaling.writes.journaling.as_ref().unwrap().holds(ROOT));
@@ -181,7 +176,7 @@ fn fsync_of_a_file_commits_its_name() {
 
 #[test]
 fn the_number_of_a_lost_file_is_never_given_to_another() {
-    run_alone(async {
+    run_paused(async {
         let pair = pair().await;
         let (lost, _still_open) = make_file(&pair.journaling, ROOT, "lost").await;
         pair.lose_journal().await;
@@ -191,7 +186,7 @@ fn the_number_of_a_lost_file_is_never_given_to_another() {
 
 #[test]
 fn a_loss_stops_every_waiting_call_of_its_origin_and_its_next_write() {
-    run_alone(asked_by(std::process::id(), async {
+    run_paused(asked_by(std::process::id(), async {
         let pair = pair().await;
         let fs = &pair.journaling;
         let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
@@ -218,7 +213,7 @@ fn a_loss_stops_every_waiting_call_of_its_origin_and_its_next_write() {
 
 #[test]
 fn close_does_not_wait_for_the_upload_and_no_group_hears_of_the_data_before_it_ends() {
-    run_alone(async {
+    run_paused(async {
         let (pair, faults) = pair_with_faults().await;
         let fs = &pair.journaling;
         make(fs, ROOT, "lease", NewNode::File).await;
@@ -241,7 +236,7 @@ fn close_does_not_wait_for_the_upload_and_no_group_hears_of_the_data_before_it_e
 
 #[test]
 fn a_failed_upload_loses_what_follows_it_and_later_files_hear_of_the_bucket_at_close() {
-    run_alone(async {
+    run_paused(async {
         let (pair, faults) = pair_with_faults().await;
         let fs = &pair.journaling;
         pair.write_blob("original").await.unwrap();
@@ -264,7 +259,7 @@ fn a_failed_upload_loses_what_follows_it_and_later_files_hear_of_the_bucket_at_c
 
 #[test]
 fn a_full_bucket_refuses_later_changes_and_gets_what_was_closed_when_it_has_room() {
-    run_alone(async {
+    run_paused(async {
         let (pair, faults) = pair_with_faults().await;
         let fs = &pair.journaling;
         pair.write_blob("original").await.unwrap();

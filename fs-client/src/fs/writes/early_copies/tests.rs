@@ -13,7 +13,7 @@ use metadata::wire::types::BLOB_BYTES_MAX;
 use super::*;
 use crate::config::Durability;
 use crate::fs::names::publish::Condition;
-use crate::fs::tests::{ROOT, make, make_file, run, write};
+use crate::fs::tests::{ROOT, make, make_file, run_paused, write};
 use crate::fs::{Fs, NewEntry};
 use crate::testing::MemCluster;
 
@@ -75,7 +75,7 @@ impl Setup {
 
 #[test]
 fn flush_commits_nothing_and_keeps_the_data_until_a_second_bucket_has_them() {
-    run(async {
+    run_paused(async {
         for durability in [Durability::Call, Durability::Fsync] {
             for len in [LEN, BLOB_BYTES_MAX as usize + LEN] {
                 let setup = Setup::new(durability).await;
@@ -98,7 +98,7 @@ fn flush_commits_nothing_and_keeps_the_data_until_a_second_bucket_has_them() {
 
 #[test]
 fn far_put_does_not_wait_for_the_near_one() {
-    run(async {
+    run_paused(async {
         let setup = Setup::new(Durability::Call).await;
         let (_, file) = make_file(&setup.fs, setup.dir, "file").await;
         setup.fail(&[0], Some(Fault::Hang));
@@ -113,7 +113,7 @@ fn far_put_does_not_wait_for_the_near_one() {
 
 #[test]
 fn diverted_blob_gets_a_second_bucket_under_its_new_name() {
-    run(async {
+    run_paused(async {
         let setup = Setup::new(Durability::Call).await;
         let (node, file) = make_file(&setup.fs, setup.dir, "file").await;
         setup.fail(&[0], Some(Fault::Deny));
@@ -125,7 +125,7 @@ fn diverted_blob_gets_a_second_bucket_under_its_new_name() {
 
 #[test]
 fn blob_of_another_file_is_copied_before_it_is_shared() {
-    run(async {
+    run_paused(async {
         let setup = Setup::new(Durability::Call).await;
         let (source, plain) = make_file(&setup.fs, ROOT, "plain").await;
         setup.fail(&[1, 2], Some(Fault::Full));
@@ -142,7 +142,7 @@ fn blob_of_another_file_is_copied_before_it_is_shared() {
 
 #[test]
 fn whole_file_gets_its_name_only_with_a_second_copy() {
-    run(async {
+    run_paused(async {
         for len in [LEN, 2 << 20] {
             let setup = Setup::new(Durability::Call).await;
             let (parent, name) = (setup.fs.attrs().attr(setup.dir).await.unwrap(), Bytes::from("whole"));

@@ -1,8 +1,6 @@
 //! What flushes leave in the bucket.
 #![allow(clippy::unwrap_used)]
 
-use std::time::{Duration, Instant};
-
 use datastore::faulty::{Fault, Faults, Operation};
 use futures::TryStreamExt;
 use metadata::wire::op::{NewNode, SetAttr};
@@ -10,7 +8,7 @@ use metadata::wire::types::NodeRef;
 
 use super::*;
 use crate::config::Durability;
-use crate::fs::tests::{ROOT, make, make_file, run, with_faulty_bucket, write};
+use crate::fs::tests::{ROOT, make, make_file, run_paused, until, with_faulty_bucket, write};
 use crate::fs::{Fs, Write};
 use crate::testing::{Fate, MemCluster};
 
@@ -50,22 +48,14 @@ impl Mount {
     async fn uploaded(&self, name: &str) -> (NodeRef, Arc<OpenFile>) {
         let (node, file) = make_file(&self.fs, ROOT, name).await;
         write(&self.fs, &file, 0, &vec![1; BLOB]).await;
-        until(async || self.blobs().uploader.status().pending == 0).await;
+        until("the blob is uploaded", async || self.blobs().uploader.status().pending == 0).await;
         (node, file)
-    }
-}
-
-async fn until(mut condition: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < Duration::from_secs(60));
-        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[test]
 fn blobs_that_are_overwritten_truncated_refused_or_given_up_before_their_commit_are_deleted() {
-    run(async {
+    run_paused(async {
         let mount = mount(Durability::Call);
         let fs = &mount.fs;
         let (node, file) = mount.uploaded("overwritten").await;
@@ -92,13 +82,13 @@ fn blobs_that_are_overwritten_truncated_refused_or_given_up_before_their_commit_
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
         mount.faults.heal();
         fs.close_handle(node.ino);
-        until(async || mount.objects().await == 1).await;
+        until("the unused blobs are deleted", async || mount.objects().await == 1).await;
     });
 }
 
 #[test]
 fn a_blob_stays_while_its_update_is_in_doubt_and_goes_when_that_is_refused() {
-    run(async {
+    run_paused(async {
         let mount = mount(Durability::Call);
         let fs = &mount.fs;
         let (node, file) = mount.uploaded("late").await;
@@ -129,7 +119,7 @@ fn a_blob_stays_while_its_update_is_in_doubt_and_goes_when_that_is_refused() {
 
 #[test]
 fn a_mount_that_may_not_delete_writes_on_and_leaves_its_unused_blobs_to_the_sweep() {
-    run(async {
+    run_paused(async {
         let mount = mount(Durability::Call);
         mount.faults.always(Operation::Delete, Some(Fault::Deny));
         let (_, file) = mount.uploaded("overwritten").await;
@@ -143,41 +133,40 @@ fn a_mount_that_may_not_delete_writes_on_and_leaves_its_unused_blobs_to_the_swee
 #[test]
 fn the_blobs_of_a_lost_journal_are_deleted_unless_their_batch_may_yet_arrive() {
     // On one thread nothing is sent until the test waits.
-    tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build().unwrap().block_on(
-        async {
-            let mount = mount(Durability::Fsync);
-            let fs = &mount.fs;
-            let close = async |name| {
-                let (node, file) = make_file(fs, ROOT, name).await;
-                write(fs, &file, 0, &[7; 50_000]).await;
-                fs.writes().flush(&file).await.unwrap();
-                fs.close_handle(node.ino);
-            };
-            make(fs, ROOT, "lease", NewNode::File).await;
-            mount.faults.next(Operation::Put, [Some(Fault::Deny)]);
-            // Uploads end with their writes to the cache. One that failed before its close would be repeated, and succeed.
-            let (release, held) = std::sync::mpsc::channel::<()>();
-            tokio::task::spawn_blocking(move || held.recv());
-            close("denied").await;
-            close("behind it").await;
-            drop(release);
-            assert_eq!(fs.writes().sync_journals(None).await, Err(Errno::EIO));
-            until(async || mount.objects().await == 0).await;
-
-            let (_, file) = mount.uploaded("unanswered").await;
-            // If the cut met the batch with the create, the write behind it would never be sent.
-            fs.writes().sync_journals(None).await.unwrap();
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.max_blocking_threads(1).enable_all().start_paused(true).build().unwrap().block_on(async {
+        let mount = mount(Durability::Fsync);
+        let fs = &mount.fs;
+        let close = async |name| {
+            let (node, file) = make_file(fs, ROOT, name).await;
+            write(fs, &file, 0, &[7; 50_000]).await;
             fs.writes().flush(&file).await.unwrap();
-            mount.cluster.cut.store(true, Ordering::Relaxed);
-            assert_eq!(fs.writes().sync_journals(None).await, Err(Errno::EIO));
-            assert_eq!(mount.objects().await, 1);
-        },
-    );
+            fs.close_handle(node.ino);
+        };
+        make(fs, ROOT, "lease", NewNode::File).await;
+        mount.faults.next(Operation::Put, [Some(Fault::Deny)]);
+        // Uploads end with their writes to the cache. One that failed before its close would be repeated, and succeed.
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || held.recv());
+        close("denied").await;
+        close("behind it").await;
+        drop(release);
+        assert_eq!(fs.writes().sync_journals(None).await, Err(Errno::EIO));
+        until("the unused blobs are deleted", async || mount.objects().await == 0).await;
+
+        let (_, file) = mount.uploaded("unanswered").await;
+        // If the cut met the batch with the create, the write behind it would never be sent.
+        fs.writes().sync_journals(None).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
+        mount.cluster.cut.store(true, Ordering::Relaxed);
+        assert_eq!(fs.writes().sync_journals(None).await, Err(Errno::EIO));
+        assert_eq!(mount.objects().await, 1);
+    });
 }
 
 #[test]
 fn data_for_which_no_close_has_failed_wait_for_room() {
-    run(async {
+    run_paused(async {
         let mount = mount(Durability::Call);
         let fs = &mount.fs;
         mount.faults.always(Operation::Put, Some(Fault::Full));

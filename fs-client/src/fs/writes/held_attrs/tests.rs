@@ -8,7 +8,7 @@ use metadata::wire::types::TimeNs;
 use super::*;
 use crate::errno::Errno;
 use crate::fs::Fs;
-use crate::fs::tests::{ROOT, make_file, run, write};
+use crate::fs::tests::{ROOT, make_file, run_paused, write};
 use crate::testing::{Fate, MemCluster};
 
 const THEN: TimeNs = TimeNs(1_000_000_000);
@@ -56,7 +56,7 @@ fn modified() -> SetAttr {
 
 #[test]
 fn times_owner_and_mode_are_one_update_with_the_data() {
-    run(async {
+    run_paused(async {
         let new = new_file().await;
         new.set(modified()).await;
         new.set(SetAttr { uid: Some(7), gid: Some(8), kill_privileges: true, ..SetAttr::default() }).await;
@@ -75,7 +75,7 @@ fn times_owner_and_mode_are_one_update_with_the_data() {
 
 #[test]
 fn a_change_that_takes_a_right_is_committed_at_once() {
-    run(async {
+    run_paused(async {
         let new = new_file().await;
         new.set(mode(0o600)).await;
         assert_eq!(new.elsewhere().await.mode, 0o600);
@@ -88,7 +88,7 @@ fn a_change_that_takes_a_right_is_committed_at_once() {
 
 #[test]
 fn later_changes_come_after_the_held_ones() {
-    run(async {
+    run_paused(async {
         let new = new_file().await;
         new.set(modified()).await;
         write(&new.fs, &new.file, 4, b"more").await;
@@ -115,7 +115,7 @@ fn later_changes_come_after_the_held_ones() {
 
 #[test]
 fn held_attributes_survive_a_flush_without_an_answer() {
-    run(async {
+    run_paused(async {
         for fate in [Fate::Late, Fate::AnswerLost, Fate::SessionLost] {
             let new = new_file().await;
             new.set(mode(0o775)).await;
