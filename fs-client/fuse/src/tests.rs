@@ -7,7 +7,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,9 @@ use fs_client::fs::Fs;
 use fs_client::testing::MemCluster;
 use fs_client::{Consistency, Creation};
 use metadata::wire::types::InodeId;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Mode, OFlags, XattrFlags};
+use test_tier::HANG;
 
 use crate::counts::RequestKind;
 use crate::mount::KernelMount;
@@ -34,11 +36,16 @@ struct TestMount {
     mounted: Option<KernelMount>,
 }
 
+/// The tests of one process take turns. Until a child begins its program it has the open files of all of them: it
+/// would keep their locks, and flush their data when it closes them.
+static TURN: Mutex<()> = Mutex::new(());
+
 struct Fixture {
     runtime: tokio::runtime::Runtime,
     cluster: Arc<MemCluster>,
     folder: tempfile::TempDir,
     mounts: Vec<TestMount>,
+    _turn: MutexGuard<'static, ()>,
 }
 
 /// Who may answer by itself.
@@ -67,12 +74,13 @@ impl Fixture {
         let may_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
         assert!(may_mount, "this test needs root and /dev/fuse; without them, `./x test` runs the others");
 
+        let turn = TURN.lock();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let (cluster, folder) = (MemCluster::new(3), tempfile::tempdir().unwrap());
         let mode = mode.into();
         let options = MountOptions { kernel_cache: mode.kernel_cache, ..MountOptions::default() };
         (*cluster.consistency.lock(), *cluster.creation.lock()) = (mode.consistency, mode.creation);
-        let mut fixture = Fixture { runtime, cluster, folder, mounts: Vec::new() };
+        let mut fixture = Fixture { runtime, cluster, folder, mounts: Vec::new(), _turn: turn };
         for number in 0..mounts {
             let path = fixture.folder.path().join(format!("mount{number}"));
             fs::create_dir(&path).unwrap();
@@ -172,6 +180,28 @@ fn sh(script: &str, folder: &Path) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{script}: {text}{}", String::from_utf8_lossy(&output.stderr));
     text
+}
+
+/// Whether something comes about long before the kernel's leases expire or the mount sweeps them. Counts its looks
+/// instead of the time, so that a stall uses up only one.
+fn comes_soon(mut condition: impl FnMut() -> bool) -> bool {
+    for _ in 0..1000 {
+        if condition() {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    false
+}
+
+/// Runs a Python script that gets two paths.
+fn python(script: &str, paths: [&Path; 2]) -> Output {
+    Command::new("timeout")
+        .arg(HANG.as_secs().to_string())
+        .args(["python3", "-c", script])
+        .args(paths)
+        .output()
+        .unwrap()
 }
 
 fn mount_names_links_and_renames(mode: Variant) {
@@ -359,14 +389,12 @@ fn mounts_see_each_other_at_once(mode: Variant) {
     let writer = OpenOptions::new().write(true).open(fixture.path(1, "f")).unwrap();
     writer.write_all_at(b"changed", 0).unwrap();
     writer.sync_all().unwrap();
-    for _ in 0..200 {
+    let has_followed = comes_soon(|| {
         reader.read_exact_at(&mut text, 0).unwrap();
-        if &text == b"changed9" {
-            return fixture.unmount_all();
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    panic!("{:?} after a second", String::from_utf8_lossy(&text));
+        &text == b"changed9"
+    });
+    assert!(has_followed, "{:?}", String::from_utf8_lossy(&text));
+    fixture.unmount_all();
 }
 
 /// Several threads each open file after file, and make a directory while the newest is open. Whoever sees the directory
@@ -433,31 +461,33 @@ fn mount_locks_conflict_wait_and_are_interrupted(mode: Variant) {
         import fcntl, os, signal, sys, time
         a = open(sys.argv[1] + '/f', 'r+'); b = open(sys.argv[2] + '/f', 'r+')
         fcntl.lockf(a, fcntl.LOCK_EX, 10, 0)
+        interrupted, tell = os.pipe()
         if os.fork() == 0:
             c = open(sys.argv[2] + '/f', 'r+')
             try: fcntl.lockf(c, fcntl.LOCK_EX | fcntl.LOCK_NB, 5, 5); print('taken')
             except BlockingIOError: print('busy')
             fcntl.lockf(c, fcntl.LOCK_EX | fcntl.LOCK_NB, 5, 10); print('beside')
             signal.signal(signal.SIGALRM, lambda *_: (_ for _ in ()).throw(TimeoutError()))
-            signal.alarm(1)
-            try: fcntl.lockf(c, fcntl.LOCK_EX, 5, 5); print('got it')
+            try: signal.setitimer(signal.ITIMER_REAL, 0.3); fcntl.lockf(c, fcntl.LOCK_EX, 5, 5); print('got it')
             except TimeoutError: print('interrupted')
-            sys.stdout.flush()
+            sys.stdout.flush(); os.close(tell)
             fcntl.lockf(c, fcntl.LOCK_EX, 5, 5); print('got it'); sys.stdout.flush()
             os._exit(0)
-        time.sleep(2); a.close(); os.wait()
+        os.close(tell); os.read(interrupted, 1)
+        time.sleep(0.1); a.close(); os.wait()
     "#;
     let script: String =
         script.lines().map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n").collect();
-    let run = Command::new("timeout")
-        .args(["20", "python3", "-c", &script])
-        .arg(fixture.path(0, ""))
-        .arg(fixture.path(1, ""))
-        .output();
-    let output = run.unwrap();
+    let output = python(&script, [&fixture.path(0, ""), &fixture.path(1, "")]);
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(said, "busy\nbeside\ninterrupted\ngot it\n", "{output:?}");
-    sh("flock f true && (flock f sleep 1 & sleep 0.3; ! flock -n f true; flock f true)", &fixture.path(1, ""));
+    let script = "
+        exec 9< f; flock 9
+        if flock -n f true; then exit 1; fi
+        flock f true 9<&- &
+        sleep 0.1; exec 9<&-; wait $!
+    ";
+    sh(script, &fixture.path(1, ""));
     fixture.unmount_all();
 }
 
@@ -478,12 +508,7 @@ fn mount_mapped_files(mode: Variant) {
     "#;
     let script: String =
         script.lines().map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n").collect();
-    let run = Command::new("timeout")
-        .args(["20", "python3", "-c", &script])
-        .arg(fixture.path(0, ""))
-        .arg(fixture.path(1, ""))
-        .output();
-    let output = run.unwrap();
+    let output = python(&script, [&fixture.path(0, ""), &fixture.path(1, "")]);
     assert!(output.status.success(), "{output:?}");
     fixture.unmount_all();
 }
@@ -492,9 +517,8 @@ fn mount_survives_being_in_use_when_it_is_unmounted(mode: Variant) {
     let mut fixture = Fixture::new(1, mode);
     let mut file = File::create(fixture.path(0, "f")).unwrap();
     file.write_all(b"in the buffer").unwrap();
-    let started = std::time::Instant::now();
+    // The file stays open, so an unmount that waited for it would never end.
     fixture.unmount_all();
-    assert!(started.elapsed() < Duration::from_secs(8));
     drop(file);
     let other = fixture.runtime.block_on(fixture.cluster.fs(fixture.folder.path()));
     let root = other.table().directory(metadata::wire::types::InodeId::ROOT);
@@ -610,7 +634,7 @@ fn mount_never_looks_back(mode: Variant) {
     let load = || over.load(std::sync::atomic::Ordering::Acquire);
     // Linux marks attributes as valid before it has stored them, and reads them without a lock. So a `stat` that
     // overlaps another one of the same file can return the old ones, whatever the mount does.
-    let turns = [(); 2].map(parking_lot::Mutex::new);
+    let turns = [(); 2].map(Mutex::new);
     let time_of = |name: usize| {
         let _turn = turns[name].lock();
         fs::metadata(&names[name].1).unwrap().mtime()
@@ -645,8 +669,7 @@ fn mount_keeps_nothing_of_a_lost_stream(mode: Variant) {
     }
     fixture.mounts[1].fs.cache().end_stream(multicast::ids::GroupId::GLOBAL);
     fs::set_permissions(fixture.path(0, "f"), fs::Permissions::from_mode(0o604)).unwrap();
-    std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(fs::metadata(fixture.path(1, "f")).unwrap().mode() & 0o777, 0o604);
+    assert!(comes_soon(|| fs::metadata(fixture.path(1, "f")).unwrap().mode() & 0o777 == 0o604));
     fs::rename(fixture.path(0, "f"), fixture.path(0, "g")).unwrap();
     assert!(!fixture.path(1, "f").exists());
 
@@ -664,13 +687,13 @@ fn mount_keeps_nothing_of_a_lost_stream(mode: Variant) {
     writer.set_modified(modified).unwrap();
     drop(writer);
     // The kernel gives what it has until it is told, which takes a busy machine its time.
-    let written = std::time::Instant::now();
-    while seen != "y" && written.elapsed() < Duration::from_secs(5) {
+    let has_followed = comes_soon(|| {
         seen.clear();
         open.rewind().unwrap();
         open.read_to_string(&mut seen).unwrap();
-    }
-    assert_eq!(seen, "y");
+        seen == "y"
+    });
+    assert!(has_followed, "{seen:?}");
     fixture.unmount_all();
 }
 
@@ -744,12 +767,7 @@ fn mounts_find_inodes_by_their_handles() {
     drop(opened);
     fs::remove_file(fixture.path(0, "g")).unwrap();
     // Once nobody holds it any more, a moment later.
-    for _ in 0..200 {
-        if let Err(error) = file.open(&there) {
-            assert_eq!(error.raw_os_error(), Some(libc::ESTALE));
-            return fixture.unmount_all();
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("a removed file is found after two seconds");
+    assert!(comes_soon(|| file.open(&there).is_err()), "a removed file is still found");
+    assert_eq!(errno(file.open(&there)), libc::ESTALE);
+    fixture.unmount_all();
 }

@@ -9,6 +9,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::NodeRef;
 use multicast::ids::LogIndex;
 use rustix::fs::{OFlags, fcntl_setfl};
+use test_tier::HANG;
 
 use super::*;
 
@@ -124,29 +125,27 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
     });
 }
 
-#[test]
-fn clock_ahead_of_the_stream_takes_everything_back_unless_the_stream_comes_soon() {
-    run(async {
-        let kernel = Kernel::new();
-        kernel.lend_root().await;
-        let progress = kernel.volume.cache().progress();
-        progress.see(G, LogIndex(1000));
-        assert!(!kernel.caches.is_settled());
-        let soon = async {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            progress.advance_stream(G, LogIndex(1000));
-        };
-        tokio::join!(kernel.caches.settle(), soon);
-        assert!(kernel.caches.is_settled() && kernel.told().is_empty());
-        progress.see(GroupId(1), LogIndex(7));
-        assert!(kernel.caches.is_settled(), "nothing of that group is lent");
-        progress.see(G, LogIndex(1001));
-        kernel.caches.settle().await;
-        assert_eq!(kernel.told(), [1]);
-        assert!(kernel.caches.is_settled(), "nothing is lent any more");
-        let root = kernel.root().await;
-        assert_eq!(kernel.caches.attr_ttl(1, &root, true), Duration::ZERO, "behind the clock");
-    });
+#[tokio::test(start_paused = true)]
+async fn clock_ahead_of_the_stream_takes_everything_back_unless_the_stream_comes_soon() {
+    let kernel = Kernel::new();
+    kernel.lend_root().await;
+    let progress = kernel.volume.cache().progress();
+    progress.see(G, LogIndex(1000));
+    assert!(!kernel.caches.is_settled());
+    let soon = async {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        progress.advance_stream(G, LogIndex(1000));
+    };
+    tokio::join!(kernel.caches.settle(), soon);
+    assert!(kernel.caches.is_settled() && kernel.told().is_empty());
+    progress.see(GroupId(1), LogIndex(7));
+    assert!(kernel.caches.is_settled(), "nothing of that group is lent");
+    progress.see(G, LogIndex(1001));
+    kernel.caches.settle().await;
+    assert_eq!(kernel.told(), [1]);
+    assert!(kernel.caches.is_settled(), "nothing is lent any more");
+    let root = kernel.root().await;
+    assert_eq!(kernel.caches.attr_ttl(1, &root, true), Duration::ZERO, "behind the clock");
 }
 
 #[test]
@@ -190,7 +189,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         assert_eq!(caches.queue.lock().stalled, 2, "the second did not wait behind the first");
         let mut numbers = Vec::new();
         let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(5) && numbers.len() < 3 {
+        while started.elapsed() < HANG && numbers.len() < 3 {
             let mut message = [0; 40];
             if rustix::io::read(&heard, &mut message).is_ok_and(|len| len == 40) {
                 let number = u64::from_ne_bytes(message[16..24].try_into().unwrap());
@@ -200,6 +199,11 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
                 caches.settle().await;
             }
         }
+        // A worker counts as stalled until a moment after its write.
+        while started.elapsed() < HANG && caches.queue.lock().stalled > 0 {
+            tokio::time::sleep(PAUSE).await;
+        }
+
         numbers.sort_unstable();
         assert_eq!((numbers, caches.queue.lock().stalled), (vec![5, 6, 7], 0));
         caches.stop();

@@ -70,11 +70,12 @@ fn files_that_are_closed_while_nobody_answers_do_not_keep_others_from_being_read
         .collect();
     fixture.cluster.cut.store(true, Ordering::Relaxed);
     drop(locked);
-    let (path, (sender, read)) = (fixture.path(0, "long"), std::sync::mpsc::channel());
-    std::thread::spawn(move || sender.send(fs::read(path).unwrap()));
-    let read = read.recv_timeout(Duration::from_secs(3));
+    let path = fixture.path(0, "long");
+    let reader = std::thread::spawn(move || fs::read(path).unwrap());
+    let is_read = comes_soon(|| reader.is_finished());
     fixture.cluster.cut.store(false, Ordering::Relaxed);
-    assert!(read.expect("the kernel does not ask for it") == content);
+    assert!(is_read, "the kernel does not ask for it");
+    assert!(reader.join().unwrap() == content);
     let file = File::open(fixture.path(1, "locked-0")).unwrap();
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         std::thread::sleep(Duration::from_millis(20));

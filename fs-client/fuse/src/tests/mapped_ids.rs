@@ -41,9 +41,8 @@ fn tree_is_seen_and_changed_with_mapped_ids() {
     fs::set_permissions(fixture.folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(&mapped).unwrap();
     sh("touch ours && chmod 777 .", &here);
-    let run = Command::new("timeout").args(["20", "python3", "-c", SCRIPT]).arg(&here).arg(&mapped).output();
+    let output = python(SCRIPT, [&here, &mapped]);
     let _not_there = rustix::mount::unmount(&mapped, rustix::mount::UnmountFlags::DETACH);
-    let output = run.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "100000\n100007 7\n", "{output:?}");
     fixture.unmount_all();
 }

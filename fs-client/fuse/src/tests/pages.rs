@@ -75,17 +75,20 @@ fn sendfile_follows_a_file_that_is_being_written() {
             let (path, content, over) = (fixture.path(mount, "f"), &content, &over);
             scope.spawn(move || {
                 let (server, out) = (File::open(path).unwrap(), tempfile::tempfile().unwrap());
-                let (mut offset, mut last) = (0, std::time::Instant::now());
-                while (offset as usize) < BYTES && last.elapsed() < Duration::from_secs(10) {
-                    if rustix::fs::sendfile(&out, &server, Some(&mut offset), BYTES).unwrap() > 0 {
-                        last = std::time::Instant::now();
-                    } else if !over.load(Ordering::Relaxed) {
-                        std::thread::sleep(Duration::from_micros(100));
-                    }
+                let mut offset = 0;
+                let mut send_rest = || {
+                    while rustix::fs::sendfile(&out, &server, Some(&mut offset), BYTES).unwrap() > 0 {}
+                    offset as usize == BYTES
+                };
+
+                let started = std::time::Instant::now();
+                while !send_rest() && !over.load(Ordering::Relaxed) && started.elapsed() < HANG {
+                    std::thread::sleep(Duration::from_micros(100));
                 }
+                assert!(comes_soon(send_rest), "mount {mount}: it ends at {offset} for ever");
+
                 let mut bytes = vec![0; offset as usize];
                 out.read_exact_at(&mut bytes, 0).unwrap();
-                assert_eq!(bytes.len(), BYTES, "mount {mount}: it ends there for ever");
                 assert!(bytes == *content, "mount {mount}: other bytes than were written");
             });
         }

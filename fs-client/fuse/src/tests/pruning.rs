@@ -20,10 +20,13 @@ fn walk_leaves_the_table_within_its_bound_and_what_is_in_use_in_place() {
     sh("for d in $(seq 20); do mkdir $d; (cd $d; touch $(seq 100)); done", &root);
     let walked = sh("find [0-9]* -type f -printf '%s\\n' | wc -l", &root);
 
-    let is_within = (0..3000).any(|_| {
+    let started = std::time::Instant::now();
+    let mut is_within = false;
+    while !is_within && started.elapsed() < HANG {
         std::thread::sleep(Duration::from_millis(10));
-        fs.table().bytes() <= BYTES_MAX
-    });
+        is_within = fs.table().bytes() <= BYTES_MAX;
+    }
+
     // A name that was invalidated would show as deleted.
     let place = |link: String| fs::read_link(link).unwrap();
     let places = [format!("/proc/{}/cwd", resident.id()), format!("/proc/self/fd/{}", open.as_raw_fd())].map(place);
