@@ -292,6 +292,8 @@ mod tests {
 
     fn holds(option: &Arg, fact: &[&str]) -> bool {
         match *fact {
+            // It may have a value after `=`, but must not take the next word.
+            [] if option.is_require_equals_set() => option.get_num_args().is_some_and(|count| count.min_values() == 0),
             [] => !option.get_action().takes_values(),
             ["VALUE"] => option.get_action().takes_values(),
             ["=", value] => option.get_possible_values().iter().any(|known| known.matches(value, false)),

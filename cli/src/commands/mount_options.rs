@@ -496,7 +496,9 @@ mod tests {
                      snapshots=off,snapshot=/eu/app@v1,snapshot=/eu/app@2027-01-05T11:59:00Z,subvolume=/eu/team,\
                      subdir=/app,tenant=acme,as_user=7:8,only_me,symfollow,nosymfollow,remount,comment=any";
         let spellings = "memory=1G,cache_size=1.5Gi,replicate=10mb,deadline=1m30s";
-        for option in [valued, more, flags, ignored, later, spellings].into_iter().flat_map(|list| list.split(',')) {
+        let locks = "lost_locks=error,lost_locks=ignore";
+        let lists = [valued, more, flags, ignored, later, spellings, locks];
+        for option in lists.into_iter().flat_map(|list| list.split(',')) {
             parse(option).unwrap_or_else(|problem| panic!("{option}: {problem}"));
         }
         parse("remount,user_id=0,group_id=0,default_permissions,max_read=1,seclabel").unwrap();

@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Service, run_ok};
 
 #[test]
 fn configuration_with_every_released_key_is_understood() {
-    for name in ["6f4ab90-cluster.toml", "9d3daff1-cluster.toml"] {
+    for name in ["6f4ab90-cluster.toml", "9d3daff1-cluster.toml", "9f7c643c-cluster.toml"] {
         let file = cluster::config::Cluster::load(&Path::new(RELEASED).join(name)).unwrap();
         assert_eq!(file.region_names(), ["us", "eu", "ap"]);
         assert_eq!((file.limits.inline.0, file.timeouts.session), (4096, Duration::from_secs(60)));

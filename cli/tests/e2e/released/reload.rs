@@ -64,7 +64,7 @@ assert os.pread(removed.fileno(), 300_000, 0) == bytes(range(256)) * 1000
     }
 }
 
-/// Does what the keepers of 6f4ab90 and 9d3daff1 do, with the same arguments and bytes.
+/// Does what the keepers of 6f4ab90, 9d3daff1 and 9f7c643c do, with the same arguments and bytes.
 struct Keeper {
     config: PathBuf,
     point: PathBuf,
@@ -145,12 +145,12 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     let program = Program::start(&point);
 
     // What an old worker asks of the installed program, before it gives way.
-    for format in ["--check-handover=2", "--check-handover=3"] {
+    for format in ["--check-handover=2", "--check-handover=3", "--check-handover=4"] {
         let mut check = Command::new(binary());
         check.args(["mount", "--region", "us", "--config"]).arg(&config).arg(&point).arg(format);
         run_ok(check, PATIENCE);
     }
-    // Those have ignored this variable, and a live mount must not become a snapshot under its programs.
+    // Workers up to format 3 have ignored this variable, and a live mount must not become a snapshot under its programs.
     let mut check = Command::new(binary());
     check.args(["mount", "--region", "us", "--config"]).arg(config).arg(&point).arg("--check-handover=3");
     check.env("GLOBALFS_SNAPSHOT", "/us@v1");
