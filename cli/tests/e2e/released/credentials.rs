@@ -6,8 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use fs_client::{Client, ConnectOptions, Cursor, Errno, Error};
+use test_tier::HANG;
 
-use super::{PATIENCE, RELEASED, join, s3, start_initialised, unpack};
+use super::{RELEASED, answer, join, s3, start_initialised, unpack};
 use crate::common::cluster::{Cluster, Service, run_ok};
 
 #[test]
@@ -46,16 +47,16 @@ fn check_tenant(cluster: &Cluster) {
     assert!(refusal.contains("the token has expired"), "{refusal}");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let config = cluster.folder().join("joined/cluster.toml");
-        let machine = Client::from_config(config, ConnectOptions::new("us")).await.unwrap();
+        let machine = Client::from_config(config, ConnectOptions::new("us").deadline(HANG)).await.unwrap();
         assert_eq!(machine.read_file("/us/team/file").await.unwrap(), "for the tenant\n");
         machine.close().await.unwrap();
     });
 }
 
 fn check_clock_token_and_cursor(cluster: &Cluster) {
-    cluster.globalfs_ok(&["clock", "wait", cluster.mount("us").to_str().unwrap(), &kept(cluster, "clock")]);
+    answer(|| cluster.command(&["clock", "wait", cluster.mount("us").to_str().unwrap(), &kept(cluster, "clock")]));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let options = ConnectOptions::new("us");
+        let options = ConnectOptions::new("us").deadline(HANG);
         let client = Client::from_config(cluster.data().join("cluster.toml"), options).await.unwrap();
         // Nor does a cursor. It is too old for its own path, and not valid for any other.
         for name in ["cursor", "cursor-in-batch"] {
@@ -90,7 +91,7 @@ fn start_gateway(cluster: &Cluster) -> Service {
     // A gateway removes the uploads that have been idle for a week.
     let mut touch = Command::new("find");
     touch.arg(cluster.path("us", "us/bucket")).args(["-type", "d", "-exec", "touch", "{}", "+"]);
-    run_ok(touch, PATIENCE);
+    run_ok(touch, HANG);
 
     let keys = format!("--keys={}/gateway.keys", cluster.folder().display());
     Service::start(cluster, "gateway", &["gateway", "--region=us", "--bucket=bucket=/us/bucket", "--listen=0", &keys])

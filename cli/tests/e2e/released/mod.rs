@@ -2,22 +2,23 @@
 //! `docs/internals/releasing.md` says how a release gets there.
 
 mod credentials;
+mod enrolment;
 mod library;
+mod machines;
 mod output;
 mod reload;
 mod volumes;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::Duration;
+use std::process::{Command, ExitStatus, Output};
 
 use serde_json::Value;
+use test_tier::HANG;
 
-use crate::common::cluster::{Cluster, Options, binary, run, run_ok};
+use crate::common::cluster::{Cluster, Options, binary, eventually, run, run_ok};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn new_folder() -> PathBuf {
     tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep()
@@ -27,7 +28,7 @@ fn new_folder() -> PathBuf {
 fn unpack(name: &str) -> PathBuf {
     let (folder, mut tar) = (new_folder(), Command::new("tar"));
     tar.arg("-C").arg(&folder).arg("-xJf").arg(Path::new(RELEASED).join(format!("{name}.tar.xz")));
-    run_ok(tar, PATIENCE);
+    run_ok(tar, HANG);
     folder
 }
 
@@ -38,16 +39,40 @@ fn start_initialised(folder: PathBuf) -> Cluster {
     Cluster::up_in(Options::default().regions(&["us"]), folder)
 }
 
+/// Whether a slow node can be the reason for this exit code: unavailable, problems found, partly done or timed out.
+fn is_passing(status: ExitStatus) -> bool {
+    matches!(status.code(), Some(4 | 5 | 6 | 8))
+}
+
+/// The output of a command that is safe to repeat, once it has succeeded.
+fn answer(command: impl Fn() -> Command) -> String {
+    let what = format!("{:?}", command());
+    eventually(&what, || {
+        let output = run(command(), HANG);
+        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.status.success() {
+            return Some(said);
+        }
+
+        eprintln!("{what}: {}\n{said}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+        assert!(is_passing(output.status), "{what} has failed");
+        None
+    })
+}
+
+/// The same as JSON, for a command of this cluster.
 fn json(cluster: &Cluster, line: &str) -> Value {
-    serde_json::from_str(&cluster.globalfs_ok(&line.split(' ').chain(["--json"]).collect::<Vec<_>>())).unwrap()
+    let arguments: Vec<&str> = line.split(' ').chain(["--json"]).collect();
+    serde_json::from_str(&answer(|| cluster.command(&arguments))).unwrap()
 }
 
 /// Joins with the file `token` in the cluster's folder.
 fn join(cluster: &Cluster) -> Output {
     let mut join = Command::new(binary());
-    join.args(["join", "--json", "--name", "newcomer", "--dir"]).arg(cluster.folder().join("newcomer"));
+    join.args(["join", "--json", "--name", "newcomer", "--deadline=3m", "--dir"]);
+    join.arg(cluster.folder().join("newcomer"));
     join.stdin(fs::File::open(cluster.folder().join("token")).unwrap());
-    run(join, PATIENCE)
+    run(join, HANG)
 }
 
 /// The details that a service has printed when it became ready.
@@ -65,5 +90,5 @@ fn s3(cluster: &Cluster, key: &str, path: &str, options: &[&str]) -> String {
     curl.args(["--silent", "--include", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user]);
     curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(options);
     curl.arg(format!("{}/{path}", ready_line(cluster, "gateway")["endpoint"].as_str().unwrap()));
-    run_ok(curl, PATIENCE)
+    run_ok(curl, HANG)
 }

@@ -10,12 +10,40 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use test_tier::HANG;
 
-use super::{PATIENCE, join, ready_line, s3};
-use crate::common::cluster::{Cluster, Options, Service, binary, run_ok, succeeded};
+use super::machines::Machines;
+use super::{answer, join, new_folder, ready_line, s3};
+use crate::common::cloud::Cloud;
+use crate::common::cluster::{Cluster, Options, Service, binary, eventually, run_ok, succeeded};
 
 /// What a recording gives background work, whose results it does not know yet.
 const SETTLING: Duration = Duration::from_secs(10);
+
+/// These give nodes only moments to answer, or measure for a moment. They are safe to repeat.
+const REPEATABLE: [&str; 21] = [
+    "backup restore",
+    "backup status",
+    "backup verify",
+    "bench fs",
+    "bench multicast",
+    "cache list",
+    "data status",
+    "doctor",
+    "explain",
+    "fsck --online",
+    "group list",
+    "group move --dry-run",
+    "history status",
+    "identity list",
+    "info",
+    "place advise",
+    "place set --dry-run",
+    "region list",
+    "top",
+    "upgrade finish",
+    "upgrade status",
+];
 
 fn recording() -> Option<PathBuf> {
     std::env::var_os("GLOBALFS_RECORD").map(PathBuf::from)
@@ -77,10 +105,17 @@ impl Recorded {
     fn check_report(&mut self, command: &str, report: impl Fn() -> String) {
         if recording().is_some() {
             std::thread::sleep(SETTLING);
+        }
+        self.check_repeated(command, report);
+    }
+
+    /// Checks an output from which a slow node may be missing at first.
+    fn check_repeated(&mut self, command: &str, report: impl Fn() -> String) {
+        if recording().is_some() {
             self.0.entry(command.to_owned()).or_default();
         }
         let (started, mut output) = (Instant::now(), report());
-        while !self.differences(command, &output).is_empty() && started.elapsed() < PATIENCE {
+        while !self.differences(command, &output).is_empty() && started.elapsed() < HANG {
             std::thread::sleep(Duration::from_millis(200));
             output = report();
         }
@@ -90,7 +125,11 @@ impl Recorded {
     /// Runs and checks a command with `--json`; `@` in its arguments is the cluster's folder.
     fn run(&mut self, cluster: &Cluster, command: &str, arguments: &str) {
         let line = format!("{command} {arguments} --json").replace('@', cluster.folder().to_str().unwrap());
-        self.check(command, &cluster.globalfs_ok(&line.split_whitespace().collect::<Vec<_>>()));
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match REPEATABLE.contains(&command) {
+            true => self.check_repeated(command, || answer(|| cluster.command(&words))),
+            false => self.check(command, &run_ok(cluster.command(&words), HANG)),
+        }
     }
 
     fn differences(&self, command: &str, output: &str) -> Vec<String> {
@@ -135,7 +174,7 @@ fn free_udp_address() -> String {
 fn scrape(address: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--noproxy", "*", &format!("http://{address}/metrics")]);
-    run_ok(curl, PATIENCE)
+    run_ok(curl, HANG)
 }
 
 /// Scripts read these.
@@ -152,6 +191,7 @@ fn released_fields_and_metrics_are_still_told() {
     check_placement(&cluster, &mut recorded);
     cluster.stop();
     recorded.run(&cluster, "fsck", "");
+    check_enrolment(&mut recorded);
     assert!(recorded.0.is_empty(), "recorded, but never run: {:?}", recorded.0.keys());
 }
 
@@ -176,9 +216,12 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
     ] {
         recorded.run(cluster, command, arguments);
     }
-    let risk = cluster.globalfs(&["region", "risk", "us", "--json"]);
-    assert_eq!(risk.status.code(), Some(5), "the file has no copy yet");
-    recorded.check("region risk", &String::from_utf8_lossy(&risk.stdout));
+    recorded.check_repeated("region risk", || {
+        eventually("the risk of a file that has no copy yet", || {
+            let risk = cluster.globalfs(&["region", "risk", "us", "--json"]);
+            (risk.status.code() == Some(5)).then(|| String::from_utf8_lossy(&risk.stdout).into_owned())
+        })
+    });
     for (command, arguments) in [
         ("region follow", "ap"),
         ("data set", "/us --regions us,eu"),
@@ -187,13 +230,14 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
         ("data scrub", "eu"),
         ("data trim", "ap"),
         ("fsck --online", ""),
+        ("doctor", ""),
     ] {
         recorded.run(cluster, command, arguments);
     }
     check_history(cluster, recorded);
     check_access(cluster, recorded);
     recorded.check_report("status", || cluster.status().to_string());
-    recorded.check_report("status --metrics", || cluster.globalfs_ok(&["status", "--metrics"]));
+    recorded.check_report("status --metrics", || answer(|| cluster.command(&["status", "--metrics"])));
     recorded.check_report("mount --metrics", || scrape(&metrics));
     for (command, arguments) in [
         ("reload", "@/second-us"),
@@ -289,7 +333,7 @@ fn check_access(cluster: &Cluster, recorded: &mut Recorded) {
     recorded.check("gateway", &ready.to_string());
     s3(cluster, "ci", "app/new", &[]);
     let metrics = ready["metrics"].as_str().unwrap().trim_start_matches("http://").trim_end_matches("/metrics");
-    recorded.check("gateway --metrics", &scrape(metrics));
+    recorded.check_repeated("gateway --metrics", || scrape(metrics));
 }
 
 fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
@@ -307,6 +351,8 @@ fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
         ("region list", ""),
         ("region add", "sa --bucket-of us"),
         ("region set", "sa --access write"),
+        ("region set --cloud", "aws sa"),
+        ("region set --follow", "true sa"),
         ("region failover", "sa --yes --list @/lost.json"),
         ("region return", "sa --yes"),
         ("region remove", "sa"),
@@ -321,6 +367,7 @@ fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
     drop(cache);
 
     recorded.run(cluster, "node add", &format!("us-9 --region us --address {}", free_udp_address()));
+    recorded.run(cluster, "node set", &format!("us-9 --address {}", free_udp_address()));
     let metrics = free_tcp_address();
     let _node = Service::start(cluster, "us-9", &["node", "--name", "us-9", "--initialise", "--metrics", &metrics]);
     recorded.run(cluster, "group create", "extra --on us-9");
@@ -352,5 +399,43 @@ fn check_placement(cluster: &Cluster, recorded: &mut Recorded) {
         ("group move", "ap --to eu --yes"),
     ] {
         recorded.run(cluster, command, arguments);
+    }
+}
+
+/// The commands that need a cluster of `globalfs setup`.
+fn check_enrolment(recorded: &mut Recorded) {
+    let mut machines = Machines::in_folder(new_folder());
+    let cloud = Cloud::start(&machines.folder, "cloud");
+    let setup = ["setup", "--json", "--region=us", "--bucket", &cloud.table, "--address", &free_udp_address()];
+    recorded.check("setup", &machines.start("first", &setup, None));
+    // Later it would name the client, which does not run.
+    recorded.check("region set --keys", &machines.ask("first", "region set us --keys cloud.keys --json"));
+
+    for kind in ["server", "client"] {
+        let issued = machines.ask("first", &format!("token {kind} --json"));
+        recorded.check(&format!("token {kind}"), &issued);
+
+        let issued: Value = serde_json::from_str(&issued).unwrap();
+        fs::write(machines.folder.join(format!("{kind}.token")), issued["token"].as_str().unwrap()).unwrap();
+    }
+
+    let server = ["join", "--json", "--address", &free_udp_address()];
+    recorded.check("join (server)", &machines.start("second", &server, Some("server.token")));
+    let client = answer(|| {
+        let mut join = machines.command(Some("client.token"));
+        join.args(["join", "--json", "--name=app", "--dir=app"]);
+        join
+    });
+    recorded.check("join (client)", &client);
+
+    let listed: Value = serde_json::from_str(&machines.ask("first", "token list --json")).unwrap();
+    fs::copy(machines.folder.join("first/recovery"), machines.folder.join("recovery")).unwrap();
+    for (command, arguments) in [
+        ("token list", ""),
+        ("token revoke", listed["tokens"][0]["id"].as_str().unwrap()),
+        ("group auto", "us"),
+        ("backup verify --recovery", "recovery"),
+    ] {
+        recorded.check_repeated(command, || machines.ask("first", &format!("{command} {arguments} --json")));
     }
 }

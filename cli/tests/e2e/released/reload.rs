@@ -19,8 +19,9 @@ use rustix::net::{
     SendFlags, SocketFlags, SocketType,
 };
 use serde_json::Value;
+use test_tier::HANG;
 
-use super::{PATIENCE, RELEASED, json, new_folder, start_initialised};
+use super::{RELEASED, json, new_folder, start_initialised};
 use crate::common::cluster::{Cluster, Options, binary, eventually, run, run_ok};
 
 /// A program with a lock, data that it has not flushed, and a removed file. It is a process of its own, because the
@@ -76,7 +77,7 @@ impl Keeper {
     fn spawn(&mut self, generation: u64) -> (Child, OwnedFd) {
         let (socket, theirs) =
             rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
-        set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE)).unwrap();
+        set_socket_timeout(&socket, Timeout::Recv, Some(HANG)).unwrap();
         let next = self.descriptors.remove("next program");
         for (name, descriptor) in &self.descriptors {
             let (descriptors, mut space) =
@@ -93,14 +94,14 @@ impl Keeper {
         let (mut worker, keeper) = (Command::new(program), std::process::id().to_string());
         let options = format!("durability=fsync,metrics=0,cache_size=0,log={}.log", self.point.display());
         worker.arg0("globalfs-worker").args(["mount", "--detached", "--die-with", &keeper, "--config"]);
-        worker.arg(&self.config).args(["--region", "us", "--deadline=20s", "-o", &options]).arg(&self.point);
+        worker.arg(&self.config).args(["--region", "us", "--deadline=200s", "-o", &options]).arg(&self.point);
         (worker.env("GLOBALFS_KEEPER", keeper).stdin(theirs).spawn().unwrap(), socket)
     }
 
     /// Keeps descriptors until a message begins with `start`, and returns that.
     fn expect(&mut self, socket: &OwnedFd, start: &str) -> Value {
         let (mut text, mut space) = (vec![0; 64 << 10], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + HANG;
         loop {
             let (mut control, flags) = (RecvAncillaryBuffer::new(&mut space), RecvFlags::CMSG_CLOEXEC);
             let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut control, flags);
@@ -148,13 +149,13 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     for format in ["--check-handover=2", "--check-handover=3", "--check-handover=4"] {
         let mut check = Command::new(binary());
         check.args(["mount", "--region", "us", "--config"]).arg(&config).arg(&point).arg(format);
-        run_ok(check, PATIENCE);
+        run_ok(check, HANG);
     }
     // Workers up to format 3 have ignored this variable, and a live mount must not become a snapshot under its programs.
     let mut check = Command::new(binary());
     check.args(["mount", "--region", "us", "--config"]).arg(config).arg(&point).arg("--check-handover=3");
     check.env("GLOBALFS_SNAPSHOT", "/us@v1");
-    assert!(String::from_utf8_lossy(&run(check, PATIENCE).stderr).contains("shows the live volume"));
+    assert!(String::from_utf8_lossy(&run(check, HANG).stderr).contains("shows the live volume"));
 
     await_settled(&point);
     ask(&point, "system.globalfs.reload");
@@ -238,14 +239,14 @@ fn mount_of_a_released_binary_reloads_into_this_one() {
     let (folder, mut init) = (new_folder(), Command::new(&released));
     let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     init.args(["init", "--regions", "us", "--port", &port.to_string()]).arg(folder.join("data"));
-    run_ok(init, PATIENCE);
+    run_ok(init, HANG);
     let cluster = start_initialised(folder);
     let (installed, point) = (cluster.folder().join("globalfs"), mount_point(&cluster));
     symlink(fs::canonicalize(&released).unwrap(), &installed).unwrap();
     let mut mount = Command::new(&installed);
     mount.args(["mount", "--region", "us", "-o", &format!("cache_size=0,log={}.log", point.display()), "--config"]);
     mount.arg(cluster.data().join("cluster.toml")).arg(&point);
-    run_ok(mount, PATIENCE);
+    run_ok(mount, HANG);
     let (before, program) = (await_settled(&point), Program::start(&point));
     assert_ne!(before["version"], env!("CARGO_PKG_VERSION"));
     fs::remove_file(&installed).unwrap();

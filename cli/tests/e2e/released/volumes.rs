@@ -9,9 +9,10 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
+use test_tier::HANG;
 
-use super::{PATIENCE, json, unpack};
-use crate::common::cluster::{Cluster, Options, REGIONS, binary, run_ok};
+use super::{json, unpack};
+use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually, run_ok};
 
 /// A release, and how its `globalfs up` made a cluster.
 struct Release {
@@ -21,12 +22,21 @@ struct Release {
     members: usize,
     /// It has the snapshot `v1`, the encrypted subvolume `/eu/secret`, and a backup.
     has_history: bool,
+    /// The subjects of the promises that it has recorded.
+    promises: &'static [&'static str],
 }
 
-const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1, has_history: false };
-const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3, has_history: false };
-const THIRD: Release = Release { commit: "6f4ab90", level: 5, members: 3, has_history: true };
-const FOURTH: Release = Release { commit: "9d3daff1", level: 6, members: 3, has_history: true };
+const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1, has_history: false, promises: &[] };
+const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3, has_history: false, promises: &[] };
+const THIRD: Release = Release { commit: "6f4ab90", level: 5, members: 3, has_history: true, promises: &[] };
+const FOURTH: Release = Release { commit: "9d3daff1", level: 6, members: 3, has_history: true, promises: &[] };
+const FIFTH: Release = Release {
+    commit: "9f7c643c",
+    level: 7,
+    members: 3,
+    has_history: true,
+    promises: &["/eu/shared", "/orders", "group us"],
+};
 
 /// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length;
 /// then what is in it. Sorted, as names are any bytes.
@@ -89,9 +99,14 @@ fn line(root: &Path, path: &Path, sums: &BTreeMap<Vec<u8>, String>) -> Vec<u8> {
     line
 }
 
-/// Compares a tree with one of the listings that the release has made.
 fn check_tree(cluster: &Cluster, root: &Path, listed_in: &str, when: &str) {
-    let (expected, found) = (sorted(&fs::read(cluster.folder().join(listed_in)).unwrap()), listing(root));
+    check_listing(root, &cluster.folder().join(listed_in), when);
+}
+
+/// Compares a tree with one of the listings that a release has made.
+pub fn check_listing(root: &Path, listed_in: &Path, when: &str) {
+    let expected = sorted(&fs::read(listed_in).unwrap());
+    let found = listing(root);
     let differs = expected.iter().zip(&found).find(|(expected, found)| expected != found);
     let differs = differs.map(|(expected, found)| [expected, found].map(|line| String::from_utf8_lossy(line)));
     assert!(found == expected, "{when}, {}: {differs:?}", root.display());
@@ -102,6 +117,44 @@ fn check_snapshot_and_encryption(cluster: &Cluster, when: &str) {
     let listed = json(cluster, "subvolume list /");
     let secret = listed["subvolumes"].as_array().unwrap().iter().find(|one| one["path"] == "/eu/secret");
     assert!(secret.is_some_and(|one| one["encrypted"] == true), "{when}: {listed}");
+}
+
+/// `status` leaves out a node that is slow to answer.
+fn level(cluster: &Cluster) -> u64 {
+    eventually("the level", || cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64())
+}
+
+fn members(cluster: &Cluster) -> usize {
+    eventually("a group's members", || {
+        let status = cluster.status();
+        let group = &status["groups"][1];
+        group["members"].as_array().filter(|_| group["primary"].is_string()).map(Vec::len)
+    })
+}
+
+fn check_promises(cluster: &Cluster, release: &Release) {
+    if release.promises.is_empty() {
+        return;
+    }
+
+    let report = json(cluster, "doctor");
+    let promises = report["promises"].as_array().unwrap().iter();
+    let told: Vec<_> = promises.map(|promise| promise["subject"].as_str().unwrap()).collect();
+    assert_eq!(told, release.promises, "{report}");
+}
+
+fn upgrade(cluster: &Cluster, release: &Release) {
+    let newest = u64::from(multicast::Level::NEWEST.0);
+    // The latest release has nothing to finish until there is a newer level.
+    let is_behind = newest > release.level;
+    let told = eventually("all nodes to support the newest level", || {
+        Some(json(cluster, "upgrade status")).filter(|told| told["can_finish"] == true || told["finished"] == true)
+    });
+    assert_eq!(told["finished"], Value::Bool(!is_behind), "{told}");
+
+    json(cluster, "upgrade finish");
+    eventually("the newest level", || (level(cluster) == newest).then_some(()));
+    json(cluster, "upgrade finish");
 }
 
 /// The volume opens whole, takes something new, can be upgraded, and is the same after another start.
@@ -116,13 +169,9 @@ fn volume_opens(release: &Release, state: &str) {
     };
     let mut cluster = Cluster::up_in(Options::default(), folder);
     check(&cluster, "opened", "eu");
-    let level = |cluster: &Cluster| cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64().unwrap();
     assert_eq!(level(&cluster), release.level, "the program alone changes nothing: the old one could still go on");
-    assert_eq!(
-        cluster.status()["groups"][1]["members"].as_array().unwrap().len(),
-        release.members,
-        "nor does it add learners"
-    );
+    assert_eq!(members(&cluster), release.members, "nor does it add learners");
+    check_promises(&cluster, release);
     let changed = cluster.path("us", "us");
     fs::write(changed.join("new"), "new").unwrap();
     assert_eq!(fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(), "new");
@@ -130,14 +179,7 @@ fn volume_opens(release: &Release, state: &str) {
     for region in ["eu", "ap"] {
         cluster.sync("us", region);
     }
-    let told = json(&cluster, "upgrade status");
-    cluster.globalfs_ok(&["upgrade", "finish"]);
-    assert_eq!(level(&cluster), u64::from(multicast::Level::NEWEST.0));
-    // The latest release has nothing to finish until there is a newer level.
-    let was_behind = level(&cluster) > release.level;
-    assert_eq!(told["finished"], Value::Bool(!was_behind), "{told}");
-    assert!(!was_behind || told["can_finish"] == true, "{told}");
-    cluster.globalfs_ok(&["upgrade", "finish"]);
+    upgrade(&cluster, release);
     for region in REGIONS {
         // What came and went has left its trace in the folder's time.
         let trace = expected.iter().find(|line| line.starts_with(format!("{region}\t").as_bytes())).unwrap();
@@ -159,7 +201,7 @@ fn backup_restores(release: &Release, state: &str) {
     fs::remove_dir_all(folder.join("data/nodes")).unwrap();
     let mut restore = Command::new(binary());
     restore.args(["backup", "restore", "--yes", "--config"]).arg(folder.join("data/cluster.toml"));
-    run_ok(restore, PATIENCE);
+    run_ok(restore, HANG);
     let cluster = Cluster::up_in(Options::default(), folder);
     check_tree(&cluster, &cluster.mount("us"), "expected.txt", "restored");
     check_snapshot_and_encryption(&cluster, "restored");
@@ -206,4 +248,15 @@ fn stopped_volume_of_the_fourth_release_opens_and_upgrades() {
 fn killed_volume_of_the_fourth_release_opens_and_restores() {
     volume_opens(&FOURTH, "killed");
     backup_restores(&FOURTH, "killed");
+}
+
+#[test]
+fn stopped_volume_of_the_fifth_release_opens_and_upgrades() {
+    volume_opens(&FIFTH, "stopped");
+}
+
+#[test]
+fn killed_volume_of_the_fifth_release_opens_and_restores() {
+    volume_opens(&FIFTH, "killed");
+    backup_restores(&FIFTH, "killed");
 }

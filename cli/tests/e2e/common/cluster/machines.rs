@@ -225,7 +225,9 @@ pub fn free_address() -> String {
     // Counting keeps the ports of one test apart before any of them is bound.
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(0) >> 1));
     let port = || 10_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 10_000;
-    let addresses = std::iter::repeat_with(|| format!("127.0.0.1:{}", port()));
+    // The archived machines of a release have these.
+    let ports = std::iter::repeat_with(port).filter(|port| !(14_700..14_710).contains(port));
+    let addresses = ports.map(|port| format!("127.0.0.1:{port}"));
     addresses.take(1000).find(|address| UdpSocket::bind(address).is_ok()).expect("a free port")
 }
 
