@@ -13,6 +13,7 @@ import fsspec
 import pandas
 import pyarrow.parquet
 import pytest
+from child import work
 from fsspec.tests import abstract
 from machines import BINARY, MIB, PATIENCE, SHORT_TIMEOUT, run
 
@@ -221,10 +222,6 @@ def test_pandas_and_pyarrow(cluster, fs, options, root):
     found = pyarrow.parquet.read_table(f"{root}/table", filesystem=fs, filters=[("part", "=", 1), ("n", "<", 6)])
     assert sorted(found["n"].to_pylist()) == [1, 3, 5]
     assert sorted(pandas.read_parquet(cluster.mounted(f"{root}/table"))["n"]) == list(frame["n"])
-
-
-def work(fs, file, path):
-    fs.pipe(path, file.read(3))
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
