@@ -162,6 +162,7 @@ fn mount_refuses_an_unusable_bucket_and_a_full_mount_point() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "system-tests"), ignore = "needs /dev/fuse")]
 fn up_refuses_what_cannot_work_before_it_starts_anything() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
