@@ -14,7 +14,7 @@ pub(crate) fn lock(file: &Path) -> Result<File> {
     let lock = || {
         let file = fs::canonicalize(file)?;
         let folder = File::open(file.parent().unwrap_or(Path::new("/")))?;
-        rustix::fs::flock(&folder, rustix::fs::FlockOperation::LockExclusive)?;
+        folder.lock()?;
         Ok::<_, std::io::Error>(folder)
     };
     lock().or_kind_with(ErrorKind::Other, || file.display().to_string())
