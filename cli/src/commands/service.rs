@@ -1,6 +1,7 @@
 //! What the commands that run a daemon share.
 
 use std::io::Write;
+use std::sync::Arc;
 
 use clap::Args;
 use cluster::error::Result;
@@ -28,7 +29,7 @@ impl Parent {
 pub fn program() -> Program {
     Program {
         progress: progress::on_terminal(false),
-        on_ready: print_ready,
+        on_ready: Arc::new(print_ready),
         exit_code: |kind| Exit::from(kind) as i32,
         error_kind: |code| Exit::from_code(code).and_then(Exit::kind),
     }

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{Arc, mpsc};
 
 use anyhow::Context;
 use cluster::config::Cluster;
@@ -173,18 +173,18 @@ fn settle(cluster: &Cluster, progress: &Progress) -> Result {
 
 /// Runs the node, and holds its ready line back until it has its replicas.
 fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + Send + 'static) -> Result {
-    static READY_LINE: OnceLock<String> = OnceLock::new();
+    let (announce, announced) = mpsc::channel::<String>();
 
     let file = cluster.clone();
     let outer = program.clone();
     let wait = move || {
-        let line = READY_LINE.wait();
+        let Ok(line) = announced.recv() else { return };
         if let Err(failure) = settle(&file, &outer.progress) {
             outer.progress.warn(failure.message());
             std::process::exit((outer.exit_code)(failure.kind));
         }
         on_ready(&file);
-        (outer.on_ready)(line);
+        (outer.on_ready)(&line);
     };
     std::thread::Builder::new().name("first-start".into()).stack_size(WAITER_STACK_BYTES).spawn(wait)?;
 
@@ -199,5 +199,9 @@ fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + 
         console: None,
         audit: None,
     };
-    node::run(cluster, &plan, &Program { on_ready: |line| _ = READY_LINE.set(line.into()), ..program.clone() })
+    node::run(
+        cluster,
+        &plan,
+        &Program { on_ready: Arc::new(move |line| _ = announce.send(line.into())), ..program.clone() },
+    )
 }

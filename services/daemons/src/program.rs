@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -23,7 +24,7 @@ pub struct Program {
     /// Receives warnings for the user.
     pub progress: Progress,
     /// Writes the ready line to stdout, where a parent process waits for it.
-    pub on_ready: fn(&str),
+    pub on_ready: Arc<dyn Fn(&str) + Send + Sync>,
     /// The exit code for a kind of failure.
     pub exit_code: fn(ErrorKind) -> i32,
     /// The kind of failure behind a child's exit code; `None` for success and for unknown codes.

@@ -43,7 +43,7 @@ const SEGMENT_BYTES: usize = 4 << 20;
 const LAGS_PER_LISTING: u32 = 5;
 
 /// Bounds the memory of a node that leads many groups. With two, one slow bucket holds up no other.
-static CHECKPOINTS: Semaphore = Semaphore::const_new(2);
+const CHECKPOINTS_MAX: usize = 2;
 
 /// What a writer knows about its bucket's log.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,16 +54,27 @@ enum Standing {
     Forked,
 }
 
-/// The standings of a node's writers. A fork in one bucket concerns the group's backup in all of them.
-#[derive(Clone, Default)]
-pub(super) struct Siblings(Arc<Mutex<BTreeMap<GroupId, Vec<WeakStanding>>>>);
+/// What a node's writers share.
+#[derive(Clone)]
+pub(super) struct Siblings {
+    /// A fork in one bucket concerns the group's backup in all of them.
+    standings: Arc<Mutex<BTreeMap<GroupId, Vec<WeakStanding>>>>,
+    /// A permit for each checkpoint that is being written.
+    checkpoints: Arc<Semaphore>,
+}
+
+impl Default for Siblings {
+    fn default() -> Siblings {
+        Siblings { standings: Arc::default(), checkpoints: Arc::new(Semaphore::new(CHECKPOINTS_MAX)) }
+    }
+}
 
 /// It ends with its writer.
 type WeakStanding = Weak<Mutex<Standing>>;
 
 impl Siblings {
     fn join(&self, group: GroupId) -> Arc<Mutex<Standing>> {
-        let (standing, mut all) = (Arc::new(Mutex::new(Standing::Unchecked)), self.0.lock());
+        let (standing, mut all) = (Arc::new(Mutex::new(Standing::Unchecked)), self.standings.lock());
         let of_group = all.entry(group).or_default();
         of_group.retain(|other| other.strong_count() > 0);
         of_group.push(Arc::downgrade(&standing));
@@ -71,7 +82,7 @@ impl Siblings {
     }
 
     fn has(&self, group: GroupId, wanted: Standing) -> bool {
-        let all = self.0.lock();
+        let all = self.standings.lock();
         all.get(&group).into_iter().flatten().filter_map(Weak::upgrade).any(|standing| *standing.lock() == wanted)
     }
 }
@@ -328,7 +339,11 @@ impl Writer {
             None if self.checkpoint_failure.as_ref().is_some_and(|(at, _)| at.elapsed() < CHECKPOINT_PAUSE) => {}
             None => {
                 let then = *chain;
-                self.checkpoint.spawn(async move { Ok((then, write_checkpoint(&archive, group, lineage).await?)) });
+                let checkpoints = self.siblings.checkpoints.clone();
+                self.checkpoint.spawn(async move {
+                    let _turn = checkpoints.acquire().await;
+                    Ok((then, write_checkpoint(&archive, group, lineage).await?))
+                });
             }
         }
     }
@@ -362,7 +377,6 @@ fn forked() -> Failure {
 }
 
 async fn write_checkpoint(archive: &Archive, group: LedGroup, lineage: Lineage) -> Result<u64> {
-    let _turn = CHECKPOINTS.acquire().await;
     let runtime = tokio::runtime::Handle::current();
     let write = archive.put_checkpoint((group.id, lineage), move |index, sink| {
         group.checkpoint(|applied| _ = index.send(applied.0), sink)?;
