@@ -103,3 +103,6 @@ pub const REPAIR_LEVEL: Level = Level(7);
 pub const REGISTRY_LEVEL: Level = Level(7);
 
 // Level 8, not released yet.
+
+/// The record of an unfinished command states its kind.
+pub const COMMAND_KIND_LEVEL: Level = Level(8);

@@ -16,6 +16,7 @@ use health::status;
 use maintenance_core::promise::Member;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
+use metadata::wire::registry::CommandKind;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
@@ -399,8 +400,8 @@ impl Operator<'_> {
     }
 
     /// Begins the record of a command.
-    pub(crate) async fn unfinished(&self, target: &str, words: &[&str]) -> Unfinished<'_> {
-        Unfinished::new(self.client, self.progress, target, words).await
+    pub(crate) async fn unfinished(&self, kind: CommandKind, target: &str, words: &[&str]) -> Unfinished<'_> {
+        Unfinished::new(self.client, self.progress, kind, target, words).await
     }
 
     /// All promises, as the judge sees them now.

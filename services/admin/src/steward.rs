@@ -258,9 +258,9 @@ async fn take(
         Step::Settle => {
             tracing::info!(tree = intent.path, "applying a promise");
             let audit = enforcer.settle(intent.top.ino, Some(options)).await?;
-            let finished = known.commands().filter(|(command, _)| command.ends_with == Some(intent.top.ino));
-            for (command, _) in finished.filter(|_| audit.strays.is_empty() && !audit.has_nested) {
-                erase(Subject::Command(command.id)).await?;
+            let finished = known.commands().filter(|command| command.record.ends_with == Some(intent.top.ino));
+            for command in finished.filter(|_| audit.strays.is_empty() && !audit.has_nested) {
+                erase(Subject::Command(command.record.id)).await?;
             }
             Ok(audit.strays.is_empty())
         }

@@ -10,7 +10,7 @@ use fs_client::Client;
 use fs_client::connect::client_failure;
 use maintenance::registry::HEARTBEAT_INTERVAL;
 use metadata::wire::footprint::key_dirent;
-use metadata::wire::registry::{CommandRecord, Record, Subject};
+use metadata::wire::registry::{CommandKind, CommandRecord, Record, Subject};
 use metadata::wire::types::InodeId;
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +21,7 @@ const FAILURE_CHARS_MAX: usize = 300;
 pub(crate) struct Unfinished<'a> {
     client: &'a Client,
     progress: &'a Progress,
+    kind: CommandKind,
     /// It may be edited before and during the run.
     pub record: RefCell<CommandRecord>,
     /// What an earlier command on the same thing has left.
@@ -29,16 +30,23 @@ pub(crate) struct Unfinished<'a> {
 
 impl<'a> Unfinished<'a> {
     /// `target` names the thing that is changed, and `words` are the arguments that repeat the command.
-    pub async fn new(client: &'a Client, progress: &'a Progress, target: &str, words: &[&str]) -> Unfinished<'a> {
+    pub async fn new(
+        client: &'a Client,
+        progress: &'a Progress,
+        kind: CommandKind,
+        target: &str,
+        words: &[&str],
+    ) -> Unfinished<'a> {
         let id = key_dirent(InodeId::ROOT, target.as_bytes()).0 as u32;
         let registry = timeout(PATIENCE, client.registry()).await.ok().and_then(|read| read.ok()).unwrap_or_default();
-        let earlier = registry.commands().find(|(command, _)| command.id == id).map(|(command, _)| command.clone());
+        let earlier = registry.commands().map(|command| command.record).find(|record| record.id == id).cloned();
 
         let words = words.iter().map(|word| (*word).to_owned()).collect();
         let voters = earlier.as_ref().map(|earlier| earlier.voters.clone()).unwrap_or_default();
         Unfinished {
             client,
             progress,
+            kind,
             record: RefCell::new(CommandRecord { id, words, voters, ..CommandRecord::default() }),
             earlier,
         }
@@ -96,7 +104,7 @@ impl<'a> Unfinished<'a> {
         let subject = Subject::Command(self.record.borrow().id);
         let writing = async {
             match record {
-                Some(record) => trees.record(Record::Command(record), None).await,
+                Some(record) => trees.record(Record::TypedCommand(self.kind, record), None).await,
                 None => trees.erase(subject, None).await,
             }
         };
@@ -116,8 +124,8 @@ fn leftover(own: CommandRecord, earlier: Option<CommandRecord>, failure: &Failur
 pub async fn forget(client: &Client, what: &str) -> Result {
     let trees = client.fs().trees();
     let registry = client.registry().await.map_err(client_failure)?;
-    let command = registry.commands().find(|(command, _)| u32::from_str_radix(what, 16) == Ok(command.id));
-    let mut subjects = Vec::from_iter(command.map(|(command, _)| Subject::Command(command.id)));
+    let command = registry.commands().find(|command| u32::from_str_radix(what, 16) == Ok(command.record.id));
+    let mut subjects = Vec::from_iter(command.map(|command| Subject::Command(command.record.id)));
     for intent in registry.all_intents().filter(|intent| intent.path == what) {
         if trees.find(intent.top, &intent.path).await.map_err(client_failure)?.is_none() {
             subjects.push(Subject::Tree(intent.top.ino));

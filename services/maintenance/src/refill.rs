@@ -6,7 +6,7 @@ use cluster::config::{Cluster, Region};
 use cluster::error::Result;
 use fs_client::Client;
 use fs_client::connect::{self, client_failure};
-use metadata::wire::registry::{BucketIncarnation, BucketRecord, Record, Registry, Subject};
+use metadata::wire::registry::{BucketIncarnation, BucketRecord, CommandKind, Record, Registry, Subject};
 
 use crate::registry::is_running;
 use crate::replicator::age;
@@ -28,9 +28,7 @@ impl Owed {
         let subject = Subject::Bucket(region.number);
         let record = registry.bucket(region.number).filter(|record| record.needs_scrub)?.clone();
         let is_current = record.incarnation.generation as usize == region.history.replaced.len();
-        let is_attended = registry
-            .commands()
-            .any(|command| is_running(command) && command.0.words.iter().take(2).eq(["region", "set"]));
+        let is_attended = registry.commands().any(|command| is_running(command) && command.kind == CommandKind::Bucket);
         let is_final = age(registry.changed(subject)).is_none_or(|age| age >= SETTLING_TIME);
         (is_current && !is_attended).then(|| Owed { record, version: registry.version_of(subject), is_final })
     }

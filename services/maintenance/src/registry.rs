@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_client::Client;
-use metadata::wire::registry::{CommandRecord, Registry};
-use metadata::wire::types::TimeNs;
+use metadata::wire::registry::{RecordedCommand, Registry};
 use multicast::ids::GroupId;
 use multicast::levels::REGISTRY_LEVEL;
 use tokio::sync::watch;
@@ -34,6 +33,6 @@ pub async fn follow(client: Client, feed: watch::Sender<Option<Arc<Registry>>>) 
 }
 
 /// Whether a command's process still works on it.
-pub fn is_running((command, heard): (&CommandRecord, TimeNs)) -> bool {
-    command.failure.is_none() && age(heard).is_none_or(|silence| silence < SILENCE_MAX)
+pub fn is_running(command: RecordedCommand<'_>) -> bool {
+    command.record.failure.is_none() && age(command.heard).is_none_or(|silence| silence < SILENCE_MAX)
 }

@@ -16,6 +16,7 @@ use maintenance::registry::is_running;
 use maintenance_core::layout::{Group, Presence, Replica, Server, Step, View, Watch, plan};
 use metadata::wire::operate::{Directory, Operated, Operation};
 use metadata::wire::protocol::Reply;
+use metadata::wire::registry::CommandKind;
 use multicast::MemberChange;
 use multicast::ids::ReplicaId;
 use partition_replica::status::LayoutReport;
@@ -235,11 +236,7 @@ fn observe(
 /// An operator's command announces itself before it changes members, so this comes after the look at them.
 async fn may_act(client: &Client, cluster: &Cluster) -> Result<bool> {
     let registry = client.registry().await.map_err(client_failure)?;
-    let changes_members = |words: &[String]| {
-        words.first().is_some_and(|first| ["group", "node", "region"].contains(&first.as_str()))
-            || words.contains(&"--survive".into())
-    };
-    if registry.commands().any(|command| is_running(command) && changes_members(&command.0.words)) {
+    if registry.commands().any(|command| is_running(command) && command.kind != CommandKind::Data) {
         return Ok(false);
     }
     Ok(topology::fetch(client).await?.version == cluster.topology_version)

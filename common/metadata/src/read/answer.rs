@@ -89,7 +89,12 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Names { ino, moment } => {
             history::index::names(store, *ino, *moment)?.map(ReadAnswer::Names).map_err(refused)
         }
-        ReadOp::Registry { known, after } => Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?)),
+        ReadOp::Registry { known, after } => {
+            Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?.without_kinds()))
+        }
+        ReadOp::TypedRegistry { known, after } => {
+            Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?))
+        }
         ReadOp::BlobSample { origin, seed } => Ok(ReadAnswer::BlobSample(copies::sample(store, *origin, *seed)?)),
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {

@@ -109,6 +109,7 @@ impl TenantReader<'_> {
             | ReadOp::Backup
             | ReadOp::Activity
             | ReadOp::Registry { .. }
+            | ReadOp::TypedRegistry { .. }
             | ReadOp::BlobSample { .. }
             | ReadOp::Access { .. } => Ok(FORBIDDEN),
         }

@@ -331,6 +331,7 @@ impl ReadOp {
             | ReadOp::Backup
             | ReadOp::Activity
             | ReadOp::Registry { .. }
+            | ReadOp::TypedRegistry { .. }
             | ReadOp::BlobSample { .. }
             | ReadOp::Touched { .. }
             | ReadOp::Names { .. }

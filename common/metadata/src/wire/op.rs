@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
-    ACCESS_LEVEL, ATIME_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL, MOVES_LEVEL,
-    NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL,
-    TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL,
+    MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL,
+    SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use crate::wire::history::{CatalogChange, Retention};
 use crate::wire::journal::Batch;
 use crate::wire::moves::NamedInode;
 use crate::wire::publish::Publish;
-use crate::wire::registry::RegistryChange;
+use crate::wire::registry::{Record, RegistryChange};
 use crate::wire::repair::Repair;
 use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
 use crate::wire::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
@@ -620,6 +620,7 @@ impl FsOp {
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
             FsOp::Create { node: NewNode::Resharded { .. }, .. } => YIELD_LEVEL,
+            FsOp::Register(change) if matches!(change.next, Some(Record::TypedCommand(..))) => COMMAND_KIND_LEVEL,
             FsOp::Register(_) => REGISTRY_LEVEL,
             FsOp::Repair(_) => REPAIR_LEVEL,
             FsOp::Access(_) => ACCESS_LEVEL,

@@ -198,6 +198,13 @@ pub enum ReadOp {
         /// A random number, which chooses them.
         seed: u64,
     },
+    /// As [`ReadOp::Registry`], with the kinds of commands, which programs below level 8 could not decode.
+    TypedRegistry {
+        /// The version that the client has.
+        known: u64,
+        /// The last subject of the previous page.
+        after: Option<Subject>,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].

@@ -36,22 +36,33 @@ pub enum Record {
     Derivation,
     /// A region's bucket.
     Bucket(BucketRecord),
-    /// A command that has begun and not ended.
+    /// A command that has begun and not ended, as level 7 stores it and its programs read it.
     Command(CommandRecord),
     /// A tree's protection.
     Tree(Intent),
     /// A group's policy.
     Group(GroupIntent),
+    /// A command that has begun and not ended.
+    TypedCommand(CommandKind, CommandRecord),
 }
 
 impl Record {
+    /// The same record for a group or a reader that knows no [`CommandKind`].
+    #[must_use]
+    pub fn without_kind(self) -> Record {
+        match self {
+            Record::TypedCommand(_, command) => Record::Command(command),
+            other => other,
+        }
+    }
+
     /// Its key.
     #[must_use]
     pub fn subject(&self) -> Subject {
         match self {
             Record::Derivation => Subject::Derivation,
             Record::Bucket(bucket) => Subject::Bucket(bucket.region),
-            Record::Command(command) => Subject::Command(command.id),
+            Record::Command(command) | Record::TypedCommand(_, command) => Subject::Command(command.id),
             Record::Tree(intent) => Subject::Tree(intent.top.ino),
             Record::Group(intent) => Subject::Group(intent.group),
         }
@@ -137,6 +148,40 @@ pub struct BucketRecord {
     pub needs_scrub: bool,
 }
 
+/// What a command changes, so that the nodes' own services keep out of its way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommandKind {
+    /// Files, their policies or their blobs, and no group's members.
+    Data,
+    /// Groups, their members, nodes or regions.
+    Membership,
+    /// A region's bucket, which the command also scrubs.
+    Bucket,
+}
+
+impl CommandKind {
+    /// Level 7 stores only the command line. Its commands are released, so this list never grows.
+    fn of_level_7(words: &[String]) -> CommandKind {
+        match Vec::from_iter(words.iter().map(String::as_str)).as_slice() {
+            ["region", "set", ..] => CommandKind::Bucket,
+            ["group" | "node" | "region", ..] => CommandKind::Membership,
+            words if words.contains(&"--survive") => CommandKind::Membership,
+            _ => CommandKind::Data,
+        }
+    }
+}
+
+/// A command in the registry.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordedCommand<'a> {
+    /// What it changes.
+    pub kind: CommandKind,
+    /// What its process has written.
+    pub record: &'a CommandRecord,
+    /// When its process last wrote the record.
+    pub heard: TimeNs,
+}
+
 /// A command of several steps. Its process rewrites the record while it runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRecord {
@@ -185,6 +230,15 @@ pub struct RegistryPage {
     pub entries: Vec<Entry>,
     /// Further entries may follow.
     pub has_more: bool,
+}
+
+impl RegistryPage {
+    /// The same page for a reader that knows no [`CommandKind`].
+    #[must_use]
+    pub fn without_kinds(self) -> RegistryPage {
+        let entries = self.entries.into_iter().map(|entry| Entry { record: entry.record.without_kind(), ..entry });
+        RegistryPage { entries: entries.collect(), ..self }
+    }
 }
 
 /// All entries.
@@ -268,10 +322,15 @@ impl Registry {
         Some(bucket)
     }
 
-    /// The unfinished commands, each with its last sign of life.
-    pub fn commands(&self) -> impl Iterator<Item = (&CommandRecord, TimeNs)> {
+    /// The unfinished commands.
+    pub fn commands(&self) -> impl Iterator<Item = RecordedCommand<'_>> {
         self.entries.range(Subject::Command(0)..=Subject::Command(u32::MAX)).filter_map(|(_, entry)| {
-            if let Record::Command(command) = &entry.record { Some((command, entry.changed)) } else { None }
+            let (kind, record) = match &entry.record {
+                Record::TypedCommand(kind, record) => (*kind, record),
+                Record::Command(record) => (CommandKind::of_level_7(&record.words), record),
+                _ => return None,
+            };
+            Some(RecordedCommand { kind, record, heard: entry.changed })
         })
     }
 }

@@ -11,6 +11,7 @@ mod journal;
 mod large_files;
 mod model;
 mod publish;
+mod registry;
 mod repairs;
 mod room;
 mod store;

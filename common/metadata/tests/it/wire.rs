@@ -750,6 +750,14 @@ fn registry_formats() -> Vec<Bytes> {
     updates.into_iter().chain([postcard::to_allocvec(&reads).unwrap().into()]).collect()
 }
 
+fn command_kind_formats() -> Vec<u8> {
+    use metadata::wire::registry::{CommandKind, CommandRecord, Record};
+
+    let records = [CommandKind::Data, CommandKind::Membership, CommandKind::Bucket]
+        .map(|kind| Record::TypedCommand(kind, CommandRecord::default()));
+    postcard::to_allocvec(&(records, ReadOp::TypedRegistry { known: 1, after: None })).unwrap()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -869,6 +877,7 @@ fn golden() -> String {
     for bytes in registry_formats() {
         writeln!(text, "registry {}", hex(&bytes)).unwrap();
     }
+    writeln!(text, "command kinds {}", hex(&command_kind_formats())).unwrap();
     for bytes in layout_formats() {
         writeln!(text, "layout {}", hex(&bytes)).unwrap();
     }

@@ -10,7 +10,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::registry::{Intent, Record, Registry, RegistryChange, Subject};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::REGISTRY_LEVEL;
+use multicast::levels::{COMMAND_KIND_LEVEL, REGISTRY_LEVEL};
 
 use super::Trees;
 use crate::errno::Errno;
@@ -71,6 +71,10 @@ impl Trees<'_> {
         self.fs.tenancy.is_none() && self.fs.volume.level(GroupId::GLOBAL) >= REGISTRY_LEVEL
     }
 
+    fn has_command_kinds(self) -> bool {
+        self.fs.volume.level(GroupId::GLOBAL) >= COMMAND_KIND_LEVEL
+    }
+
     /// The registry, read causally; empty without [one](Self::has_registry).
     pub async fn registry(self) -> Result<Arc<Registry>> {
         if !self.has_registry() {
@@ -88,7 +92,11 @@ impl Trees<'_> {
         let mut registry = Registry::default();
         loop {
             let after = registry.entries.keys().next_back().copied();
-            let op = ReadOp::Registry { known: if after.is_none() { known.version } else { 0 }, after };
+            let version = if after.is_none() { known.version } else { 0 };
+            let op = match self.has_command_kinds() {
+                true => ReadOp::TypedRegistry { known: version, after },
+                false => ReadOp::Registry { known: version, after },
+            };
             let Ok(ReadAnswer::Registry(page)) = read(op).await? else { return Err(Errno::EIO.into()) };
             match after {
                 None if page.version == known.version => return Ok(known),
@@ -107,6 +115,7 @@ impl Trees<'_> {
 
     /// Writes a record, if there is a registry. False if its entry no longer has the version `expected`.
     pub async fn record(self, record: Record, expected: Option<u64>) -> Result<bool> {
+        let record = if self.has_command_kinds() { record } else { record.without_kind() };
         self.register(RegistryChange { subject: record.subject(), expected, next: Some(record) }).await
     }
 

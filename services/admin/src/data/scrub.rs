@@ -8,6 +8,7 @@ use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::collect;
 use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 
 use crate::operator::Operator;
@@ -57,7 +58,7 @@ pub async fn run<'a>(
         let mut findings =
             Findings { next_shard: if all.is_empty() { plan.first_shard } else { 0 }, ..Findings::default() };
         let words = ["data", if trims { "trim" } else { "scrub" }, &region.name];
-        let command = Unfinished::new(client, progress, &words.join(" "), &words).await;
+        let command = Unfinished::new(client, progress, CommandKind::Data, &words.join(" "), &words).await;
         let command =
             command.option(reads_content, &["--content"]).option(true, &["--from", &findings.next_shard.to_string()]);
         let note = |findings: &Findings| {

@@ -11,6 +11,7 @@ use fs_client::connect::members::Members;
 use fs_client::{Client, Errno, Error, connect};
 use health::names::region_names;
 use metadata::wire::copies::InodePolicy;
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
@@ -250,7 +251,9 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
 
 async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<'_>, top: &Attr) -> Unfinished<'a> {
     let lists = [("--regions", plan.regions), ("--add", plan.add), ("--remove", plan.remove)];
-    let command = Unfinished::new(client, progress, &format!("data {}", top.ino), &["data", "set", plan.path]).await;
+    let command =
+        Unfinished::new(client, progress, CommandKind::Data, &format!("data {}", top.ino), &["data", "set", plan.path])
+            .await;
     lists
         .iter()
         .fold(command, |command, (name, list)| command.option(!list.is_empty(), &[name, &list.join(",")]))

@@ -8,6 +8,7 @@ use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::connect::{ClientOptions, client_failure, topology};
 use metadata::wire::moves::NamedInode;
+use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
 use partition_replica::status::GroupStatus;
 use tokio::time::Instant;
@@ -35,8 +36,13 @@ pub async fn create(
     waits: bool,
 ) -> Result<Cluster> {
     voters.iter().try_for_each(|voter| operator.cluster.node(voter).map(drop))?;
-    let command =
-        operator.unfinished(&format!("group {name}"), &["group", "create", name, "--on", &voters.join(",")]).await;
+    let command = operator
+        .unfinished(
+            CommandKind::Membership,
+            &format!("group {name}"),
+            &["group", "create", name, "--on", &voters.join(",")],
+        )
+        .await;
     command.run(found(operator, file, name, voters, waits)).await
 }
 
@@ -113,7 +119,9 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     }
     operator.check_old_replicas(group).await?;
 
-    let command = operator.unfinished(&format!("group {}", group.name), &["group", "delete", &group.name]).await;
+    let command = operator
+        .unfinished(CommandKind::Membership, &format!("group {}", group.name), &["group", "delete", &group.name])
+        .await;
     command.run(close(operator, file, group, is_empty(operator, client_options, group))).await?;
     await_deletion(operator, &file.clone().with_topology(&topology::fetch(operator.client).await?), group).await;
     Ok(())

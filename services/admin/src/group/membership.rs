@@ -3,6 +3,7 @@
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use maintenance_core::promise::Member;
+use metadata::wire::registry::CommandKind;
 use multicast::MemberRole;
 
 use crate::operator::{Operator, TargetRole};
@@ -106,6 +107,7 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
     let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
     let command = operator
         .unfinished(
+            CommandKind::Membership,
             &format!("replace {} {}", group.id, old.id),
             &["group", "replace", &group.name, &old.name, &new.name],
         )

@@ -5,7 +5,7 @@ use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{client_failure, topology};
 use maintenance_core::promise::Member;
-use metadata::wire::registry::{Intent, Record};
+use metadata::wire::registry::{CommandKind, Intent, Record};
 use multicast::ids::GroupId;
 use multicast::levels::MOVES_LEVEL;
 use serde::Serialize;
@@ -40,8 +40,13 @@ pub async fn run(
     let members = operator.members(group).await?;
     operator.require_level(group.id, MOVES_LEVEL, "moving a group").await?;
     let (old, mut new) = (operator.voters_of(&members), operator.candidates(Some(&members), region).await);
-    let command =
-        operator.unfinished(&format!("move {}", group.id), &["group", "move", &group.name, "--to", region]).await;
+    let command = operator
+        .unfinished(
+            CommandKind::Membership,
+            &format!("move {}", group.id),
+            &["group", "move", &group.name, "--to", region],
+        )
+        .await;
     let count = usize::from(*command.record.borrow_mut().voters.entry(group.id).or_insert(voters_wanted(&old) as u8));
     new.truncate(count.min(new.len().saturating_sub(1) | 1));
     if new.is_empty() {

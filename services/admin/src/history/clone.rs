@@ -25,6 +25,7 @@ use metadata::wire::history::Bookmark;
 use metadata::wire::op::{FsOp, LockKind, LockRange, RenameMode};
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::NodeRef;
 use multicast::Moment;
 use serde::Serialize;
@@ -142,7 +143,7 @@ async fn run_along(
     } else {
         &["clone", &source, &target]
     };
-    let command = Unfinished::new(client, progress, &format!("clone {hash}"), words).await;
+    let command = Unfinished::new(client, progress, CommandKind::Data, &format!("clone {hash}"), words).await;
     let command = match &plan.state {
         Some(Bookmark::Snapshot(name)) => command.option(true, &["--from", name]),
         Some(Bookmark::Second(second)) => {

@@ -16,6 +16,7 @@ use metadata::wire::history::{HistoryStatus, Retention};
 use metadata::wire::operate::{GarbagePosition, Leftovers, Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::{BlobId, InodeId};
 use metadata::wire::validate::BATCH_MAX;
 use multicast::Moment;
@@ -53,7 +54,10 @@ pub async fn run(
 
     let time =
         before.map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000)).unwrap_or_default();
-    let command = operator.unfinished("purge", &["purge"]).await.option(before.is_some(), &["--before", &time]);
+    let command = operator
+        .unfinished(CommandKind::Data, "purge", &["purge"])
+        .await
+        .option(before.is_some(), &["--before", &time]);
     command.run(run_stages(&purge, options, before, discards_uploads)).await
 }
 

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
+use metadata::wire::registry::CommandKind;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::{Member, MemberRole};
 use serde::Serialize;
@@ -39,7 +40,7 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     }
 
     let command = operator
-        .unfinished(&format!("drain {}", node.id), &["node", "drain", &node.name])
+        .unfinished(CommandKind::Membership, &format!("drain {}", node.id), &["node", "drain", &node.name])
         .await
         .option(shrink, &["--shrink"]);
     let command = to.iter().fold(command, |command, target| command.option(true, &["--to", target]));

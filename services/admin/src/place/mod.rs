@@ -17,6 +17,7 @@ use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, FileKind, GroupId, InodePolicy, MoveProgress, User};
 use health::names::region_names;
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::{Attr, InodeId};
 
 use crate::operator::Operator;
@@ -72,6 +73,7 @@ pub async fn set(
     let command = Unfinished::new(
         client,
         progress,
+        CommandKind::Data,
         &format!("place {}", dir.ino),
         &["place", "set", path, "--group", &group.name],
     )

@@ -13,7 +13,7 @@ use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{InodePolicy, TreeChange, Watcher};
 use health::status;
-use metadata::wire::registry::{Intent, IntentState, Survival};
+use metadata::wire::registry::{CommandKind, Intent, IntentState, Survival};
 use multicast::Membership;
 use multicast::ids::GroupId;
 use multicast::levels::SURVIVAL_LEVEL;
@@ -94,7 +94,7 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     }
     let top = estimate::directory(client, plan.path).await?.ino;
     let words = ["place", "set", plan.path, "--survive", &plan.regions.join(",")];
-    let command = Unfinished::new(client, progress, &format!("place {top}"), &words)
+    let command = Unfinished::new(client, progress, CommandKind::Membership, &format!("place {top}"), &words)
         .await
         .option(plan.group.is_some(), &["--group", &report.group]);
     command.record.borrow_mut().is_protecting = true;

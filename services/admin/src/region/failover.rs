@@ -12,6 +12,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
+use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 use partition_replica::status::ReplicaRole;
@@ -133,8 +134,11 @@ pub async fn run<'a>(
         Ok((tree, rescued, after))
     };
     let words = ["region", "failover", &region.name, "--yes"];
-    let (tree, rescued, after) =
-        operator.unfinished(&format!("region {}", region.number), &words).await.run(finishing).await?;
+    let (tree, rescued, after) = operator
+        .unfinished(CommandKind::Membership, &format!("region {}", region.number), &words)
+        .await
+        .run(finishing)
+        .await?;
 
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,

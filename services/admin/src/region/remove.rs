@@ -6,6 +6,7 @@ use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{self, ClientOptions, topology};
+use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 
@@ -118,7 +119,9 @@ pub async fn run<'a>(
         let emptied = emptied().await;
         mark(false, emptied.is_ok()).await.and(emptied)
     };
-    let command = operator.unfinished(&format!("region {}", region.number), &["region", "remove", name]).await;
+    let command = operator
+        .unfinished(CommandKind::Membership, &format!("region {}", region.number), &["region", "remove", name])
+        .await;
     command.option(gives_up_history, &["--force"]).run(removing).await?;
     if loses_history.get() {
         operator.progress.warn(

@@ -16,6 +16,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::refill;
 use maintenance::scrub::{Findings, Scrub};
 use maintenance_core::promise::Facts;
+use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{REGISTRY_LEVEL, REPLACEMENT_LEVEL};
@@ -224,7 +225,8 @@ pub async fn bucket(
         })
     };
     let choice = new.bucket_of.map_or(["--bucket", new.bucket.unwrap_or_default()], |other| ["--bucket-of", other]);
-    let command = operator.unfinished(&format!("bucket {}", region.number), &["region", "set", name]).await;
+    let command =
+        operator.unfinished(CommandKind::Bucket, &format!("bucket {}", region.number), &["region", "set", name]).await;
     let command = command.option(true, &choice).option(new.is_forced, &["--force"]);
     // What mounts write until they switch is only in the old bucket.
     command.record.borrow_mut().is_protecting = true;

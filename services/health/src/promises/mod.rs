@@ -174,12 +174,12 @@ impl<'a> Assessment<'a> {
     /// The commands that have not ended.
     pub fn commands(&self) -> Vec<UnfinishedCommand> {
         let all = self.registry.iter().flat_map(|registry| registry.commands());
-        all.map(|(command, heard)| UnfinishedCommand {
-            id: format!("{:08x}", command.id),
-            line: command_line(&command.words),
-            is_running: is_running((command, heard)),
-            is_protecting: command.is_protecting,
-            failure: command.failure.clone(),
+        all.map(|command| UnfinishedCommand {
+            id: format!("{:08x}", command.record.id),
+            line: command_line(&command.record.words),
+            is_running: is_running(command),
+            is_protecting: command.record.is_protecting,
+            failure: command.record.failure.clone(),
         })
         .collect()
     }
