@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use multicast::Time;
-use rustix::time::{ClockId, clock_gettime};
+use net::since_boot;
 
 /// A monotonic clock that ignores changes to the wall clock. It keeps running while the machine is suspended, as the
 /// other members' clocks do.
@@ -44,10 +44,4 @@ impl Clock {
     fn elapsed(&self) -> Duration {
         since_boot().saturating_sub(self.start)
     }
-}
-
-/// Time since boot. Unlike [`std::time::Instant`], it includes suspension.
-fn since_boot() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
-    Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }

@@ -17,6 +17,7 @@ pub mod latency;
 pub mod pki;
 pub mod wan;
 
+mod boot_time;
 mod channel;
 mod congestion;
 mod denylist;
@@ -38,6 +39,7 @@ mod tls;
 mod trust;
 mod tunnel;
 
+pub use boot_time::since_boot;
 pub use channel::{FrameReceiver, FrameSender, TrySendError};
 pub use denylist::{Denied, Denylist, Listed};
 pub use endpoint::{Connection, Endpoint, EndpointConfig, Incoming, Limits, Tuning};

@@ -58,8 +58,7 @@ pub struct Journaling {
 /// Counts sleep: after it, the leases may long be gone.
 #[cfg(not(test))]
 fn now() -> Duration {
-    use rustix::time::{ClockId, clock_gettime};
-    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+    net::since_boot()
 }
 
 /// Follows the runtime's clock, which tests pause so that no stall of the machine ends a lease.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use client_core::session::Expect;
 use metadata::wire::protocol::Request;
 use multicast::ids::GroupId;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::Engine;
 use crate::config::Timeouts;
@@ -16,8 +15,7 @@ const MISSED_MAX: u32 = 3;
 
 /// Milliseconds since the machine started, including suspension, during which the groups' leases run on.
 pub(super) fn now_ms() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    u64::try_from(now.tv_sec).unwrap_or_default() * 1000 + u64::try_from(now.tv_nsec).unwrap_or_default() / 1_000_000
+    net::since_boot().as_millis() as u64
 }
 
 /// After how many milliseconds of silence a group may have closed the session, or will soon.
