@@ -7,13 +7,14 @@ use std::{collections::VecDeque, mem, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use quinn::{ReadError, RecvStream, SendStream, WriteError};
+use quinn::{ReadError, WriteError};
 use tokio::sync::Notify;
 
 use crate::{
     Error, Fingerprint, Result,
     frame::{self, Decoder},
     hello::{self, HELLO_LEN},
+    transport::{RecvStream, SendStream},
 };
 
 /// Chunks taken from the stream at once; each is a datagram's worth.
@@ -226,7 +227,7 @@ enum WriterAction {
 async fn write(shared: Arc<SenderInner>, stream: impl OpenStream, first: Bytes) {
     let written = async {
         let mut stream = stream.await?;
-        write_batches(&shared, &mut stream, first).await.map(|()| _ = stream.finish())
+        write_batches(&shared, &mut stream, first).await.map(|()| stream.finish())
     };
     match written.await {
         Ok(()) => shared.close("finished"),
@@ -239,8 +240,7 @@ async fn write(shared: Arc<SenderInner>, stream: impl OpenStream, first: Bytes) 
 }
 
 async fn write_batches(shared: &SenderInner, stream: &mut SendStream, first: Bytes) -> Result<(), WriteError> {
-    let stopped = stream.stopped();
-    tokio::pin!(stopped);
+    let mut stopped = stream.stopped();
     stream.write_all_chunks(&mut [first]).await?;
     let (mut buffer, mut chunks, mut spare) = (BytesMut::new(), Vec::new(), Vec::new());
     loop {
@@ -255,11 +255,7 @@ async fn write_batches(shared: &SenderInner, stream: &mut SendStream, first: Byt
             WriterAction::Wait => tokio::select! {
                 // Yield so that other tasks can add to the batch: a packet costs more than the frames in it.
                 () = shared.work.notified() => tokio::task::yield_now().await,
-                stopped = &mut stopped => {
-                    return Err(stopped.map_or_else(WriteError::from, |code| {
-                        WriteError::Stopped(code.unwrap_or_default())
-                    }));
-                }
+                error = &mut stopped => return Err(error),
             },
             WriterAction::Finish => return Ok(()),
         }

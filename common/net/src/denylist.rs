@@ -8,8 +8,9 @@ use quinn::Side;
 use rustls_pki_types::CertificateDer;
 
 use crate::PublicKey;
-use crate::endpoint::{REFUSED, peer_chain};
+use crate::endpoint::REFUSED;
 use crate::pki::{self, PeerName, Role};
+use crate::transport::Transport;
 use crate::trust::{CertificateInfo, Serial};
 
 /// The entries of a [`Denylist`].
@@ -57,7 +58,7 @@ pub struct Denylist(Arc<Shared>);
 struct Shared {
     denied: RwLock<Denied>,
     /// The connections of those endpoints.
-    open: Mutex<Vec<Weak<quinn::Connection>>>,
+    open: Mutex<Vec<Weak<Transport>>>,
 }
 
 impl Denylist {
@@ -65,23 +66,23 @@ impl Denylist {
     pub fn set(&self, denied: Denied) {
         *self.0.denied.write() = denied;
         let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
-        for quic in open.iter().filter(|quic| quic.close_reason().is_none()) {
-            if let Err(problem) = peer_chain(quic).and_then(|chain| self.check(&chain, quic.side())) {
+        for transport in open.iter().filter(|transport| transport.close_reason().is_none()) {
+            if let Err(problem) = transport.peer_chain().and_then(|chain| self.check(&chain, transport.side())) {
                 tracing::warn!(
-                    address = %quic.remote_address(),
+                    address = %transport.remote_address(),
                     problem,
                     "connection closed: the peer is denied access"
                 );
-                quic.close(REFUSED, problem.as_bytes());
+                transport.close(REFUSED, problem.as_bytes());
             }
         }
     }
 
     /// Has later changes apply to a connection. The caller checks it afterwards, so that no change is missed.
-    pub(crate) fn watch(&self, quic: &Arc<quinn::Connection>) {
+    pub(crate) fn watch(&self, transport: &Arc<Transport>) {
         let mut open = self.0.open.lock();
         open.retain(|known| known.strong_count() > 0);
-        open.push(Arc::downgrade(quic));
+        open.push(Arc::downgrade(transport));
     }
 
     /// Refuses a removed node.

@@ -13,9 +13,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quinn::{
     AckFrequencyConfig, ClientConfig, EndpointConfig as QuicEndpointConfig, IdleTimeout, MtuDiscoveryConfig,
-    ServerConfig, TokioRuntime, TransportConfig, VarInt, crypto::rustls::HandshakeData,
+    ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
-use rustls_pki_types::CertificateDer;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
@@ -28,8 +27,10 @@ use crate::{
     offload::SplittingSocket,
     pki,
     reset::{RandomIds, ResetKey},
+    simulated,
     socket::{self, WanSocket},
     tls,
+    transport::Transport,
     trust::{CertificateStatus, Trust},
     tunnel::TunnelSocket,
     wan::WanSide,
@@ -182,13 +183,47 @@ struct TlsState {
 }
 
 #[derive(Debug)]
+enum Socket {
+    Udp { quic: quinn::Endpoint, tunnels: Arc<TunnelSocket> },
+    Simulated(Box<dyn simulated::Socket>),
+}
+
+impl Socket {
+    /// Also returns the address bound.
+    fn bind(config: &EndpointConfig, server: Option<ServerConfig>) -> Result<(Socket, SocketAddr)> {
+        let EndpointConfig { bind, identity, tuning, wan, .. } = config;
+        let failed = |source| Error::Socket { address: *bind, source };
+        if let Some(bind) = simulated::NETWORK.get() {
+            let socket = bind(config).map_err(failed)?;
+            let local = socket.local_addr();
+            return Ok((Socket::Simulated(socket), local));
+        }
+
+        let socket = socket::bind(*bind, tuning.socket_buffer_bytes)?;
+        let tunnels =
+            SplittingSocket::wrap(socket).and_then(|udp| TunnelSocket::wrap(udp, identity.clone())).map_err(failed)?;
+        let mut socket: Arc<dyn quinn::AsyncUdpSocket> = tunnels.clone();
+        if let Some(side) = wan {
+            socket = WanSocket::new(socket, side.clone())?;
+        }
+
+        let mut quic = QuicEndpointConfig::new(Arc::new(ResetKey::of(identity)));
+        quic.cid_generator(|| Box::new(RandomIds::new()));
+        quic.max_udp_payload_size(tuning.mtu_bytes_max.max(1472)).map_err(|error| Error::Invalid(error.to_string()))?;
+        let quic =
+            quinn::Endpoint::new_with_abstract_socket(quic, server, socket, Arc::new(TokioRuntime)).map_err(failed)?;
+        let local = quic.local_addr().map_err(failed)?;
+        Ok((Socket::Udp { quic, tunnels }, local))
+    }
+}
+
+#[derive(Debug)]
 struct EndpointInner {
-    quic: quinn::Endpoint,
-    tunnels: Arc<TunnelSocket>,
+    socket: Socket,
     tls_state: RwLock<TlsState>,
     denylist: Denylist,
     /// Connections with a live handle, to be closed when their peer is no longer trusted.
-    open: Mutex<Vec<Weak<quinn::Connection>>>,
+    open: Mutex<Vec<Weak<Transport>>>,
     /// At least one attempt to connect has been answered.
     has_heard: AtomicBool,
     own: PeerName,
@@ -209,7 +244,7 @@ struct EndpointInner {
 impl Endpoint {
     /// Binds the socket and begins to accept. Must be called inside a tokio runtime.
     pub fn bind(config: EndpointConfig) -> Result<Self> {
-        let EndpointConfig { bind, accepts, identity, limits, tuning, wan, overflow } = config;
+        let EndpointConfig { accepts, identity, limits, tuning, overflow, .. } = config.clone();
         if accepts && identity.peer_name().role != Role::Node {
             return Err(Error::Invalid(format!("{} may not accept connections", identity.peer_name())));
         }
@@ -217,24 +252,12 @@ impl Endpoint {
             return Err(Error::Invalid("the frame size limit must be below 2 GiB".into()));
         }
         let (client, server) = configs(&identity, accepts, &limits, &tuning)?;
-        let socket = socket::bind(bind, tuning.socket_buffer_bytes)?;
-        let failed = |source| Error::Socket { address: bind, source };
-        let tunnels =
-            SplittingSocket::wrap(socket).and_then(|udp| TunnelSocket::wrap(udp, identity.clone())).map_err(failed)?;
-        let mut socket: Arc<dyn quinn::AsyncUdpSocket> = tunnels.clone();
-        if let Some(side) = wan {
-            socket = WanSocket::new(socket, side)?;
-        }
-        let mut quic = QuicEndpointConfig::new(Arc::new(ResetKey::of(&identity)));
-        quic.cid_generator(|| Box::new(RandomIds::new()));
-        quic.max_udp_payload_size(tuning.mtu_bytes_max.max(1472)).map_err(|error| Error::Invalid(error.to_string()))?;
-        let quic =
-            quinn::Endpoint::new_with_abstract_socket(quic, server, socket, Arc::new(TokioRuntime)).map_err(failed)?;
+        let (socket, local) = Socket::bind(&config, server)?;
+
         let (accepted, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let shared = Arc::new(EndpointInner {
-            local: quic.local_addr().map_err(failed)?,
-            quic,
-            tunnels,
+            local,
+            socket,
             tls_state: RwLock::new(TlsState { client, trust: identity.trust.clone() }),
             denylist: identity.denylist.clone(),
             open: Mutex::default(),
@@ -266,12 +289,14 @@ impl Endpoint {
     /// Also accepts peers by TCP on the same port, for networks that block UDP.
     pub fn listen_tcp(&self) -> Result<()> {
         let failed = |error| Error::Invalid(format!("TCP socket on {}: {error}", self.shared.local));
-        self.shared.tunnels.listen(&self.shared.limits).map_err(failed)
+        let Socket::Udp { tunnels, .. } = &self.shared.socket else { return Ok(()) };
+        tunnels.listen(&self.shared.limits).map_err(failed)
     }
 
     /// The names of the nodes that this endpoint reaches only by TCP.
     pub fn tunnelled(&self) -> Vec<String> {
-        self.shared.tunnels.tunnelled()
+        let Socket::Udp { tunnels, .. } = &self.shared.socket else { return Vec::new() };
+        tunnels.tunnelled()
     }
 
     /// The address bound.
@@ -292,28 +317,38 @@ impl Endpoint {
         let failed = |problem: String| Error::Connect { node: node.into(), address, problem };
         shared.denylist.check_name(&expected).map_err(failed)?;
 
-        let route = shared.tunnels.route(address, &expected);
-        let begin = || async {
-            let config = shared.tls_state.read().client.clone();
-            let connecting = shared.quic.connect_with(config, address, &expected.to_string());
-            Ok::<_, Error>(connecting.map_err(|error| failed(error.to_string()))?.await)
-        };
-        let answer = match tokio::time::timeout(shared.limits.handshake_timeout, route.handshake(begin)).await {
-            Ok(begun) => Ok(begun?),
-            Err(elapsed) => Err(elapsed),
+        let limit = shared.limits.handshake_timeout;
+        let (answer, tcp_failure) = match &shared.socket {
+            Socket::Udp { quic, tunnels } => {
+                let route = tunnels.route(address, &expected);
+                let begin = || async {
+                    let config = shared.tls_state.read().client.clone();
+                    let connecting = quic.connect_with(config, address, &expected.to_string());
+                    Ok::<_, Error>(connecting.map_err(|error| failed(error.to_string()))?.await)
+                };
+                let answer = match tokio::time::timeout(limit, route.handshake(begin)).await {
+                    Ok(begun) => Ok(begun?.map(Transport::Quic)),
+                    Err(elapsed) => Err(elapsed),
+                };
+                (answer, route.failure())
+            }
+            Socket::Simulated(socket) => {
+                let answer = tokio::time::timeout(limit, socket.connect(address)).await;
+                (answer.map(|session| session.map(Transport::Simulated)), String::new())
+            }
         };
 
         let is_silent = matches!(answer, Err(_) | Ok(Err(quinn::ConnectionError::TimedOut)));
         shared.has_heard.fetch_or(!is_silent, Ordering::Relaxed);
-        let quic = answer
-            .map_err(|_| failed(format!("no answer within {:?}{}", shared.limits.handshake_timeout, route.failure())))?
-            .map_err(|error| failed(format!("{error}{}", route.failure())))?;
-        let peer = shared.verified_peer(&quic).map_err(failed)?;
+        let transport = answer
+            .map_err(|_| failed(format!("no answer within {limit:?}{tcp_failure}")))?
+            .map_err(|error| failed(format!("{error}{tcp_failure}")))?;
+        let peer = shared.verified_peer(&transport).map_err(failed)?;
         if peer != expected {
-            quic.close(REFUSED, b"unexpected node identity");
+            transport.close(REFUSED, b"unexpected node identity");
             return Err(Error::Refused(format!("{address} is {peer}, not {expected}")));
         }
-        Ok(shared.connection(quic, peer))
+        Ok(shared.connection(transport, peer))
     }
 
     /// Whether any attempt to connect has ever been answered. If not, UDP may be blocked although the nodes are up.
@@ -331,23 +366,28 @@ impl Endpoint {
             return Err(Error::Invalid(problem));
         }
         let (client, server) = configs(identity, shared.accepts, &shared.limits, &shared.tuning)?;
-        if server.is_some() {
-            shared.quic.set_server_config(server);
+        match &shared.socket {
+            Socket::Udp { quic, tunnels } => {
+                if server.is_some() {
+                    quic.set_server_config(server);
+                }
+                tunnels.renew(identity);
+            }
+            Socket::Simulated(socket) => socket.renew(identity),
         }
-        shared.tunnels.renew(identity);
         *shared.tls_state.write() = TlsState { client, trust: identity.trust.clone() };
         let open: Vec<_> = shared.open.lock().iter().filter_map(Weak::upgrade).collect();
-        for quic in open {
-            let chain = peer_chain(&quic).unwrap_or_default();
+        for transport in open {
+            let chain = transport.peer_chain().unwrap_or_default();
             // A peer whose certificate has merely expired is refused when it reconnects.
             let standing = tls::standing(&identity.trust, &chain)?;
             if matches!(standing, CertificateStatus::Revoked | CertificateStatus::Unknown) {
                 tracing::warn!(
-                    address = %quic.remote_address(),
+                    address = %transport.remote_address(),
                     certificate = %standing,
                     "connection ended: the peer is no longer trusted; issue it a new certificate if it needs access"
                 );
-                quic.close(REFUSED, format!("the certificate is {standing}").as_bytes());
+                transport.close(REFUSED, format!("the certificate is {standing}").as_bytes());
             }
         }
         Ok(())
@@ -365,54 +405,58 @@ impl Endpoint {
 
     /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
-        self.shared.quic.close(CLOSED, b"closed");
-        let _ = tokio::time::timeout(Duration::from_secs(1), self.shared.quic.wait_idle()).await;
+        match &self.shared.socket {
+            Socket::Udp { quic, .. } => {
+                quic.close(CLOSED, b"closed");
+                let _ = tokio::time::timeout(Duration::from_secs(1), quic.wait_idle()).await;
+            }
+            Socket::Simulated(socket) => socket.close(CLOSED, b"closed"),
+        }
     }
 }
 
 impl EndpointInner {
-    fn verified_peer(&self, quic: &quinn::Connection) -> std::result::Result<PeerName, String> {
-        let chain = peer_chain(quic)?;
+    fn verified_peer(&self, transport: &Transport) -> std::result::Result<PeerName, String> {
+        let chain = transport.peer_chain()?;
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
         self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
-        self.denylist.check(&chain, quic.side())?;
+        self.denylist.check(&chain, transport.side())?;
         if cluster != self.cluster {
             return Err(format!("{peer} belongs to cluster {cluster:?}"));
         }
         Ok(peer)
     }
 
-    fn connection(&self, quic: quinn::Connection, peer: PeerName) -> Connection {
+    fn connection(&self, transport: Transport, peer: PeerName) -> Connection {
         if peer.role == Role::Node {
-            quic.set_receive_window(self.tuning.node_window_bytes.into());
+            transport.set_receive_window(self.tuning.node_window_bytes);
         }
-        let quic = Arc::new(quic);
+        let transport = Arc::new(transport);
         let mut open = self.open.lock();
         open.retain(|known| known.strong_count() > 0);
-        open.push(Arc::downgrade(&quic));
+        open.push(Arc::downgrade(&transport));
         drop(open);
-        self.denylist.watch(&quic);
+        self.denylist.watch(&transport);
         // Check again: a revocation since the first check did not find this connection in `open`.
-        if let Err(problem) = self.verified_peer(&quic) {
-            quic.close(REFUSED, problem.as_bytes());
+        if let Err(problem) = self.verified_peer(&transport) {
+            transport.close(REFUSED, problem.as_bytes());
         }
         let limits = ChannelLimits {
             frame_len_bytes_max: self.limits.frame_len_bytes_max,
             queue_frames_max: self.limits.queue_frames_max,
             queue_bytes_max: self.limits.queue_bytes_max,
         };
-        let handshake = quic.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-        let dialect = tls::dialect(handshake.and_then(|data| data.protocol).as_deref());
+        let dialect = transport.dialect();
         let (fingerprint, timeout) = (self.fingerprint, self.limits.handshake_timeout);
-        Connection { quic, peer, dialect, limits, fingerprint, timeout, runtime: Handle::current() }
+        Connection { transport, peer, dialect, limits, fingerprint, timeout, runtime: Handle::current() }
     }
 }
 
 /// A verified connection to a peer. Clones are handles; it ends when all handles and channels are gone.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    quic: Arc<quinn::Connection>,
+    transport: Arc<Transport>,
     peer: PeerName,
     dialect: u16,
     limits: ChannelLimits,
@@ -434,36 +478,36 @@ impl Connection {
 
     /// The key that the peer has proved to hold.
     pub fn peer_key(&self) -> Option<PublicKey> {
-        PublicKey::of(peer_chain(&self.quic).ok()?.first()?).ok()
+        PublicKey::of(self.transport.peer_chain().ok()?.first()?).ok()
     }
 
     /// The reason, if the peer has closed the connection because it does not accept this side's certificate.
     pub fn refusal(&self) -> Option<String> {
-        let quinn::ConnectionError::ApplicationClosed(close) = self.quic.close_reason()? else { return None };
+        let quinn::ConnectionError::ApplicationClosed(close) = self.transport.close_reason()? else { return None };
         (close.error_code == REFUSED).then(|| String::from_utf8_lossy(&close.reason).into())
     }
 
     /// The peer's address.
     pub fn remote_address(&self) -> SocketAddr {
-        self.quic.remote_address()
+        self.transport.remote_address()
     }
 
     /// Current estimate of the round trip.
     pub fn rtt(&self) -> Duration {
-        self.quic.rtt()
+        self.transport.rtt()
     }
 
     /// Datagrams received from the peer so far, including acknowledgements. If this stalls for much longer than a round
     /// trip after a request, the peer is probably gone; the idle timeout takes far longer to show that.
     pub fn heard(&self) -> u64 {
-        self.quic.stats().udp_rx.datagrams
+        self.transport.stats().udp_rx.datagrams
     }
 
     /// Awaits `work`; `None` once no channel has moved any data for `limit`.
     pub async fn unless_stalled<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         const CHECKS: u32 = 8;
         let moved = || {
-            let stats = self.quic.stats();
+            let stats = self.transport.stats();
             stats.frame_tx.stream + stats.frame_rx.stream
         };
 
@@ -482,7 +526,7 @@ impl Connection {
 
     /// Opens a channel. Frames may be sent at once; the peer's acceptance shows at the first receive.
     pub async fn open(&self, kind: ChannelKind) -> Result<(FrameSender, FrameReceiver)> {
-        let open = tokio::time::timeout(self.timeout, self.quic.open_bi());
+        let open = tokio::time::timeout(self.timeout, self.transport.open_bi());
         let (send, receive) = open.await.map_err(|_| Error::Full("the connection's set of channels"))??;
         let first = Bytes::copy_from_slice(&hello::encode(kind, &self.fingerprint));
         Ok((
@@ -497,50 +541,44 @@ impl Connection {
     }
 
     pub(crate) fn stats(&self) -> quinn::ConnectionStats {
-        self.quic.stats()
+        self.transport.stats()
     }
 
     /// Opens a one-way stream whose frames yield to those of channels. It waits until the peer allows lanes.
     pub(crate) fn open_lane(&self) -> FrameSender {
-        let quic = quinn::Connection::clone(&self.quic);
-        let open = async move {
-            let stream = quic.open_uni().await?;
-            stream.set_priority(-1)?;
-            Ok(stream)
-        };
-        FrameSender::spawn_with(open, Bytes::new(), self.limits)
+        FrameSender::spawn_with(Transport::clone(&self.transport).open_lane(), Bytes::new(), self.limits)
     }
 
     pub(crate) fn allow_lanes(&self, count: u32) {
-        self.quic.set_max_concurrent_uni_streams(count.into());
+        self.transport.allow_lanes(count);
     }
 
     pub(crate) async fn accept_lane(&self) -> Result<FrameReceiver> {
-        Ok(FrameReceiver::new(self.quic.accept_uni().await?, self.limits, None))
+        Ok(FrameReceiver::new(self.transport.accept_lane().await?, self.limits, None))
     }
 
     /// Waits until the connection is gone and says why.
     pub async fn closed(&self) -> Error {
-        self.quic.closed().await.into()
+        self.transport.closed().await.into()
     }
 
     /// Whether the connection is gone.
     pub fn is_closed(&self) -> bool {
-        self.quic.close_reason().is_some()
+        self.transport.close_reason().is_some()
     }
 
     /// Ends the connection and all its channels at once.
     pub fn close(&self, reason: &str) {
-        self.quic.close(CLOSED, reason.as_bytes());
+        self.transport.close(CLOSED, reason.as_bytes());
     }
 
     /// Whether both are handles of one connection.
     pub fn is_same(&self, other: &Connection) -> bool {
-        self.quic.stable_id() == other.quic.stable_id() && self.remote_address() == other.remote_address()
+        Arc::ptr_eq(&self.transport, &other.transport)
     }
 
     async fn accept(&self) -> Result<Incoming> {
-        let (send, mut receive) = self.quic.accept_bi().await?;
+        let (send, mut receive) = self.transport.accept_bi().await?;
         let mut hello = [0; HELLO_LEN];
         tokio::time::timeout(self.timeout, receive.read_exact(&mut hello))
             .await
@@ -580,12 +618,24 @@ async fn accept_connections(
     accepted: mpsc::Sender<Incoming>,
     mut ended: watch::Receiver<()>,
 ) {
+    let quic = match &shared.socket {
+        Socket::Udp { quic, .. } => quic,
+        Socket::Simulated(socket) => loop {
+            let session = tokio::select! {
+                session = socket.accept() => session,
+                _ = ended.changed() => None,
+            };
+            let Some(session) = session else { return };
+            tokio::spawn(serve(shared.clone(), Transport::Simulated(session), accepted.clone(), ended.clone()));
+        },
+    };
+
     let limits = &shared.limits;
     let mut rate = TokenBucket::new(limits.handshakes_per_s_max.into());
     let limiter = HandshakeLimiter::new(limits.handshakes_max, limits.handshakes_per_s_max);
     loop {
         let incoming = tokio::select! {
-            incoming = shared.quic.accept() => incoming,
+            incoming = quic.accept() => incoming,
             _ = ended.changed() => return,
         };
         let Some(incoming) = incoming else { return };
@@ -608,7 +658,7 @@ async fn accept_connections(
             let clients = shared.client_connections.load(Ordering::Relaxed);
             let other = overflow.as_ref().filter(|(after, _)| clients + busy >= *after);
             let runtime = other.map_or_else(Handle::current, |(_, other)| other.clone());
-            runtime.spawn(serve(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
+            runtime.spawn(shake_hands(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
         } else {
             tracing::debug!(
                 address = %incoming.remote_address(),
@@ -636,42 +686,53 @@ impl Drop for CountGuard<'_> {
 }
 
 /// One accepted connection, from handshake to end.
-async fn serve(
+async fn shake_hands(
     shared: Arc<EndpointInner>,
     incoming: quinn::Incoming,
     permit: HandshakePermit,
     accepted: mpsc::Sender<Incoming>,
-    mut ended: watch::Receiver<()>,
+    ended: watch::Receiver<()>,
 ) {
     let address = incoming.remote_address();
     let handshake = CountGuard(&shared.handshakes);
     let connected = async { incoming.accept()?.await };
-    let quic = match tokio::time::timeout(shared.limits.handshake_timeout, connected).await {
-        Ok(Ok(quic)) => quic,
+    let transport = match tokio::time::timeout(shared.limits.handshake_timeout, connected).await {
+        Ok(Ok(quic)) => Transport::Quic(quic),
         Ok(Err(error)) => return tracing::debug!(%address, %error, "handshake failed"),
         Err(_) => return tracing::debug!(%address, "handshake timed out"),
     };
-    let peer = match shared.verified_peer(&quic) {
+    drop((handshake, permit));
+    serve(shared, transport, accepted, ended).await;
+}
+
+/// Checks the peer of an accepted connection, and hands over its channels.
+async fn serve(
+    shared: Arc<EndpointInner>,
+    transport: Transport,
+    accepted: mpsc::Sender<Incoming>,
+    mut ended: watch::Receiver<()>,
+) {
+    let address = transport.remote_address();
+    let peer = match shared.verified_peer(&transport) {
         Ok(peer) => peer,
         Err(problem) => {
             tracing::warn!(%address, problem, "connection refused; check the peer's certificate");
-            return quic.close(REFUSED, problem.as_bytes());
+            return transport.close(REFUSED, problem.as_bytes());
         }
     };
-    drop((handshake, permit));
     let _counted = CountGuard::new(&shared.connections);
     let tenant = matches!(peer.role, Role::Tenant | Role::Joiner).then(|| Arc::from(peer.name.as_str()));
     if tenant.as_ref().is_some_and(|name| !count_tenant(&shared, name)) {
         tracing::debug!(%address, %peer, "connection refused: tenants have too many");
-        return quic.close(BUSY, b"too many connections of tenants");
+        return transport.close(BUSY, b"too many connections of tenants");
     }
     let is_client = peer.role != Role::Node;
     let _client = is_client.then(|| CountGuard::new(&shared.client_connections));
     if is_client && shared.client_connections.load(Ordering::Relaxed) > shared.limits.client_connections_max {
         tracing::warn!(%address, %peer, "connection refused: too many clients; unmount those that are not needed");
-        return quic.close(BUSY, b"too many clients");
+        return transport.close(BUSY, b"too many clients");
     }
-    let connection = shared.connection(quic, peer);
+    let connection = shared.connection(transport, peer);
     tokio::select! {
         error = accept_channels(&connection, &accepted) => {
             let peer = &connection.peer;
@@ -684,7 +745,7 @@ async fn serve(
                 %error,
                 "connection dropped: cannot accept a channel; check the peer's version and cluster"
             );
-            connection.quic.close(BROKEN, error.to_string().as_bytes());
+            connection.transport.close(BROKEN, error.to_string().as_bytes());
         }
         _ = ended.changed() => {}
     }
@@ -712,12 +773,6 @@ async fn accept_channels(connection: &Connection, accepted: &mpsc::Sender<Incomi
             Err(error) => return error,
         }
     }
-}
-
-pub(crate) fn peer_chain(quic: &quinn::Connection) -> std::result::Result<Vec<CertificateDer<'static>>, String> {
-    let identity = quic.peer_identity().ok_or("the peer presented no certificate")?;
-    let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "not a certificate")?;
-    Ok(*chain)
 }
 
 fn configs(

@@ -15,6 +15,7 @@
 pub mod codec;
 pub mod latency;
 pub mod pki;
+pub mod simulated;
 pub mod wan;
 
 mod boot_time;
@@ -36,6 +37,7 @@ mod reset;
 mod runtime;
 mod socket;
 mod tls;
+mod transport;
 mod trust;
 mod tunnel;
 
