@@ -52,6 +52,7 @@ pub use status::{
 };
 pub use storage::disk::{Disk, DiskFile, RealDisk};
 pub use storage::folder::{FolderLock, INITIALISE_MARKER};
+pub use storage::row_store;
 
 /// An unpredictable number.
 pub(crate) fn random_u64() -> u64 {

@@ -17,7 +17,8 @@ use super::{
 };
 use crate::config::NodeInfo;
 use crate::group::mailbox::{Input, Mailbox};
-use crate::storage::state::{CopiedRows, GroupState};
+use crate::storage::row_store::CopiedRows;
+use crate::storage::state::GroupState;
 
 /// Delay before a replica with damaged rows tries to send a copy again.
 const DAMAGED_PAUSE: Duration = Duration::from_secs(60);

@@ -3,6 +3,8 @@
 pub mod disk;
 pub mod folder;
 pub mod hosting;
+mod rocks;
+pub mod row_store;
 pub mod sealed;
 pub mod state;
 pub mod wal;

@@ -7,20 +7,13 @@ use bytes::Bytes;
 use multicast::ids::LogIndex;
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
-use rocksdb::{IteratorMode, ReadOptions, WriteBatch, WriteOptions};
 
-use super::family::{family_name, family_options, pointer};
-use super::{CHARTER, GroupState, META, ORDER, ReadView, RowWeight, failed};
+use super::family::{family_name, pointer};
+use super::{CHARTER, CopiedRows, GroupState, META, ORDER, ReadView, RowWeight};
 use crate::error::{Error, Result};
 
 /// Free space that a copy leaves for the log and the other replicas; on a small disk, a twentieth of its size.
 const ROOM_LEFT_BYTES: u64 = 1 << 30;
-
-/// Most level-0 tables of a staged copy. RocksDB slows writes down from 20 on.
-const UNMERGED_MAX: u64 = 12;
-
-/// Rows gathered for a copy are read ahead, and kept out of the cache.
-const COPY_READAHEAD_BYTES: usize = 1 << 20;
 
 impl GroupState {
     /// True for replica-local keys, which are not part of the group's state.
@@ -43,11 +36,10 @@ impl GroupState {
             None => return Err(self.damaged("the group's column family has an invalid name")),
         };
         let name = format!("{first}-{}", generation.wrapping_add(1));
-        if self.db.cf_handle(&name).is_some() {
-            self.db.drop_cf(&name).map_err(failed)?;
+        if self.db.family(&name).is_some() {
+            self.db.drop_family(&name)?;
         }
-        let (cache, memory_bytes) = &self.family_settings;
-        self.db.create_cf(&name, &family_options(cache, *memory_bytes)).map_err(failed)?;
+        self.db.create_family(&name)?;
         Ok(StagedState {
             state: GroupState {
                 family: Arc::new(RwLock::new(name)),
@@ -65,9 +57,7 @@ impl GroupState {
     pub fn replace_by(&self, staged: &StagedState) -> Result<()> {
         let name = staged.state.family.read().clone();
         let applied = staged.state.applied_index()?;
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        self.db.put_opt(pointer(self.group), &name, &options).map_err(failed)?;
+        self.db.set(&pointer(self.group), Some(&name))?;
         // A thread that writes pending rows holds this lock throughout, so they cannot land in the new family.
         let mut pending = self.pending.write();
         *self.family.write() = name;
@@ -89,8 +79,8 @@ impl GroupState {
             1 => first,
             _ => format!("{first}-{}", generation - 1),
         };
-        if self.db.cf_handle(&before).is_some() {
-            self.db.drop_cf(&before).map_err(failed)?;
+        if self.db.family(&before).is_some() {
+            self.db.drop_family(&before)?;
         }
         Ok(())
     }
@@ -118,53 +108,31 @@ impl StagedState {
     /// Deletes an incomplete or obsolete copy.
     pub fn discard(self) -> Result<()> {
         let name = self.state.family.read().clone();
-        self.state.db.drop_cf(&name).map_err(failed)
+        self.state.db.drop_family(&name)
     }
 
     /// True while RocksDB has much of the copy left to flush or compact. Writing more would stall all groups.
     pub fn is_behind(&self) -> Result<bool> {
-        let family = self.state.family()?;
-        let number = |name| -> Result<u64> {
-            let value = self.state.db.property_value_cf(&family, name).map_err(failed)?;
-            Ok(value.and_then(|value| value.parse().ok()).unwrap_or_default())
-        };
-        Ok(number("rocksdb.num-immutable-mem-table")? > 0 || number("rocksdb.num-files-at-level0")? >= UNMERGED_MAX)
+        self.state.family()?.is_behind()
     }
 
     /// Writes rows of a copy. Not durable before [`StagedState::finish`].
     pub fn put(&self, rows: &[(Bytes, Bytes)]) -> Result<()> {
-        let family = self.state.family()?;
-        let mut batch = WriteBatch::default();
-        for (key, value) in rows {
-            batch.put_cf(&family, key, value);
-        }
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.state.db.write_opt(batch, &options).map_err(failed)
+        self.state.family()?.write(&mut rows.iter().map(|(key, value)| (&key[..], Some(&value[..]))), 0)
     }
 
     /// Writes the replica-local rows. The whole copy is durable on return.
     pub fn finish(&self, order: &[(Vec<u8>, Option<Vec<u8>>)], charter: &[u8], applied: LogIndex) -> Result<()> {
-        let mut batch = WriteBatch::default();
-        batch.put_cf(&self.state.family()?, CHARTER, charter);
         let rows: Vec<_> = order.iter().map(|(suffix, value)| (GroupState::order_key(suffix), value)).collect();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
-        self.state.write_batch(batch, rows, applied)?;
+        self.state.write_batch(0, rows.chain([(CHARTER, Some(charter))]), applied)?;
         self.state.flush_now()
     }
 }
 
-/// Rows for a copy.
-pub type CopiedRows<'s> = Box<dyn Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> + 's>;
-
 impl ReadView<'_> {
     /// All rows of the group's state, without the replica-local ones.
     pub fn all_rows(&self) -> CopiedRows<'_> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound([META]);
-        options.fill_cache(false);
-        options.set_readahead_size(COPY_READAHEAD_BYTES);
-        let rows = self.read_view.iterator_cf_opt(&self.family, options, IteratorMode::Start);
-        Box::new(rows.map(|row| row.map_err(failed)))
+        self.0.rows_before(&[META])
     }
 }

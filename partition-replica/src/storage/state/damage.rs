@@ -5,6 +5,7 @@
 use std::fs;
 
 use super::*;
+use crate::storage::rocks::is_unreadable;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -88,9 +89,7 @@ fn malformed_applied_index_is_refused() {
     let db = StateDb::open(folder.path(), &[GROUP], 1, 16 << 20).unwrap();
     let state = db.group(GROUP).unwrap();
     for bytes in [&b""[..], b"1234567", b"123456789"] {
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        state.db.put_cf_opt(&state.family().unwrap(), APPLIED, bytes, &options).unwrap();
+        state.family().unwrap().write(&mut [(APPLIED, Some(bytes))].into_iter(), 0).unwrap();
         assert!(matches!(state.applied_index(), Err(Error::DamagedState { .. })));
     }
 }

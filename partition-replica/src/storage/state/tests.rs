@@ -81,7 +81,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
     {
         let (_db, state) = open(folder.path());
         assert_eq!((get(&state, b"old"), get(&state, b"new")), (Some(b"1".to_vec()), None));
-        assert_eq!(state.db.cf_handle("group-3-1").map(|_| ()), None, "the partial column family is gone");
+        assert_eq!(state.db.family("group-3-1").map(|_| ()), None, "the partial column family is gone");
         for (applied, family) in [(9, "group-3-1"), (12, "group-3-2")] {
             let before = state.read_view().unwrap();
             state.replace_by(&stage(&state, applied)).unwrap();
@@ -207,7 +207,7 @@ fn rows_pending_go_with_the_state_that_they_belong_to() {
         // Somebody is writing out.
         let pending = state.pending.write();
         let replacing = scope.spawn(|| state.replace_by(&staged).unwrap());
-        while !replacing.is_finished() && state.db.get(pointer(GROUP)).unwrap().is_none() {
+        while !replacing.is_finished() && state.db.setting(&pointer(GROUP)).unwrap().is_none() {
             std::thread::yield_now();
         }
         std::thread::sleep(std::time::Duration::from_millis(20));

@@ -1,0 +1,323 @@
+//! The [row store](super::row_store) in RocksDB, with its options. Nothing else names that library.
+//!
+//! Rows bypass RocksDB's own log, because the node's write-ahead log has them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use metadata::rows::store::Row;
+use rocksdb::{
+    BlockBasedOptions, BottommostLevelCompaction, BoundColumnFamily, Cache as BlockCache, ColumnFamilyDescriptor,
+    CompactOptions, DBCompressionType, DBWithThreadMode, Direction, FlushOptions, IteratorMode, LruCacheOptions,
+    MultiThreaded, Options, ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteBufferManager, WriteOptions,
+};
+
+use super::row_store::{Changes, CopiedRows, Family, RowStore, Rows, Snapshot, StateStats};
+use crate::error::{Error, Result};
+
+type Db = DBWithThreadMode<MultiThreaded>;
+
+/// Unflushed writes get the memory budget divided by this.
+const BUFFER_SHARE: usize = 3;
+/// A look for a vacant prefix gives up on one with more deleted rows.
+const SURVEY_TOMBSTONES_MAX: u64 = 256;
+
+const OPEN_FILES_MAX: i32 = 256;
+/// The magic number of Btrfs in statfs(2).
+const BTRFS: rustix::fs::FsWord = 0x9123_683e;
+/// Most level-0 tables of a staged copy. RocksDB slows writes down from 20 on.
+const UNMERGED_MAX: u64 = 12;
+
+/// Rows gathered for a copy are read ahead, and kept out of the cache.
+const COPY_READAHEAD_BYTES: usize = 1 << 20;
+/// The smallest shard of the block cache, in bytes.
+const CACHE_SHARD_MIN: usize = 32 << 20;
+
+/// Creates the block cache. Write buffers are charged to it too, in units of 256 KiB.
+///
+/// Each shard has its own bound. With RocksDB's small default shards, some fill up with write buffers by chance. An
+/// index or filter block in such a shard is then read from disk on every access, and updates take twice as long until
+/// its table is compacted.
+fn block_cache(bytes: usize) -> BlockCache {
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(bytes);
+    options.set_num_shard_bits((bytes / CACHE_SHARD_MIN).max(1).ilog2().min(6) as i32);
+    BlockCache::new_lru_cache_opts(&options)
+}
+
+fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    table.set_block_size(8 << 10);
+    table.set_bloom_filter(10.0, false);
+    // Index and filters count within the cache's bound too.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table.set_format_version(5);
+    let mut options = Options::default();
+    options.set_block_based_table_factory(&table);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_write_buffer_size((memory_bytes / BUFFER_SHARE / 2).clamp(1 << 20, 64 << 20));
+    // Most lookups are for new names and inodes, which the filter rules out without a search.
+    options.set_memtable_prefix_bloom_ratio(0.05);
+    options.set_memtable_whole_key_filtering(true);
+    options.set_max_write_buffer_number(3);
+    options.set_level_compaction_dynamic_level_bytes(true);
+    options
+}
+
+fn known_families(options: &Options, folder: &Path) -> Vec<String> {
+    // Fails if there is no database yet; a damaged one makes the opening itself fail, with a better message.
+    Db::list_cf(options, folder).unwrap_or_default()
+}
+
+pub(super) struct Rocks {
+    db: Db,
+    cache: BlockCache,
+    buffers: WriteBufferManager,
+    memory_bytes: usize,
+}
+
+impl Rocks {
+    /// Opens or creates the database, with at least the families `wanted`. `cache_bytes` is its part of `memory_bytes`.
+    pub(super) fn open(folder: &Path, wanted: Vec<String>, cache_bytes: usize, memory_bytes: usize) -> Result<Rocks> {
+        let cache = block_cache(cache_bytes);
+        // Charged to the cache, so that both together stay within the setting.
+        let buffers =
+            WriteBufferManager::new_write_buffer_manager_with_cache(memory_bytes / BUFFER_SHARE, false, cache.clone());
+        // Closing must not flush by itself: an orderly shutdown does so within its time, and a node that is dropped in
+        // a test must lose what a crash would lose.
+        let mut given = "avoid_flush_during_shutdown=true".to_owned();
+        if is_btrfs(folder) {
+            // Btrfs never frees preallocated space that stays unused.
+            given.push_str(";allow_fallocate=false");
+        }
+        let mut options = Options::default().get_options_from_string(given).map_err(failed)?;
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_write_buffer_manager(&buffers);
+        options.set_max_open_files(OPEN_FILES_MAX);
+        // One flush and several compactions, so that one group's compaction does not delay the others'.
+        options.set_max_background_jobs(4);
+        // Sync tables incrementally: the log's flushes, for which every update waits, use the same disk.
+        options.set_bytes_per_sync(1 << 20);
+        options.set_max_total_wal_size(1 << 20);
+        options.set_keep_log_file_num(2);
+        options.set_max_log_file_size(1 << 20);
+        options.set_stats_dump_period_sec(0);
+
+        let names = BTreeSet::from_iter(known_families(&options, folder).into_iter().chain(wanted));
+        let families =
+            names.into_iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let db = Db::open_cf_descriptors(&options, folder, families).map_err(failed)?;
+        Ok(Rocks { db, cache, buffers, memory_bytes })
+    }
+
+    pub(super) fn open_read_only(folder: &Path, memory_bytes: usize) -> Result<Rocks> {
+        let cache = block_cache(memory_bytes / 2);
+        let buffers = WriteBufferManager::new_write_buffer_manager_with_cache(1 << 20, false, cache.clone());
+        let mut options = Options::default();
+        options.set_max_open_files(OPEN_FILES_MAX);
+        let families = known_families(&options, folder).into_iter();
+        let families = families.map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let db = Db::open_cf_descriptors_read_only(&options, folder, families, false).map_err(failed)?;
+        Ok(Rocks { db, cache, buffers, memory_bytes })
+    }
+}
+
+impl RowStore for Rocks {
+    fn path(&self) -> &Path {
+        self.db.path()
+    }
+
+    fn families(&self) -> Vec<String> {
+        known_families(&Options::default(), self.db.path())
+    }
+
+    fn family(&self, name: &str) -> Option<Box<dyn Family<'_> + '_>> {
+        Some(Box::new(RocksFamily { db: &self.db, handle: self.db.cf_handle(name)? }))
+    }
+
+    fn create_family(&self, name: &str) -> Result<()> {
+        self.db.create_cf(name, &family_options(&self.cache, self.memory_bytes)).map_err(failed)
+    }
+
+    fn drop_family(&self, name: &str) -> Result<()> {
+        self.db.drop_cf(name).map_err(failed)
+    }
+
+    fn setting(&self, key: &str) -> Result<Option<String>> {
+        Ok(self.db.get(key).map_err(failed)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
+    }
+
+    fn set(&self, key: &str, value: Option<&str>) -> Result<()> {
+        let mut options = WriteOptions::default();
+        options.set_sync(true);
+        match value {
+            Some(value) => self.db.put_opt(key, value, &options).map_err(failed),
+            None => self.db.delete_opt(key, &options).map_err(failed),
+        }
+    }
+
+    fn rewrite(&self, name: &str) -> Result<Vec<PathBuf>> {
+        let family = self.db.cf_handle(name).ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
+        let files = self.db.live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
+        let old = files.map(|file| self.db.path().join(file.name.trim_start_matches('/'))).collect();
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
+        Ok(old)
+    }
+
+    fn stats(&self) -> StateStats {
+        let live = self.db.live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
+        StateStats {
+            cache_bytes: self.cache.get_usage() as u64,
+            buffer_bytes: self.buffers.get_usage() as u64,
+            disk_bytes: live.unwrap_or_default(),
+            is_stalled: self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten() == Some(1),
+        }
+    }
+
+    fn has_snapshots(&self) -> bool {
+        self.db.property_int_value("rocksdb.num-snapshots").ok().flatten() != Some(0)
+    }
+
+    fn stop_background_work(&self) {
+        self.db.cancel_all_background_work(false);
+    }
+}
+
+struct RocksFamily<'s> {
+    db: &'s Db,
+    handle: Arc<BoundColumnFamily<'s>>,
+}
+
+impl Rows for RocksFamily<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.db.get_pinned_cf(&self.handle, key).map_err(failed)?.map(|value| value.to_vec()))
+    }
+
+    fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>> {
+        let mode = IteratorMode::From(start.max(prefix), Direction::Forward);
+        let rows = self.db.iterator_cf_opt(&self.handle, range_options(prefix), mode).take(limit);
+        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed)).collect()
+    }
+}
+
+impl<'s> Family<'s> for RocksFamily<'s> {
+    fn write(&self, changes: Changes<'_, '_>, bytes: usize) -> Result<()> {
+        let mut batch = WriteBatch::with_capacity_bytes(bytes);
+        for (key, value) in changes {
+            match value {
+                Some(value) => batch.put_cf(&self.handle, key, value),
+                None => batch.delete_cf(&self.handle, key),
+            }
+        }
+
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.write_opt(batch, &options).map_err(failed)
+    }
+
+    fn flush(&self) -> Result<()> {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.db.flush_cf_opt(&self.handle, &options).map_err(failed)
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot + 's> {
+        Box::new(RocksSnapshot { handle: self.handle.clone(), snapshot: self.db.snapshot() })
+    }
+
+    fn is_vacant(&self, prefix: &[u8]) -> bool {
+        let mut options = range_options(prefix);
+        options.set_max_skippable_internal_keys(SURVEY_TOMBSTONES_MAX);
+        let mut rows = self.db.raw_iterator_cf_opt(&self.handle, options);
+        rows.seek(prefix);
+        !rows.valid() && rows.status().is_ok()
+    }
+
+    fn rows_estimate(&self) -> u64 {
+        self.db.property_int_value_cf(&self.handle, "rocksdb.estimate-num-keys").ok().flatten().unwrap_or_default()
+    }
+
+    fn is_behind(&self) -> Result<bool> {
+        let number = |name| -> Result<u64> {
+            let value = self.db.property_value_cf(&self.handle, name).map_err(failed)?;
+            Ok(value.and_then(|value| value.parse().ok()).unwrap_or_default())
+        };
+        Ok(number("rocksdb.num-immutable-mem-table")? > 0 || number("rocksdb.num-files-at-level0")? >= UNMERGED_MAX)
+    }
+}
+
+struct RocksSnapshot<'s> {
+    handle: Arc<BoundColumnFamily<'s>>,
+    snapshot: SnapshotWithThreadMode<'s, Db>,
+}
+
+impl Rows for RocksSnapshot<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.snapshot.get_cf(&self.handle, key).map_err(failed)
+    }
+
+    fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>> {
+        let mode = IteratorMode::From(start.max(prefix), Direction::Forward);
+        let rows = self.snapshot.iterator_cf_opt(&self.handle, range_options(prefix), mode).take(limit);
+        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed)).collect()
+    }
+}
+
+impl Snapshot for RocksSnapshot<'_> {
+    fn rows_before(&self, end: &[u8]) -> CopiedRows<'_> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(end);
+        options.fill_cache(false);
+        options.set_readahead_size(COPY_READAHEAD_BYTES);
+        let rows = self.snapshot.iterator_cf_opt(&self.handle, options, IteratorMode::Start);
+        Box::new(rows.map(|row| row.map_err(failed)))
+    }
+}
+
+fn is_btrfs(folder: &Path) -> bool {
+    let existing = folder.ancestors().find(|folder| folder.exists());
+    existing.is_some_and(|folder| rustix::fs::statfs(folder).is_ok_and(|found| found.f_type == BTRFS))
+}
+
+fn range_options(prefix: &[u8]) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    if let Some(end) = end_of(prefix) {
+        options.set_iterate_upper_bound(end);
+    }
+    options.set_auto_readahead_size(false);
+    options
+}
+
+/// The smallest key after all keys with `prefix`.
+fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < u8::MAX {
+            end.push(last + 1);
+            return Some(end);
+        }
+    }
+    None
+}
+
+fn failed(error: rocksdb::Error) -> Error {
+    let kind = error.kind();
+    let text = error.into_string();
+    match kind {
+        rocksdb::ErrorKind::Corruption => Error::CorruptState(text),
+        rocksdb::ErrorKind::IOError if is_unreadable(&text) => Error::CorruptState(text),
+        _ => Error::State(text),
+    }
+}
+
+/// True for EIO on a read, which means lost data. RocksDB reports the errno and the operation only as text.
+pub(super) fn is_unreadable(text: &str) -> bool {
+    ["While pread", "While read"].iter().any(|reading| text.contains(reading)) && text.contains("Input/output error")
+}
