@@ -34,6 +34,7 @@ pub use bucket::connect::install_tls_provider;
 pub use bucket::description::Description;
 pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
 pub use bucket::link::{Direct, Link, Unreachable};
+pub use bucket::simulated::{OpenBucket, simulate_clouds};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::shared::{SharedCache, SharedData, Warm};

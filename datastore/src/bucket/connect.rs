@@ -11,7 +11,8 @@ use url::Url;
 
 use super::clouds::{self, CloudBucket, ServerTraits};
 use super::folder::FolderStore;
-use super::following::ReloadingStore;
+use super::following::{Clients, ReloadingStore};
+use super::simulated;
 use super::transport::RegionHint;
 use crate::{Bucket, BucketConfig, Error, Result};
 
@@ -96,7 +97,10 @@ fn cloud(
     };
     let traits = cloud.traits();
     let file = config.credentials_file.as_deref();
-    let store = ReloadingStore::new(&shown, file, region_hint, move |region| make(&cloud, region))?;
+    let store = ReloadingStore::new(&shown, file, region_hint, move |region| match simulated::CLOUDS.get() {
+        None => make(&cloud, region),
+        Some(open) => Ok(Clients::only(open(&cloud.name))),
+    })?;
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&shown, error.to_string()))?;
     let store = if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };

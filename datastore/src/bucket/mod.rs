@@ -23,6 +23,7 @@ mod odd_keys;
 #[cfg(test)]
 mod s3_tests;
 mod send_queues;
+pub(crate) mod simulated;
 pub(crate) mod stamp;
 mod transport;
 

@@ -1,0 +1,15 @@
+//! The seam at which a simulator takes the place of all clouds. The `globalfs` program never uses it.
+
+use std::sync::{Arc, OnceLock};
+
+use object_store::ObjectStore;
+
+/// Gives the calling process's client for the bucket of this name.
+pub type OpenBucket = fn(&str) -> Arc<dyn ObjectStore>;
+
+pub(super) static CLOUDS: OnceLock<OpenBucket> = OnceLock::new();
+
+/// From now on no bucket is reached by HTTP. Later calls change nothing.
+pub fn simulate_clouds(open: OpenBucket) {
+    CLOUDS.get_or_init(|| open);
+}
