@@ -14,5 +14,6 @@ mod store;
 pub use http::meters::{Meters, Report};
 pub use http::server::{Server, Settings};
 pub use http::tls::TlsFiles;
+pub use s3::without_http;
 pub use store::buckets::{Exports, is_bucket_name};
 pub use store::memory::Memory;

@@ -12,6 +12,7 @@ mod write;
 use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 
+use fs_client::{Client, ConnectOptions};
 use hyper::{HeaderMap, Uri};
 use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders};
@@ -19,7 +20,8 @@ use tokio::sync::Semaphore;
 
 use crate::error::{Result, refuse};
 use crate::keys::Key;
-use crate::store::buckets::View;
+use crate::store::buckets::{Exports, Store, View};
+use crate::store::memory::Memory;
 use crate::store::tenants::Stores;
 
 pub use description::CONTENT_HEADERS;
@@ -69,6 +71,18 @@ impl Api {
         let Some(key) = key else { refuse!(AccessDenied) };
         Ok(self.stores.of(key).await?.view(key.clone(), is_read))
     }
+}
+
+/// The operations for a caller in the same process, such as the simulator. In place of a signature, each request has an
+/// `Arc<Key>` among its extensions.
+pub async fn without_http(
+    client: Client,
+    exports: Exports,
+    tenant_clients: ConnectOptions,
+    memory: Memory,
+) -> cluster::error::Result<Arc<dyn S3>> {
+    let store = Arc::new(Store::open(client, exports, false).await?);
+    Ok(Arc::new(Api::new(Arc::new(Stores::new(store, tenant_clients, memory)))))
 }
 
 macro_rules! operations {
