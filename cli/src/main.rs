@@ -1,79 +1,18 @@
-//! The `globalfs` command: arguments, tables and exit codes. The work is done by the crates in `services/`.
+//! The process of the `globalfs` command. The commands are in the library, so that the simulator can run them too.
 
 mod allocator;
-mod args;
-mod command_line;
-mod commands;
-mod exit;
-mod find;
-mod help;
-mod output;
-mod progress;
-mod target;
-mod telemetry;
-mod tool;
 
-use std::ffi::OsString;
-use std::path::Path;
 use std::process::ExitCode;
-
-use cluster::error::Failure;
-
-use crate::output::tell;
-use exit::Exit;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-/// mount(8) calls helpers by these names, according to the type that fstab has.
-const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
-/// umount(8) calls its helper by the type in the mount table.
-const UMOUNT_HELPER: &str = "umount.fuse.globalfs";
-
 fn main() -> ExitCode {
     allocator::limit_fragmentation();
-    let arguments: Vec<OsString> = std::env::args_os().collect();
     // Children are started as /proc/self/exe, and `ps` would show them as "exe".
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
         let _ = rustix::thread::set_name(c"globalfs");
     }
-    let called_as = arguments.first().map(Path::new).and_then(Path::file_name);
-    if called_as.is_some_and(|name| MOUNT_HELPERS.iter().any(|helper| name == *helper)) {
-        return commands::mount::helper(&arguments[1..]);
-    }
-    if called_as.is_some_and(|name| name == UMOUNT_HELPER) {
-        return commands::umount::helper(&arguments);
-    }
-    let cli = match command_line::parse(&arguments) {
-        Ok(cli) => cli,
-        Err(error) => {
-            // Help and version come this way too, on stdout.
-            let exit = if error.use_stderr() { Exit::Usage } else { Exit::Done };
-            let _ = error.print();
-            return ExitCode::from(exit as u8);
-        }
-    };
-    output::init(cli.globals.no_color);
-    let done = command_line::run(cli).and_then(|exit| match output::write_error() {
-        Some(error) => Err(anyhow::Error::from(error).context("stdout").into()),
-        None => Ok(exit),
-    });
-    telemetry::finish();
-    match done {
-        Ok(exit) => ExitCode::from(exit as u8),
-        Err(failure) => {
-            report(&failure);
-            ExitCode::from(Exit::from(failure.kind) as u8)
-        }
-    }
-}
 
-/// Prints the failure and its causes as one line on stderr.
-fn report(failure: &Failure) {
-    // A reader that has gone away (`globalfs status | head`) is not worth a message.
-    let io_error = failure.error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
-    if io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
-        return;
-    }
-    tell!("{} {}", output::red("globalfs:"), failure.message());
+    globalfs::run(&Vec::from_iter(std::env::args_os()))
 }
