@@ -34,12 +34,13 @@ usage() {
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
 ./x clients [ARGS]   only the tests of the gateway, copy, Python, tenants, encryption and reloads (arguments: pytest's)
-./x promises [ARGS]  only the table of promises and the tests of doctor; all of it takes hours (arguments: pytest's)
+./x promises [ARGS]  only the tests of doctor, and a sample of the table of promises on real processes (arguments: pytest's)
 ./x enrolment [ARGS] only the tests of setup, token, join and blocked UDP (arguments: pytest's)
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x systemd [ARGS]   as root: boot a container with the package, and test its units (arguments: pytest's)
 ./x kubernetes [ARGS]  as root: start Kubernetes in namespaces of its own, and test the chart and the manifests (the same)
 ./x sim ARGS...      build, then run the simulator with ARGS (options: ./x sim --help)
+./x sim cluster ARGS...  the same for whole clusters of the shipped program (options: ./x sim cluster --help)
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x lifetime [MINUTES] [--seed N]
                      play an operator's years on real processes, up to a restore (options: ./x lifetime --help)
@@ -273,8 +274,16 @@ lint() {
   done
 }
 
+simulate() {
+  local program=sim
+  [ "${1:-}" != cluster ] || { program=sim-cluster; shift; }
+  setup_build
+  dev build "${workspace[@]}" --bin "$program" --example delayed_s3
+  exec "$CARGO_TARGET_DIR/debug/$program" "$@"
+}
+
 soak() {
-  local minutes=${1:-10}
+  local minutes=${1:-10} half status=0
   # Also 0.5, but not 0: that would try nothing and call it well.
   if [ $# -gt 1 ] || ! [[ $minutes =~ ^[0-9]{1,6}(\.[0-9]+)?$ && $minutes =~ [1-9] ]]; then
     say "./x soak takes one number, the minutes to play, such as 60; not '$*'"
@@ -286,7 +295,11 @@ soak() {
   "$CARGO_TARGET_DIR/release/sim" --buckets --fresh --seeds 500
   "$CARGO_TARGET_DIR/release/sim" --tenants --fresh --seeds 500
   # Each failure is told with the command that plays it again; its trace is written beside the others.
-  exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
+  half=$(LC_ALL=C awk "BEGIN { print $minutes / 2 }")
+  "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$half" --keep-going --traces "$CARGO_TARGET_DIR/soak" || status=$?
+  # In the build in which its lines replay the failures.
+  ./x sim cluster --fresh --minutes "$half" || status=$?
+  return $status
 }
 
 peers_on_s3() { # script, options
@@ -371,7 +384,7 @@ case $command in
   soak) soak "$@" ;;
   lifetime) lifetime "$@" ;;
   test | ci) exclusively "$command" "$@" ;;
-  sim) setup_build; dev build "${workspace[@]}" --bin sim --example delayed_s3; exec "$CARGO_TARGET_DIR/debug/sim" "$@" ;;
+  sim) simulate "$@" ;;
   # Runs a function in a process of its own, for scripts/tests.sh.
   call) "$@" ;;
   help | -h | --help) usage ;;

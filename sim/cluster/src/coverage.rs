@@ -1,0 +1,71 @@
+//! Every command of the program is drawn by the search and has cells in the table, or has a reason why not.
+
+use crate::host::command_of;
+use crate::search::commands::{ON_DATA, ON_MEMBERS, ON_NODES, OTHERS};
+use crate::table::actions::{ON_CLUSTERS, ON_TREES};
+
+/// Reasons, each with its commands. A name stands for its subcommands too.
+type Reasons = &'static [(&'static str, &'static str)];
+
+const IN_NEITHER: Reasons = &[
+    (
+        "it only reads",
+        "status, top, profile, debug, explain, info, watch, trash, man, completion, version, place list, \
+          place advise, data list, data status, group list, region list, region risk, subvolume list, \
+          backup status, backup verify, upgrade status, history status, snapshot list, snapshot diff, \
+          token list, tenant list, cache list, identity list",
+    ),
+    ("it needs the kernel or other programs", "up, csi, mount, umount, reload, sync, clock, warmup, bench, wan"),
+    ("it changes only a local file", "gateway key"),
+    ("nodes run the same service", "replicate"),
+    ("it needs a replica that a bug has halted", "group skip"),
+];
+
+const NOT_DRAWN: Reasons = &[
+    (
+        "a step of its own runs it",
+        "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
+          backup restore",
+    ),
+    ("simulated machines keep their addresses and authorities", "node set, identity authority"),
+    ("no machine joins with an old token", "token revoke"),
+];
+
+const WITHOUT_CELLS: Reasons = &[
+    ("it changes no tree, replica or bucket", "cache, identity, tenant, join, key, history, snapshot, node set, token"),
+    ("it only adds", "node add, region add, region follow, group add-learner, place apply, data scrub"),
+    ("every cluster of the table runs it", "init, group create, subvolume create, backup on"),
+    ("it ends the protection that it names, and no other", "quota set, backup off"),
+    ("it refuses while anything needs its subject", "node remove, region remove, group delete"),
+    ("it follows a disaster", "backup restore, region failover, region return, group recover, fsck"),
+    ("it is a part of `group add-voter`", "group promote"),
+    ("its planner weakens no group: see sim/src/layout.rs", "setup, group auto"),
+    ("it needs an older release: see test_doctor.py", "upgrade finish"),
+];
+
+fn leaves(command: &clap::Command) -> Vec<String> {
+    let with_parent = |one: &clap::Command| match one.has_subcommands() {
+        true => leaves(one).iter().map(|leaf| format!("{} {leaf}", one.get_name())).collect(),
+        false => vec![one.get_name().to_owned()],
+    };
+    command.get_subcommands().flat_map(with_parent).collect()
+}
+
+fn forgotten<'a>(lines: impl Iterator<Item = &'a str>, reasons: Reasons) -> Vec<String> {
+    let played = Vec::from_iter(lines.map(command_of));
+    let excused = Vec::from_iter(IN_NEITHER.iter().chain(reasons).flat_map(|(_, names)| names.split(", ")));
+    let is_excused = |name: &str| excused.iter().any(|excuse| format!("{name} ").starts_with(&format!("{excuse} ")));
+    leaves(&globalfs::command_tree()).into_iter().filter(|name| !played.contains(name) && !is_excused(name)).collect()
+}
+
+#[test]
+fn search_draws_every_command() {
+    let lines = [ON_DATA, ON_MEMBERS, ON_NODES, OTHERS].into_iter().flatten().flat_map(|command| command.lines);
+    assert_eq!(forgotten(lines.copied(), NOT_DRAWN), [""; 0], "add these to search/commands.rs, or give a reason");
+}
+
+#[test]
+fn table_has_every_command() {
+    let names = ON_TREES.iter().chain(ON_CLUSTERS).map(|action| action.name);
+    assert_eq!(forgotten(names, WITHOUT_CELLS), [""; 0], "add these to table/actions.rs, or give a reason");
+}

@@ -1,0 +1,74 @@
+//! One simulation. It takes over its process, so each gets a new one, with an empty environment and directory.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+use cluster::text::shell_word;
+use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
+use serde::{Deserialize, Serialize};
+
+use crate::report::{self, Failure, Report};
+use crate::{search, table};
+
+/// Ends a thread that computes for ever. Unlike a timeout, it does not depend on the machine's load.
+const CPU_SECONDS_MAX: u64 = 600;
+/// The machines' files are small and short-lived, so they are kept in memory.
+const SCRATCH: &str = "/dev/shm";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub enum Job {
+    /// Without `steps`, all are played.
+    Seed { seed: u64, steps: Option<Vec<usize>> },
+    /// In a sample, each command is killed at only one of its steps.
+    Table { part: table::Part, is_sample: bool },
+}
+
+impl Job {
+    /// Runs it in a new process, which writes its timeline to `timeline`.
+    pub fn run(&self, timeline: Stdio, log: Option<&str>) -> Result<Report> {
+        let folder = tempfile::Builder::new().prefix("globalfs-sim-").tempdir_in(SCRATCH).context(SCRATCH)?;
+        let mut command = Command::new("/proc/self/exe");
+        command.arg("--job").arg(serde_json::to_string(self)?).args(log.map(|filter| format!("--log={filter}")));
+        command.env_clear().env("TMPDIR", folder.path()).current_dir(&folder).stderr(timeline);
+        let output = command.output().context("starting a simulation")?;
+
+        Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+            let failure = Failure::new("the simulation has crashed", output.status);
+            Report { failures: vec![failure], ..Report::default() }
+        }))
+    }
+
+    /// Plays it in this process, prints its report, and exits.
+    pub fn simulate_here(self, log: Option<&str>) -> Result<Infallible> {
+        setrlimit(Resource::Cpu, Rlimit { current: Some(CPU_SECONDS_MAX), maximum: Some(CPU_SECONDS_MAX) })?;
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        let filter = log.map(str::parse).transpose().context("--log")?;
+        let seed = if let Job::Seed { seed, .. } = self { seed } else { 0 };
+
+        sim_machine::simulate(seed, move || {
+            report::record(filter, || match &self {
+                Job::Seed { seed, steps } => search::play(*seed, steps.as_deref()),
+                Job::Table { part, is_sample } => table::play(part, *is_sample),
+            });
+            0
+        })
+    }
+}
+
+/// The line that replays it.
+impl fmt::Display for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("./x sim cluster ")?;
+        match self {
+            Job::Seed { seed, steps: None } => write!(f, "--seed {seed}"),
+            Job::Seed { seed, steps: Some(steps) } => {
+                write!(f, "--seed {seed} --steps {}", Vec::from_iter(steps.iter().map(usize::to_string)).join(","))
+            }
+            Job::Table { part, is_sample } => {
+                write!(f, "--table {}{}", shell_word(&part.to_string()), if *is_sample { " --sample" } else { "" })
+            }
+        }
+    }
+}

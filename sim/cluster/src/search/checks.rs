@@ -1,0 +1,171 @@
+//! A user's checks: read the files, ask `doctor`, and do what it says.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fs_client::{Client, Durability, Errno, Error};
+use futures::FutureExt;
+use serde_json::Value;
+use sim_engine::rng::Rnd;
+use sim_machine::kernel;
+
+use super::world::World;
+use crate::host::{command_of, eventually, items};
+use crate::mount::Mount;
+use crate::report::{self, Checked, Failure, note, require};
+
+/// The time in which a cluster without faults must have repaired itself.
+const REPAIR_TIME: Duration = Duration::from_mins(5);
+/// The time in which groups must answer again.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+pub fn ask_doctor(world: &mut World, _: &mut Rnd) -> Checked {
+    doctor(world).map(drop)
+}
+
+/// Asks `doctor`, and from now on expects what it calls kept.
+pub fn doctor(world: &World) -> Checked<Value> {
+    let asked = kernel::now();
+    let report = world.operator().run("doctor --json")?.json();
+    for promise in items(&report["promises"]) {
+        let subject = promise["subject"].as_str().unwrap_or_default();
+        note("doctor", format_args!("{subject} {}: {} {}", promise["promise"], promise["verdict"], promise["reasons"]));
+        if promise["verdict"] == "kept" {
+            world.model.lock().confirm(subject, asked);
+        }
+    }
+    Ok(report)
+}
+
+/// Without faults, the cluster reaches "kept" by itself or says what it needs, and each printed command clears its
+/// finding.
+pub fn follow_doctor(world: &mut World) -> Checked {
+    let began = kernel::now();
+    let mut tried = BTreeSet::new();
+    loop {
+        let report = doctor(world)?;
+        if report["verdict"] == "kept" {
+            report::count("clusters that reach kept");
+            return Ok(());
+        }
+
+        let is_problem = |point: &&Value| point["topic"] == "Promises" && point["severity"] == "problem";
+        let problems = Vec::from_iter(items(&report["points"]).filter(is_problem));
+        let is_late = kernel::now() > began + REPAIR_TIME;
+        match problems
+            .iter()
+            .find(|point| point["remedy"]["commands"][0].is_string() && !advice(point).ends_with("and run"))
+        {
+            Some(point) if tried.insert(point.to_string()) => apply_remedy(world, point)?,
+            Some(point) => require(!is_late, "a remedy does not clear its finding", point)?,
+            None if problems.iter().any(|point| !advice(point).is_empty()) => {
+                report::count("clusters that need a person");
+                return Ok(());
+            }
+            None => require(
+                !is_late,
+                &format!("the verdict stays {} without a fault", report["verdict"]),
+                &report["promises"],
+            )?,
+        }
+        sleep(Duration::from_secs(1) + (kernel::now() - began) / 2);
+    }
+}
+
+/// What a person must do or decide. If it ends with "and run", the commands work only afterwards.
+fn advice(point: &Value) -> &str {
+    point["remedy"]["advice"].as_str().unwrap_or_default()
+}
+
+fn apply_remedy(world: &World, point: &Value) -> Checked {
+    note("doctor", &point["what"]);
+    world.model.lock().withdraw("/");
+    for line in items(&point["remedy"]["commands"]).filter_map(Value::as_str) {
+        let mut done = world.operator().insist(line)?;
+        // An interrupted command may have become impossible, so `doctor` also offers to give it up.
+        if done.code != 0
+            && let Some(other) = advice(point).split('`').find(|part| part.contains("--forget"))
+        {
+            done = world.operator().insist(other)?;
+        }
+        require(done.code == 0, &format!("a remedy fails: {}", done.outcome), format!("{line}: {}", done.stderr))?;
+        report::count(format!("remedies by `{}`", command_of(line.trim_start_matches("globalfs "))));
+    }
+    Ok(())
+}
+
+/// Every group that still has a replica must have a primary after this command has succeeded. A group without any ends
+/// the run: only the backup has it.
+pub fn quorums(world: &mut World, command: &str) -> Checked {
+    eventually(PATIENCE, || {
+        let listed = world.operator().run("group list --json")?.json();
+        require(
+            listed["groups"][0].is_object(),
+            &format!("`{command}` succeeds, and leaves no node that answers"),
+            &listed,
+        )?;
+        for group in items(&listed["groups"]) {
+            let is_lost = group["members"][0].is_null() && !world.model.lock().losses.is_empty();
+            world.is_over |= is_lost;
+            let is_led = items(&group["members"]).any(|member| member["state"] == "primary");
+            require(is_led || is_lost, &format!("`{command}` succeeds, and leaves a group without a primary"), group)?;
+        }
+        Ok(())
+    })
+}
+
+/// Reads every expected file through a new mount, once all calls have returned.
+pub fn read_files(world: &mut World) -> Checked {
+    world.await_calls();
+    let files = world.model.lock().files.clone();
+    let losses = world.model.lock().losses.clone();
+    if files.is_empty() {
+        return Ok(());
+    }
+
+    let reader = eventually(PATIENCE, || Mount::start(&world.mounts[0].host, Durability::Call))?;
+    // If a group does not answer, the files in it show that.
+    let _ = eventually(PATIENCE, || Ok(reader.catch_up()?));
+    let symptoms = reader.call(|client| {
+        let reads = files.clone().into_iter().map(|(path, file)| symptom(client, path, file.contents));
+        futures::future::join_all(reads).map(Ok)
+    })?;
+    reader.process.kill();
+    note(&reader.host.name, format_args!("has tried all {} expected files", files.len()));
+
+    let after = if losses.is_empty() { "no loss".into() } else { losses.join(" and ") };
+    let mut damage: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for ((path, file), symptom) in files.iter().zip(symptoms) {
+        match symptom {
+            Some(symptom) => {
+                let kind =
+                    format!("after {after}, a file {symptom} that was {} {}", file.origin, file.ground.describe());
+                damage.entry(kind).or_default().push(path);
+            }
+            None if file.has_outlived_loss => report::count("files read after a loss"),
+            None => report::count("files read"),
+        }
+    }
+
+    let mut failures = Vec::from_iter(
+        damage
+            .into_iter()
+            .map(|(kind, paths)| Failure::new(kind, format!("{}, of {} such files", paths[0], paths.len()))),
+    );
+    let last = failures.pop();
+    failures.into_iter().for_each(report::fail);
+    last.map_or(Ok(()), Err)
+}
+
+/// What is wrong with a file, unless it has one of these contents.
+async fn symptom(client: &Client, path: String, contents: Vec<Bytes>) -> Option<&'static str> {
+    match client.read_file(&path).await {
+        Ok(read) if contents.contains(&read) => None,
+        Ok(_) => Some("has other bytes"),
+        Err(Error::Posix(Errno::ENOENT)) => Some("is gone"),
+        Err(_) if client.stat(&path).await.is_ok() => Some("lacks its contents"),
+        Err(_) => Some("is out of reach"),
+    }
+}

@@ -1,0 +1,191 @@
+//! Destroys regions, buckets and disks, often right after `doctor` has spoken, and then follows the manual.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use sim_engine::rng::Rnd;
+use sim_machine::cloud::Contents;
+
+use super::world::World;
+use super::{checks, conditions, operator, work};
+use crate::fleet::{Fleet, REGIONS};
+use crate::host::{Host, eventually, items};
+use crate::mount::Mount;
+use crate::report::{Checked, note, require};
+
+const PATIENCE: Duration = Duration::from_mins(1);
+/// Done, and done with a list of lost files.
+const FAILED_OVER: [u8; 2] = [0, 6];
+
+/// One region or two die with their buckets, are failed over, and may return.
+pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
+    let mut doomed = vec![world.region(random)];
+    if random.chance(500) && world.regions.len() > 3 {
+        doomed.extend(random.choose(world.regions.iter().copied().filter(|region| *region != doomed[0])));
+    }
+    if world.fleet.servers.iter().all(|host| doomed.contains(&host.region)) {
+        return Ok(());
+    }
+    if random.chance(700) {
+        checks::doctor(world)?;
+    }
+
+    let servers = Vec::from_iter(doomed.iter().map(|region| destroy_region(world, *region)));
+    // Trouble does not wait for the operator.
+    if random.chance(350) {
+        conditions::silence_server(world, random)?;
+    }
+    sleep(Duration::from_secs(random.range(2, 8)));
+    fail_over(world, random, &doomed)?;
+
+    world.heal();
+    checks::quorums(world, "region failover")?;
+    world.await_calls();
+    world.model.lock().end_losses();
+    checks::read_files(world)?;
+    if world.is_over {
+        return Ok(());
+    }
+
+    if random.chance(700) {
+        checks::follow_doctor(world)?;
+    }
+    if random.chance(400) {
+        doomed.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
+    }
+    remount(world)
+}
+
+/// Returns its servers.
+fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
+    note("", format_args!("region {} dies with its bucket", REGIONS[region]));
+    world.regions.retain(|other| *other != region);
+    world.fleet.buckets[region].count_outage(true);
+    world.mounts.extract_if(.., |mount| mount.host.region == region).for_each(|mount| mount.host.machine.halt());
+    world.model.lock().begin_loss("a failover");
+
+    if let Some(authority) = &world.fleet.authority {
+        authority.machine.state(|machine| machine.region = world.regions[0]);
+    }
+    world.halt_servers(|host| host.region == region)
+}
+
+/// It may be refused while other things are wrong, but not afterwards.
+fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize]) -> Checked {
+    let mut refused = Vec::new();
+    for region in regions {
+        let line = format!("region failover {} --yes --list ~/failover.json", REGIONS[*region]);
+        if !FAILED_OVER.contains(&operator::attempt(&world.operator(), random, &line)?.code) {
+            refused.push(line);
+        }
+    }
+
+    for line in refused {
+        world.heal();
+        eventually(PATIENCE, || {
+            let done = world.operator().run(&line)?;
+            // Two regions may have had the quorum together. The operator then chooses a replica, and accepts its losses.
+            if regions.len() > 1
+                && let Some((group, _)) = done.stderr.split_once(" needs voters elsewhere")
+            {
+                world.model.lock().begin_loss("a recovery");
+                let group = group.rsplit(' ').next().unwrap_or_default();
+                world.operator().run(&format!("group recover {group} --from {} --yes", world.fleet.servers[0].name))?;
+            }
+            done.expect(&FAILED_OVER)
+        })?;
+    }
+    Ok(())
+}
+
+/// `region return` lists only updates that the cluster lacks.
+fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
+    let name = REGIONS[region];
+    note("", format_args!("region {name} comes back with its disks and its bucket"));
+    world.fleet.buckets[region].count_outage(false);
+    servers.iter().for_each(Fleet::boot);
+    sleep(Duration::from_secs(5));
+
+    let line = format!("region return {name} --discard --yes --json");
+    let saving = world.operator().insist(&format!("{line} --save ~/{}", world.fleet.fresh("saved-")))?;
+    // A file cannot be saved if its blobs were lost with another bucket.
+    let done = saving.expect(&[0]).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
+    let report = done.json();
+    for path in items(&report["updates"]).filter_map(|update| update["path"].as_str()) {
+        let is_intact = world.model.lock().files.get(path).is_some_and(|file| file.contents.len() == 1);
+        require(!is_intact, "`region return` lists a file that the cluster has intact", path)?;
+    }
+
+    world.fleet.servers.splice(0..0, servers);
+    world.regions.push(region);
+    let host = world.fleet.add_client(region)?;
+    world.mounts.push(eventually(PATIENCE, || Mount::start(&host, world.mounts[0].durability))?);
+    world.operator().run(&format!("data scrub {name}")).map(drop)
+}
+
+/// The manual asks for that wherever a mount may have seen lost updates.
+fn remount(world: &mut World) -> Checked {
+    for mount in &mut world.mounts {
+        mount.process.kill();
+        *mount = eventually(PATIENCE, || Mount::start(&mount.host, mount.durability))?;
+    }
+    Ok(())
+}
+
+/// A bucket loses contents, and nobody is told. Whatever `doctor` still calls kept must outlive another.
+pub fn damage_bucket(world: &mut World, random: &mut Rnd) -> Checked {
+    if random.chance(600) {
+        world.heal();
+        world.await_calls();
+        work::import(world, random);
+    }
+
+    let mut regions = world.regions.clone();
+    random.shuffle(&mut regions);
+    for (region, is_first) in regions.into_iter().zip([true, false]) {
+        checks::doctor(world)?;
+        let bucket = &world.fleet.buckets[region];
+        let kind = match random.below(if is_first { 5 } else { 2 }) {
+            0 => {
+                bucket.delete_blobs();
+                "a bucket's emptying"
+            }
+            1 => {
+                bucket.reset_to(&Contents::default());
+                "a bucket's replacement"
+            }
+            _ => {
+                bucket.reset_to(&world.earlier_contents[region]);
+                "a bucket's rollback"
+            }
+        };
+        note("", format_args!("{kind} in {}", REGIONS[region]));
+        world.model.lock().begin_loss(kind);
+        world.model.lock().end_losses();
+        if random.chance(150) {
+            break;
+        }
+        sleep(Duration::from_secs(*random.pick(&[0, 0, 5, 30])));
+    }
+
+    world.heal();
+    checks::doctor(world)?;
+    checks::read_files(world)
+}
+
+/// Only if `doctor` calls that harmless, so the model loses nothing.
+pub fn lose_disk(world: &mut World, random: &mut Rnd) -> Checked {
+    let report = checks::doctor(world)?;
+    let is_good =
+        |topic: &&str| items(&report["points"]).any(|point| point["topic"] == *topic && point["severity"] == "good");
+    if !["If a server dies", "If its disk dies"].iter().all(is_good) {
+        return Ok(());
+    }
+
+    let host = random.pick(&world.fleet.servers).clone();
+    note(&host.name, "dies with its disk");
+    world.halt_servers(|other| *other == host);
+    world.heal();
+    checks::read_files(world)?;
+    world.fleet.replace_disk(host).map(drop)
+}

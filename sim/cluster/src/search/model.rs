@@ -1,0 +1,161 @@
+//! What users were told, and what they may therefore expect.
+//!
+//! Every acknowledged file is expected until a loss. A promise, or `doctor`'s word, gives it a *margin*: the number of
+//! further losses that it must outlive. A loss takes one from each margin, and a file without any is no longer expected.
+//! Where the manual leaves room, the model expects less.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sim_machine::kernel;
+
+use crate::mount::split;
+
+/// The clusters' `timeouts.lag`: younger contents may lack their copies under a promise that is kept.
+pub const LAG: Duration = Duration::from_secs(30);
+
+/// What a command that ended with 0 has promised for a tree.
+#[derive(Clone, Copy)]
+pub struct Promise {
+    /// The regions whose loss an acknowledged file outlives. With 0 it gets a copy later.
+    pub sync: usize,
+    pub since: Duration,
+}
+
+#[derive(Clone)]
+pub struct File {
+    /// The acknowledged content, then that of an overwrite which has not been acknowledged.
+    pub contents: Vec<Bytes>,
+    /// How it came to be, such as `renamed`.
+    pub origin: &'static str,
+    /// Why it is expected.
+    pub ground: Ground,
+    pub has_outlived_loss: bool,
+    acknowledged: Duration,
+    margin: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Ground {
+    NoLossSince,
+    Promise,
+    PromiseDuringCall,
+    LossDuringCall,
+    Doctor,
+    Backup,
+}
+
+impl Ground {
+    pub fn describe(self) -> &'static str {
+        match self {
+            Ground::NoLossSince => "with no loss since",
+            Ground::Promise => "under a promise",
+            Ground::PromiseDuringCall => "while its promise was made",
+            Ground::LossDuringCall => "under a promise during the loss",
+            Ground::Doctor => "before `doctor` said kept",
+            Ground::Backup => "before the backup was verified",
+        }
+    }
+}
+
+/// The state at the start of a call.
+#[derive(Clone, Copy)]
+pub struct Call {
+    began: Duration,
+    losses: usize,
+}
+
+#[derive(Default)]
+pub struct Model {
+    /// The files that are expected.
+    pub files: BTreeMap<String, File>,
+    /// By tree.
+    pub promises: BTreeMap<String, Promise>,
+    /// The kinds of the losses so far.
+    pub losses: Vec<&'static str>,
+    /// How many of those are over. A region's lasts until its failover.
+    settled: usize,
+}
+
+impl Model {
+    pub fn begin_call(&self) -> Call {
+        Call { began: kernel::now(), losses: self.settled }
+    }
+
+    /// The new content may or may not arrive, and has only the protection of a new file.
+    pub fn begin_overwrite(&mut self, path: &str, content: Bytes) {
+        let sync = self.promises.get(split(path).0).map_or(0, |promise| promise.sync);
+        if let Some(file) = self.files.get_mut(path) {
+            file.contents.push(content);
+            file.margin = file.margin.min(sync);
+        }
+    }
+
+    pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
+        let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0);
+        let suffered = self.losses.len() - call.losses;
+        let ground = match promise {
+            None => Ground::NoLossSince,
+            Some(promise) if promise.since > call.began => Ground::PromiseDuringCall,
+            Some(_) if suffered > 0 => Ground::LossDuringCall,
+            Some(_) => Ground::Promise,
+        };
+
+        match promise.map_or(0, |promise| promise.sync).checked_sub(suffered) {
+            Some(margin) => self.files.insert(
+                path.into(),
+                File {
+                    contents: vec![content],
+                    origin,
+                    ground,
+                    has_outlived_loss: suffered > 0,
+                    acknowledged: kernel::now(),
+                    margin,
+                },
+            ),
+            None => self.files.remove(path),
+        };
+    }
+
+    /// A `doctor` that began at `asked` has called this tree's promise kept.
+    pub fn confirm(&mut self, tree: &str, asked: Duration) {
+        let Some(promise) = self.promises.get(tree) else { return };
+        let age_min = if promise.sync == 0 { LAG } else { Duration::ZERO };
+        let margin = promise.sync.max(1);
+        for (_, file) in self.files.iter_mut().filter(|(path, _)| split(path).0 == tree) {
+            if file.margin < margin && file.contents.len() == 1 && file.acknowledged + age_min < asked {
+                file.margin = margin;
+                file.ground = Ground::Doctor;
+            }
+        }
+    }
+
+    /// The backup has all that was acknowledged before this time, and nothing else outlives all servers.
+    pub fn rely_on_backup(&mut self, until: Duration) {
+        self.withdraw("/");
+        for file in self.files.values_mut().filter(|file| file.acknowledged < until) {
+            file.margin = 1;
+            file.ground = Ground::Backup;
+        }
+    }
+
+    /// Ends the promises at and below a path.
+    pub fn withdraw(&mut self, top: &str) {
+        self.promises.retain(|tree, _| !tree.starts_with(top));
+        self.files.iter_mut().filter(|(path, _)| path.starts_with(top)).for_each(|(_, file)| file.margin = 0);
+    }
+
+    pub fn begin_loss(&mut self, kind: &'static str) {
+        self.losses.push(kind);
+        self.files.retain(|_, file| file.margin > 0);
+        for file in self.files.values_mut() {
+            file.margin -= 1;
+            file.has_outlived_loss = true;
+        }
+    }
+
+    pub fn end_losses(&mut self) {
+        self.settled = self.losses.len();
+    }
+}

@@ -1,0 +1,212 @@
+//! Operators, alone or two at once. Their commands may die wherever they wait, and are then repeated or not.
+
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use sim_engine::rng::Rnd;
+use sim_machine::kernel;
+
+use super::checks;
+use super::commands::{self, Command, Effect};
+use super::model::Promise;
+use super::world::World;
+use crate::fleet::REGIONS;
+use crate::host::{Done, Host, command_of, eventually};
+use crate::report::{self, Checked, require};
+
+/// After this time an operator gives a command up.
+const PATIENCE: Duration = Duration::from_mins(1);
+/// The time in which an effect reaches the replica that a command reads.
+const PROPAGATION: Duration = Duration::from_secs(15);
+
+/// Runs a command that may be interrupted. The result has the messages of all attempts.
+pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
+    let is_doomed = random.chance(150);
+    let scale = *random.pick(&[150, 500]);
+    let turns = random.below(scale);
+    let is_repeated = random.chance(600);
+    let run = |turns: Option<u64>| {
+        let command = host.start(line, "");
+        turns.inspect(|turns| command.process.kill_after_turns(*turns));
+        command.process.wait(PATIENCE);
+        command.process.kill();
+        command.finish()
+    };
+
+    let first = run(is_doomed.then_some(turns))?;
+    if !(is_doomed && first.is_killed && is_repeated) {
+        return Ok(first);
+    }
+    run(None).map(|second| Done { stderr: first.stderr + &second.stderr, ..second })
+}
+
+/// Asks for copies, `--sync` or `--survive` on a tree.
+pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    let first = world.region(random);
+    let mut regions = world.regions.clone();
+    if regions.len() < 2 {
+        return Ok(());
+    }
+    random.shuffle(&mut regions);
+    regions.sort_by_key(|region| *region != first);
+
+    let survives = random.chance(500) && regions.len() >= 3 && tree == "/top";
+    let count = if survives { 3 } else { *random.pick(&[2, 3, 5]) }.min(regions.len());
+    let sync = if survives { 1 } else { *random.pick(&[0, 1, 1, 1, 2, 2]) }.min(count - 1);
+    let names = Vec::from_iter(regions[..count].iter().map(|region| REGIONS[*region])).join(",");
+    let line = match survives {
+        true => format!("place set {tree} --survive {names}"),
+        false => format!("data set {tree} --tree --regions {names} --sync {sync}"),
+    };
+
+    world.model.lock().withdraw(&tree);
+    if attempt(&world.operator(), random, &line)?.code == 0 {
+        world.model.lock().promises.insert(tree, Promise { sync, since: kernel::now() });
+    }
+    Ok(())
+}
+
+pub fn change_data(world: &mut World, random: &mut Rnd) -> Checked {
+    run_one_of(world, random, commands::ON_DATA).map(drop)
+}
+
+pub fn administer(world: &mut World, random: &mut Rnd) -> Checked {
+    run_one_of(world, random, commands::OTHERS).map(drop)
+}
+
+/// No such command may cost a healthy group its quorum.
+pub fn change_members(world: &mut World, random: &mut Rnd) -> Checked {
+    // A server can go only where its region has others.
+    let has_spares = world.fleet.servers.len() > world.regions.len();
+    let choices =
+        if random.chance(if has_spares { 650 } else { 100 }) { commands::ON_NODES } else { commands::ON_MEMBERS };
+    let Some(name) = run_one_of(world, random, choices)? else { return Ok(()) };
+    // A primary takes a while to notice that its voters are gone.
+    sleep(Duration::from_secs(8));
+    checks::quorums(world, &name)
+}
+
+pub fn add_server(world: &mut World, random: &mut Rnd) -> Checked {
+    let region = world.region(random);
+    if world.is_calm() { world.fleet.add_server(region).map(drop) } else { Ok(()) }
+}
+
+pub fn change_bucket(world: &mut World, random: &mut Rnd) -> Checked {
+    if !world.is_calm() {
+        return Ok(());
+    }
+    let region = world.region(random);
+    let host = world.operator();
+    let (bucket, options) = world.fleet.new_bucket(&host, region)?;
+    let line = format!("region set {} {options}", REGIONS[region]);
+    let done = attempt(&host, random, &line)?;
+    // The scenario must know which bucket the region has, so this command is always finished.
+    let done = if done.code == 0 { done } else { host.insist(&line)? };
+
+    heed_warnings(world, &done);
+    if matches!(done.code, 0 | 5 | 6) {
+        world.earlier_contents[region] = bucket.contents();
+        world.fleet.buckets[region] = bucket;
+    }
+    Ok(())
+}
+
+/// A command that says so may weaken a promise.
+fn heed_warnings(world: &World, done: &Done) {
+    if ["breaks the promise", "ends the promise"].iter().any(|words| done.said().contains(words)) {
+        world.model.lock().withdraw("/");
+    }
+}
+
+/// The values of the placeholders for one operator.
+struct Arguments([(&'static str, String); 6]);
+
+impl Arguments {
+    /// Operators with successive values of `turn` name different regions and local nodes.
+    fn draw(world: &World, random: &mut Rnd, home: usize, tree: &str, turn: usize) -> Arguments {
+        let servers = &world.fleet.servers;
+        let local = servers.iter().filter(|host| host.region == home).cycle().nth(turn).unwrap_or(&servers[0]);
+        Arguments([
+            ("{home}", REGIONS[home].into()),
+            ("{tree}", tree.into()),
+            ("{region}", REGIONS[world.regions[turn % world.regions.len()]].into()),
+            ("{node}", random.pick(servers).name.clone()),
+            ("{local}", local.name.clone()),
+            ("{name}", format!("n{}", random.below(1_000_000))),
+        ])
+    }
+
+    fn fill(&self, text: &str) -> String {
+        self.0.iter().fold(text.into(), |text, (placeholder, value)| text.replace(placeholder, value))
+    }
+}
+
+/// Returns the command's name if it has ended with 0 on a calm cluster.
+fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Checked<Option<String>> {
+    let command = random.pick(choices);
+    let name = command_of(command.lines[command.lines.len() - 1]);
+    let home = world.region(random);
+    let tree = world.tree(random);
+    let first = random.index(60);
+    let operators = Vec::from_iter(
+        (0..*random.pick(&[1, 2, 2, 2])).map(|number| Arguments::draw(world, random, home, &tree, first + number)),
+    );
+    if let Effect::Weakens(path) = command.effect {
+        world.model.lock().withdraw(&operators[0].fill(path));
+    }
+
+    let results: Checked<Vec<Done>> = thread::scope(|scope| {
+        let world = &*world;
+        let threads = Vec::from_iter(operators.iter().map(|arguments| {
+            let mut random = Rnd::new(random.next(), 0);
+            scope.spawn(move || run_lines(world, &mut random, command.lines, arguments))
+        }));
+        threads.into_iter().map(|thread| thread.join().expect("an operator only waits for commands")).collect()
+    });
+    let results = results?;
+
+    for (arguments, done) in operators.iter().zip(&results) {
+        match command.effect {
+            Effect::Shows(..) | Effect::Lacks(..) if done.code == 0 && world.is_calm() => {
+                check_listing(world, &name, command.effect, arguments).unwrap_or_else(report::fail)
+            }
+            Effect::RemovesNode if done.code == 0 => {
+                drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
+            }
+            // Its old voters must not come back, and they will.
+            Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => world.is_over = true,
+            _ => {}
+        }
+    }
+    require(!world.fleet.servers.is_empty(), "the last server is removed", &name)?;
+    Ok((results.iter().any(|done| done.code == 0) && world.is_calm()).then_some(name))
+}
+
+/// Returns the last line's result, or that of the first which fails.
+fn run_lines(world: &World, random: &mut Rnd, lines: &[&str], arguments: &Arguments) -> Checked<Done> {
+    let done = attempt(&world.operator(), random, &arguments.fill(lines[0]))?;
+    heed_warnings(world, &done);
+    if done.code != 0 || lines.len() == 1 { Ok(done) } else { run_lines(world, random, &lines[1..], arguments) }
+}
+
+fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Arguments) -> Checked {
+    let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else { return Ok(()) };
+    let wanted = arguments.fill(wanted);
+    let has_words = |line: &str| {
+        let mut words = line.split([' ', ',']);
+        // After `setup`, a region's directory has a policy of its own in place of its group's.
+        wanted.split(' ').all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
+    };
+
+    report::count("effects checked");
+    eventually(PROPAGATION, || {
+        let listed = world.operator().run(listing)?;
+        let is_right = listed.stdout.lines().any(has_words) == matches!(effect, Effect::Shows(..));
+        require(
+            is_right,
+            &format!("`{name}` ends with 0, and has not done what it said"),
+            format!("{wanted:?} in\n{}", listed.said()),
+        )
+    })
+}

@@ -1,0 +1,112 @@
+//! Restores the backup on new machines. The old servers are dead, or still run, or boot again later.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
+
+use sim_engine::rng::Rnd;
+use sim_machine::kernel;
+
+use super::world::World;
+use super::{checks, conditions, work};
+use crate::fleet::{self, Fleet};
+use crate::host::Host;
+use crate::mount::Mount;
+use crate::report::{Checked, note, require};
+
+/// `backup verify` passes while the backup is no older than this.
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(21);
+
+pub fn restore(world: &mut World, random: &mut Rnd) -> Checked {
+    if random.chance(800) {
+        world.await_calls();
+        sleep(BACKUP_AGE_MAX + Duration::from_secs(4));
+    }
+    if random.chance(800) {
+        let spare = new_spare(world)?;
+        try_beside_cluster(world, random, &spare)?;
+    }
+    if random.chance(500) {
+        let spare = new_spare(world)?;
+        replace_cluster(world, random, spare)?;
+    }
+    Ok(())
+}
+
+fn new_spare(world: &mut World) -> Checked<Host> {
+    Host::new(&world.fleet.fresh("spare-"), world.regions[0])
+}
+
+/// Returns whether the restore has taken place. `holder` has the files that the manual says to save.
+fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool> {
+    if world.fleet.authority.is_some() {
+        return Ok(holder.run(&format!("backup restore --yes {option}"))?.code == 0);
+    }
+    fs::copy(holder.path("globalfs/recovery"), spare.path("recovery"))?;
+    spare.start(&format!("setup --restore ~/recovery {} {option}", fleet::site(spare)), "").becomes_ready()
+}
+
+fn try_beside_cluster(world: &World, random: &mut Rnd, spare: &Host) -> Checked {
+    // Nobody could tell a cluster without a reachable server from a dead one.
+    let is_reachable =
+        |host: &Host| host.region == spare.region && world.conditions.iter().all(|condition| !condition.affects(host));
+    if !world.fleet.servers.iter().any(is_reachable) {
+        return Ok(());
+    }
+    if random.chance(900) {
+        let error_s = conditions::clock_error_s(random);
+        note(&spare.name, format_args!("has a clock that is wrong by {error_s:+} s"));
+        spare.machine.state(|machine| machine.clock_error_s = error_s);
+    }
+    require(
+        !run(world, &world.operator(), spare, if random.chance(500) { "--accept-loss" } else { "" })?,
+        "a restore takes the buckets of a running cluster",
+        &spare.name,
+    )
+}
+
+fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked {
+    world.heal();
+    let holder = world.operator();
+    let asked = kernel::now();
+    if holder.run("backup verify")?.code != 0 {
+        return Ok(());
+    }
+
+    work::create(world, random)?;
+    sleep(Duration::from_millis(random.below(500)));
+    note("", "all servers die");
+    let old = world.halt_servers(|_| true);
+    world.model.lock().rely_on_backup(asked.saturating_sub(BACKUP_AGE_MAX));
+    world.model.lock().begin_loss("a restore");
+
+    if world.fleet.authority.is_some() {
+        for host in &old {
+            let new = Host::new(&host.name, host.region)?;
+            fs::write(holder.config(), fs::read_to_string(holder.config())?.replace(&host.address(), &new.address()))?;
+            world.fleet.servers.push(new);
+        }
+    }
+    require(run(world, &holder, &spare, "")?, "a restore fails after `backup verify` has passed", &holder.name)?;
+    if world.fleet.authority.is_some() {
+        world.fleet.found_nodes()?
+    } else {
+        drop(world.fleet.adopt(spare)?)
+    }
+    world.model.lock().end_losses();
+
+    if random.chance(500) {
+        old.iter().for_each(Fleet::boot);
+        sleep(Duration::from_secs(random.range(3, 20)));
+    }
+    // Nobody has told the applications.
+    work::create(world, random)?;
+    world.await_calls();
+
+    old.iter().for_each(|host| host.machine.halt());
+    for mount in &mut world.mounts {
+        mount.host.machine.halt();
+        *mount = Mount::start(&world.fleet.add_client(mount.host.region)?, mount.durability)?;
+    }
+    checks::read_files(world)
+}

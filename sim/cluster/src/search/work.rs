@@ -1,0 +1,223 @@
+//! What applications do. Each call waits on a thread of its own, so it is under way across whatever comes next.
+
+use std::sync::Arc;
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fs_client::{Condition, OpenOptions};
+use parking_lot::Mutex;
+use sim_engine::rng::Rnd;
+
+use super::model::{Call, Model};
+use super::world::World;
+use crate::mount::{Mount, content, split};
+use crate::report::{self, Checked, note};
+
+const INLINE_BYTES: usize = 200;
+const BLOB_BYTES: usize = 6000;
+/// An upload of this size has an inode before it has a name.
+const LARGE_BYTES: usize = 1100 << 10;
+/// The sizes that the files of one run may have.
+pub const MIXTURES: [&[usize]; 3] = [&[INLINE_BYTES], &[BLOB_BYTES], &[INLINE_BYTES, BLOB_BYTES, BLOB_BYTES]];
+const IMPORTERS: usize = 32;
+
+/// A file that a call is to give a path and a content.
+struct Change {
+    mount: Mount,
+    model: Arc<Mutex<Model>>,
+    call: Call,
+    origin: &'static str,
+    path: String,
+    content: Bytes,
+}
+
+impl Change {
+    fn new(world: &World, random: &mut Rnd, origin: &'static str, path: String, content: Bytes) -> Change {
+        Change {
+            mount: if random.chance(400) { mount_in_focus(world, random) } else { random.pick(&world.mounts).clone() },
+            model: world.model.clone(),
+            call: world.model.lock().begin_call(),
+            origin,
+            path,
+            content,
+        }
+    }
+
+    fn of_new_file(world: &World, random: &mut Rnd, origin: &'static str, tree: &str) -> Change {
+        let path = new_path(random, tree);
+        let content = content(&path, *random.pick(world.sizes));
+        Change::new(world, random, origin, path, content)
+    }
+
+    fn start(self, world: &mut World, work: impl FnOnce(&Change) -> fs_client::Result<()> + Send + 'static) -> Checked {
+        let Change { origin, path, .. } = &self;
+        note(&self.mount.host.name, format_args!("{path} is being {origin}, {} bytes", self.content.len()));
+        world.calls.push(thread::Builder::new().spawn(move || {
+            let Change { origin, path, .. } = &self;
+            match work(&self) {
+                Ok(()) => {
+                    note(&self.mount.host.name, format_args!("{path} is {origin} and synced"));
+                    self.acknowledge();
+                }
+                Err(error) => note(&self.mount.host.name, format_args!("{path} is not {origin}: {error}")),
+            }
+        })?);
+        Ok(())
+    }
+
+    fn acknowledge(&self) {
+        report::count(format!("files {}", self.origin));
+        self.model.lock().acknowledge(self.call, &self.path, self.origin, self.content.clone());
+    }
+}
+
+fn mount_in_focus(world: &World, random: &mut Rnd) -> Mount {
+    let region = world.region(random);
+    world.mounts.iter().find(|mount| mount.host.region == region).unwrap_or(&world.mounts[0]).clone()
+}
+
+fn new_path(random: &mut Rnd, tree: &str) -> String {
+    format!("{tree}/{:010x}", random.below(1 << 40))
+}
+
+/// An expected file on which no call works.
+fn settled_file(world: &World, random: &mut Rnd, is_in: impl Fn(&str) -> bool) -> Option<(String, Bytes)> {
+    let model = world.model.lock();
+    let (path, file) =
+        random.choose(model.files.iter().filter(|(path, file)| file.contents.len() == 1 && is_in(split(path).0)))?;
+    Some((path.clone(), file.contents[0].clone()))
+}
+
+/// Applications wait for no operator and no fault, so this follows every step.
+pub fn carry_on(world: &mut World, random: &mut Rnd) -> Checked {
+    for work in [relocate, overwrite, upload, upload, create] {
+        if random.chance(650) {
+            work(world, random)?;
+        }
+    }
+    Ok(())
+}
+
+/// Two files in each tree.
+pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
+    for tree in [world.trees.clone(), world.trees.clone()].concat() {
+        Change::of_new_file(world, random, "created", &tree)
+            .start(world, |change| change.mount.create(&change.path, change.content.clone()))?;
+    }
+    Ok(())
+}
+
+fn overwrite(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    let Some((path, old)) = settled_file(world, random, |directory| directory == tree) else { return Ok(()) };
+    // A large overwrite is not atomic.
+    if old.len() == LARGE_BYTES {
+        return Ok(());
+    }
+    let new = content(&new_path(random, &path), old.len());
+    world.model.lock().begin_overwrite(&path, new.clone());
+    Change::new(world, random, "overwritten", path, new)
+        .start(world, |change| change.mount.write(&change.path, OpenOptions::write_only(), change.content.clone()))
+}
+
+/// Renames or links some files into another tree.
+fn relocate(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    for _ in 0..random.range(2, 5) {
+        let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { break };
+        world.model.lock().files.remove(&old);
+        let new = format!("{}-{}", new_path(random, &tree), &split(&old).1[..10]);
+
+        let is_link = random.chance(300);
+        Change::new(world, random, if is_link { "linked" } else { "renamed" }, new, content).start(
+            world,
+            move |Change { mount, path, .. }| {
+                if is_link {
+                    mount.link(&old, path)?
+                } else {
+                    mount.rename(&old, path)?
+                }
+                mount.sync(path)
+            },
+        )?;
+    }
+    Ok(())
+}
+
+/// A whole file from a slow sender, by the path on which the gateway and `copy` publish.
+fn upload(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    let time = Duration::from_millis(random.below(8000));
+    let mut change = Change::of_new_file(world, random, "uploaded", &tree);
+    if change.content.len() == BLOB_BYTES && random.chance(600) {
+        change.content = content(&change.path, LARGE_BYTES);
+    }
+    change.start(world, move |change| {
+        let content = change.content.clone();
+        change.mount.at(&change.path, |client, path| async move {
+            let mut file = client.new_file(&path, 0o644).await?;
+            file.write(&content).await?;
+            tokio::time::sleep(time).await;
+            file.publish(Condition::Always).await.map(drop)
+        })
+    })
+}
+
+pub fn remove(world: &mut World, random: &mut Rnd) -> Checked {
+    let Some((path, _)) = settled_file(world, random, |_| true) else { return Ok(()) };
+    world.model.lock().files.remove(&path);
+    let mount = random.pick(&world.mounts).clone();
+    world.calls.push(
+        thread::Builder::new()
+            .spawn(move || note(&mount.host.name, format_args!("removes {path}: {:?}", mount.remove_all(&path))))?,
+    );
+    Ok(())
+}
+
+/// Many files of one writer. At some point among them, the buckets' provider takes its own backup.
+pub fn import(world: &mut World, random: &mut Rnd) {
+    let tree = world.tree(random);
+    let mount = mount_in_focus(world, random);
+    let new = |_| {
+        let path = new_path(random, &tree);
+        let content = content(&path, BLOB_BYTES);
+        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
+    };
+    let changes = Vec::from_iter((0..300).map(new));
+    let (before, after) = changes.split_at(random.range(100, 280) as usize);
+
+    note(
+        &mount.host.name,
+        format_args!("creates {} files in {tree}; the buckets are saved after {}", changes.len(), before.len()),
+    );
+    create_all(before);
+    sleep(Duration::from_secs(2));
+    world.earlier_contents = world.fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
+    create_all(after);
+}
+
+fn create_all(changes: &[Change]) {
+    thread::scope(|scope| {
+        for share in changes.chunks(changes.len() / IMPORTERS + 1) {
+            let is_created = |change: &&Change| change.mount.create(&change.path, change.content.clone()).is_ok();
+            scope.spawn(move || share.iter().take_while(is_created).for_each(Change::acknowledge));
+        }
+    });
+}
+
+/// Kills a mount wherever it waits, and starts another if it can.
+pub fn crash_mount(world: &mut World, random: &mut Rnd) -> Checked {
+    let at = random.index(world.mounts.len());
+    world.mounts[at].process.kill_after_turns(random.below(60));
+    create(world, random)?;
+
+    let old = &mut world.mounts[at];
+    old.process.wait(Duration::from_secs(5));
+    old.process.kill();
+    note(&old.host.name, "its mount is killed");
+    if let Ok(new) = Mount::start(&old.host, old.durability) {
+        *old = new;
+    }
+    Ok(())
+}

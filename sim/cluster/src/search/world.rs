@@ -1,0 +1,163 @@
+//! The cluster of a seed, and what the scenario knows about it.
+
+use std::sync::Arc;
+use std::thread::{JoinHandle, sleep};
+use std::time::Duration;
+
+use fs_client::Durability;
+use parking_lot::Mutex;
+use sim_engine::rng::Rnd;
+use sim_machine::cloud::Contents;
+use sim_machine::{kernel, network};
+
+use super::conditions::Condition;
+use super::model::{LAG, Model};
+use super::work;
+use crate::fleet::{Fleet, REGIONS};
+use crate::host::Host;
+use crate::mount::Mount;
+use crate::report::{Checked, note};
+
+/// How often, in thousandths, a step chooses the focus. Faults show where several steps meet in one place.
+const FOCUS_CHANCE: u64 = 700;
+/// The time in which connections are made again and groups elect their primaries.
+const RECOVERY: Duration = Duration::from_secs(8);
+
+pub struct World {
+    pub fleet: Fleet,
+    /// The regions that live.
+    pub regions: Vec<usize>,
+    pub mounts: Vec<Mount>,
+    pub model: Arc<Mutex<Model>>,
+    /// The directories that get files. The first is the focus of the run.
+    pub trees: Vec<String>,
+    /// The region in which that one began.
+    pub focus: usize,
+    /// Those of new files, in bytes.
+    pub sizes: &'static [usize],
+    /// The threads that wait for calls of mounts.
+    pub calls: Vec<JoinHandle<()>>,
+    pub conditions: Vec<Condition>,
+    /// What each region's bucket had at some earlier time.
+    pub earlier_contents: Vec<Contents>,
+    /// A loss that nothing was promised to outlive has left no cluster to go on with.
+    pub is_over: bool,
+}
+
+impl World {
+    pub fn found(random: &mut Rnd) -> Checked<World> {
+        let count = *random.pick(&[2, 2, 2, 3, 3, 3, 3, 3, 4, 5]);
+        let focus = random.index(count);
+        for (one, other) in (0..count).flat_map(|one| (0..one).map(move |other| (one, other))) {
+            let delay = Duration::from_millis(random.range(2, 70));
+            network::line(one, other, |line| line.delay = delay);
+            network::line(other, one, |line| line.delay = delay);
+        }
+
+        let deadline = random.pick(&["10s", "30s"]);
+        let collect = random.pick(&["30s", "10m"]);
+        let timeouts = format!(
+            "election = '1500ms'\ndeadline = '{deadline}'\ncollect = '{collect}'\nlag = '{}s'\n",
+            LAG.as_secs()
+        );
+        let mut fleet = if random.chance(if count < 4 { 550 } else { 150 }) {
+            let mut sizes = vec![1; count];
+            sizes[focus] = *random.pick(&[1, 1, 2, 3, 3, 4]);
+            // Only then is the loss of any one disk harmless.
+            if count == 2 && random.chance(200) {
+                sizes.fill(3);
+            }
+            Fleet::set_up(&sizes, &timeouts, random.chance(300))?
+        } else {
+            let fleet = Fleet::init(count, &timeouts)?;
+            fleet.operator().must("backup on --key-saved")?;
+            fleet
+        };
+
+        let mut mounts = Vec::new();
+        for (region, name) in REGIONS[..count].iter().enumerate() {
+            let mount = Mount::start(&fleet.add_client(region)?, *random.pick(&[Durability::Call, Durability::Fsync]))?;
+            mount.make_directories(&format!("/{name}"))?;
+            mount.catch_up()?;
+            mounts.push(mount);
+        }
+
+        let home = REGIONS[focus];
+        let mut trees = vec![
+            format!("/{home}/a"),
+            "/top".into(),
+            format!("/{home}/b"),
+            format!("/{}/c", REGIONS[(focus + 1) % count]),
+        ];
+        trees.swap(0, random.chance(250).into());
+        mounts[focus].catch_up()?;
+        for path in trees.iter().map(String::as_str).chain(["/scratch"]) {
+            mounts[focus].make_directories(path)?;
+        }
+        mounts[focus].catch_up()?;
+        sleep(Duration::from_secs(2));
+
+        let earlier_contents = fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
+        Ok(World {
+            fleet,
+            regions: (0..count).collect(),
+            mounts,
+            model: Arc::default(),
+            trees,
+            focus,
+            sizes: work::MIXTURES[random.index(work::MIXTURES.len())],
+            calls: Vec::new(),
+            conditions: Vec::new(),
+            earlier_contents,
+            is_over: false,
+        })
+    }
+
+    pub fn region(&self, random: &mut Rnd) -> usize {
+        let any = *random.pick(&self.regions);
+        if random.chance(FOCUS_CHANCE) && self.regions.contains(&self.focus) { self.focus } else { any }
+    }
+
+    pub fn tree(&self, random: &mut Rnd) -> String {
+        let any = random.index(self.trees.len());
+        self.trees[if random.chance(FOCUS_CHANCE) { 0 } else { any }].clone()
+    }
+
+    /// A machine for commands. An operator would choose one that works.
+    pub fn operator(&self) -> Host {
+        let is_well = |host: &&Host| self.conditions.iter().all(|condition| !condition.affects(host));
+        let servers = self.fleet.servers.iter().rev();
+        self.fleet.authority.iter().chain(servers).find(is_well).unwrap_or(self.fleet.operator()).clone()
+    }
+
+    /// Whether no condition lasts, or has only just ended.
+    pub fn is_calm(&self) -> bool {
+        self.conditions.iter().all(|condition| condition.until + RECOVERY < kernel::now())
+    }
+
+    /// Ends all conditions, and lets the cluster notice that.
+    pub fn heal(&mut self) {
+        let was_calm = self.is_calm();
+        self.conditions.drain(..).for_each(Condition::end);
+        if !was_calm {
+            note("", "all conditions end");
+            sleep(RECOVERY);
+        }
+    }
+
+    pub fn await_calls(&mut self) {
+        // A panic has been reported already.
+        self.calls.drain(..).for_each(|call| _ = call.join());
+    }
+
+    /// Stops the chosen servers until further notice, and returns them.
+    pub fn halt_servers(&mut self, is_chosen: impl Fn(&Host) -> bool) -> Vec<Host> {
+        let halted = Vec::from_iter(self.fleet.servers.extract_if(.., |host| is_chosen(host)));
+        for host in &halted {
+            // First, so that no reboot follows.
+            self.conditions.extract_if(.., |condition| condition.affects(host)).for_each(Condition::end);
+            host.machine.halt();
+        }
+        halted
+    }
+}

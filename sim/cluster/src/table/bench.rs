@@ -1,0 +1,125 @@
+//! The cluster on which cells are played, and its end.
+
+use std::thread::{self, sleep};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use fs_client::Durability;
+use parking_lot::Mutex;
+use sim_machine::cloud::Contents;
+
+use super::cell::Cell;
+use super::s3::Gateway;
+use crate::fleet::Fleet;
+use crate::host::{Host, eventually};
+use crate::mount::Mount;
+use crate::report::{self, Checked, Failure, note, require};
+
+pub const US: usize = 0;
+pub const EU: usize = 1;
+pub const AP: usize = 2;
+pub const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUTS: &str = "election = '2s'\nsession = '15s'\ncollect = '4s'\nstray = '10m'\nlag = '20s'\n";
+const CELLS_AT_ONCE: usize = 8;
+/// Mounts learn of new rules and borders within this time.
+const SETTLING: Duration = Duration::from_secs(7);
+
+pub struct Bench {
+    pub fleet: Mutex<Fleet>,
+    pub operator: Host,
+    pub mount: Mount,
+    /// Has `durability=fsync`.
+    pub journal: Mount,
+    /// The only client outside `us`.
+    pub reader: Mount,
+    pub gateway: Gateway,
+}
+
+impl Bench {
+    pub fn start() -> Checked<Bench> {
+        let mut fleet = Fleet::init(3, TIMEOUTS)?;
+        let bench = Bench {
+            operator: fleet.operator().clone(),
+            mount: Mount::start(&fleet.add_client(US)?, Durability::Call)?,
+            journal: Mount::start(&fleet.add_client(US)?, Durability::Fsync)?,
+            reader: Mount::start(&fleet.add_client(AP)?, Durability::Call)?,
+            gateway: Gateway::start(&fleet.add_client(US)?)?,
+            fleet: Mutex::new(fleet),
+        };
+        bench.found_surviving_group("us,eu,ap")?;
+        Ok(bench)
+    }
+
+    /// Cells that run at once must not race to found it.
+    pub fn found_surviving_group(&self, regions: &str) -> Checked {
+        self.mount.make_directories(&format!("/{regions}"))?;
+        self.operator.insist(&format!("place set /{regions} --survive {regions}"))?.expect(&[0]).map(drop)
+    }
+
+    /// Gives the cells their trees and promises, and takes the snapshot `before`.
+    pub fn prepare<'b>(&self, cells: Vec<Cell<'b>>) -> Checked<Vec<Cell<'b>>> {
+        let cells = each(cells, Cell::prepare);
+        self.operator.must("data status --wait")?;
+        self.operator.must("backup on --key-saved")?;
+        self.operator.must("snapshot create / before")?;
+        self.mount.catch_up()?;
+        Ok(cells)
+    }
+
+    /// The blobs in these regions' buckets.
+    pub fn stored(&self, regions: &[usize]) -> Vec<Bytes> {
+        regions.iter().flat_map(|region| self.fleet.lock().buckets[*region].blobs()).collect()
+    }
+
+    pub fn destroy_and_read(&self, cells: Vec<Cell<'_>>) -> Checked {
+        self.operator.must("data status --wait")?;
+        let cells = each(cells, Cell::remember_files);
+        self.await_backup()?;
+        self.reader.catch_up()?;
+
+        note("", "region us dies with its bucket");
+        let bucket = self.fleet.lock().buckets[US].clone();
+        let servers = self.fleet.lock().servers.clone();
+        let hosts = servers.iter().chain([&self.mount.host, &self.journal.host, self.gateway.host()]);
+        hosts.filter(|host| host.region == US).for_each(|host| host.machine.halt());
+        bucket.reset_to(&Contents::default());
+        let cells = each(cells, |cell| cell.check_after_loss());
+
+        let verified = self.operator.run("backup verify --keys ~/globalfs/tls/content.keys")?;
+        for cell in each(cells, |cell| cell.check_backup(&verified)) {
+            report::count(if cell.fatal_step.is_some() { "interrupted cells" } else { "whole cells" });
+        }
+        Ok(())
+    }
+
+    /// Until the cluster says that a restore would bring back all that was acknowledged.
+    fn await_backup(&self) -> Checked {
+        let wanted = SystemTime::now() + Duration::from_secs(1);
+        sleep(SETTLING);
+        eventually(PATIENCE, || {
+            let status = self.operator.run("backup status --json")?.json();
+            let reached = status["restorable_to"].as_str().map(humantime::parse_rfc3339).transpose()?;
+            require(reached > Some(wanted), "the backup does not advance", status)
+        })
+    }
+}
+
+/// Works on several cells at a time. Reports those that fail, and returns the others.
+pub fn each<'b>(cells: Vec<Cell<'b>>, work: impl Fn(&mut Cell<'b>) -> Checked + Sync) -> Vec<Cell<'b>> {
+    let left = Mutex::new(cells.into_iter());
+    let next = || left.lock().next();
+    let passed = Mutex::new(Vec::new());
+    let worker = || {
+        while let Some(mut cell) = next() {
+            match work(&mut cell) {
+                Ok(()) => passed.lock().push(cell),
+                Err(Failure { kind, detail }) => {
+                    report::fail(Failure::new(kind, format!("{cell}: {detail}; the command said: {:?}", cell.said)))
+                }
+            }
+        }
+    };
+
+    thread::scope(|scope| (0..CELLS_AT_ONCE).for_each(|_| _ = scope.spawn(worker)));
+    passed.into_inner()
+}

@@ -1,0 +1,342 @@
+//! One tree with one promise, and what is true of it.
+
+use std::fmt;
+
+use bytes::Bytes;
+use fs_client::{Errno, Error, FileKind, OpenOptions};
+use serde::{Deserialize, Serialize};
+
+use super::bench::{AP, Bench, EU, US};
+use crate::host::{Done, items};
+use crate::mount::{self, Mount};
+use crate::report::{self, Checked, Failure, require};
+use crate::steps;
+
+const QUOTA_BYTES: u64 = 1 << 20;
+/// One blob.
+const FILE_BYTES: usize = 8000;
+/// The words by which a message says that a promise ends.
+const WARNINGS: [&str; 6] = ["ends", "breaks", "will not", "leaves group", "inherit their", "deleted"];
+/// The exit codes of a command that declines, as opposed to one that finds the cluster unwell.
+const REFUSALS: [u8; 5] = [1, 2, 6, 7, 9];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Copies,
+    Sync,
+    Survive,
+    GroupPolicy,
+    PlacementRule,
+    Encryption,
+    Quota,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 7] = [
+        Kind::Copies,
+        Kind::Sync,
+        Kind::Survive,
+        Kind::GroupPolicy,
+        Kind::PlacementRule,
+        Kind::Encryption,
+        Kind::Quota,
+    ];
+
+    pub fn waits_for_copies(self) -> bool {
+        matches!(self, Kind::Sync | Kind::Survive)
+    }
+}
+
+/// The directory that an action names.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    Tree,
+    Parent,
+    Child,
+}
+
+impl Place {
+    pub const ALL: [Place; 3] = [Place::Tree, Place::Parent, Place::Child];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Place::Tree => "tree",
+            Place::Parent => "parent",
+            Place::Child => "child",
+        }
+    }
+}
+
+pub struct Cell<'b> {
+    pub bench: &'b Bench,
+    pub kind: Kind,
+    pub place: Place,
+    /// The command is killed after this many steps.
+    pub fatal_step: Option<usize>,
+    /// No other cell's name contains it.
+    pub name: String,
+    pub tree: String,
+    /// All that its commands have printed.
+    pub said: String,
+    pub steps: usize,
+    pub is_refused: bool,
+    /// The contents that were written into the tree.
+    pub secrets: Vec<Bytes>,
+    /// The files that must outlive the region.
+    promised: Vec<(String, Bytes)>,
+}
+
+impl fmt::Display for Cell<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({:?})", self.name, self.kind)?;
+        self.fatal_step.map_or(Ok(()), |step| write!(f, ", killed at step {step}"))
+    }
+}
+
+impl<'b> Cell<'b> {
+    pub fn new(bench: &'b Bench, kind: Kind, place: Place, fatal_step: Option<usize>) -> Cell<'b> {
+        let name = format!("c{:0>3}", bench.fleet.lock().fresh(""));
+        Cell {
+            bench,
+            kind,
+            place,
+            fatal_step,
+            tree: format!("/{name}/tree"),
+            name,
+            said: String::new(),
+            steps: 0,
+            is_refused: false,
+            secrets: Vec::new(),
+            promised: Vec::new(),
+        }
+    }
+
+    fn parent(&self) -> String {
+        format!("/{}", self.name)
+    }
+
+    pub fn child(&self) -> String {
+        format!("{}/child", self.tree)
+    }
+
+    pub fn target(&self) -> String {
+        match self.place {
+            Place::Tree => self.tree.clone(),
+            Place::Parent => self.parent(),
+            Place::Child => self.child(),
+        }
+    }
+
+    /// Fills in `{target}`; `{source}`, an unprotected directory that has the shape of the parent; `{counterpart}`, the
+    /// target's match in there; and `{foreign}`, its only file.
+    pub fn expand(&self, text: &str) -> String {
+        text.replace("{foreign}", "{source}/tree/child/foreign")
+            .replace("{source}", "/us/{name}")
+            .replace("{counterpart}", "/us{target}")
+            .replace("{target}", &self.target())
+            .replace("{tree}", &self.tree)
+            .replace("{name}", &self.name)
+    }
+
+    pub fn prepare(&mut self) -> Checked {
+        let bench = self.bench;
+        self.write(&bench.mount, &self.expand("{foreign}"))?;
+        bench.mount.make_directories(&self.parent())?;
+        let options = match self.kind {
+            Kind::Encryption => Some("--encrypt --key-saved".to_owned()),
+            Kind::Quota => Some(format!("--bytes {QUOTA_BYTES}B")),
+            _ => None,
+        };
+        if let Some(options) = options {
+            bench.operator.insist(&format!("subvolume create {} {options}", self.tree))?.expect(&[0])?;
+        }
+
+        // The gateway removes only the directories that it has made.
+        let old = format!("{}/old", self.child());
+        bench.gateway.put(&old, self.content(&old))?;
+        bench.mount.catch_up()?;
+
+        let lines: &[&str] = match self.kind {
+            Kind::Copies => &["place set /{name} --group us", "data set {tree} --tree --regions us,eu"],
+            Kind::Sync => &["place set /{name} --group us", "data set {tree} --tree --regions us,eu --sync 1"],
+            Kind::Survive => &["place set {tree} --survive us,eu,ap"],
+            Kind::GroupPolicy => {
+                &["group create {name} --on ap-1", "place set {tree} --group {name}", "data set {tree} --regions eu"]
+            }
+            Kind::PlacementRule => &["place auto {tree}"],
+            Kind::Encryption | Kind::Quota => &[],
+        };
+        lines.iter().try_for_each(|line| bench.operator.must(&self.expand(line)).map(drop))
+    }
+
+    pub fn content(&mut self, path: &str) -> Bytes {
+        let content = mount::content(path, FILE_BYTES);
+        if is_within(path, &self.tree) {
+            self.secrets.push(content.clone());
+        }
+        content
+    }
+
+    pub fn write(&mut self, mount: &Mount, path: &str) -> Checked {
+        let written =
+            mount.make_directories(mount::split(path).0).and_then(|()| mount.create(path, self.content(path)));
+        written.map_err(|error| Failure::new("a write fails", format!("{path}: {error}")))
+    }
+
+    /// Runs the cell's command.
+    pub fn run(&mut self, line: &str) -> Checked {
+        let command = self.bench.operator.start(&self.expand(line), "");
+        self.steps = steps::follow(&command, self.fatal_step);
+        let done = command.finish()?;
+        self.said += &done.said();
+        self.is_refused = done.code != 0 && !done.is_killed;
+
+        require(self.steps > 0 || self.fatal_step.is_none(), "a command shows no step at which to interrupt it", line)?;
+        if self.is_refused { done.expect(&REFUSALS).map(drop) } else { Ok(()) }
+    }
+
+    /// Notes the result of the cell's calls, which may be refused.
+    pub fn attempt(&mut self, result: fs_client::Result<()>) -> Checked {
+        self.is_refused = result.is_err();
+        match result {
+            Err(Error::Posix(Errno::EXDEV | Errno::EPERM | Errno::EBUSY)) => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
+    /// The lines of the unfinished commands that mention `subject`.
+    fn unfinished(&self, subject: &str) -> Checked<Vec<String>> {
+        let status = self.bench.operator.run("status --json")?.json();
+        let lines = items(&status["unfinished_commands"]).filter_map(|command| command["line"].as_str());
+        Ok(lines.filter(|line| line.contains(subject)).map(String::from).collect())
+    }
+
+    /// The line that `status` prints finishes the command, or is refused as it would have been.
+    pub fn repeat(&mut self, subject: &str) -> Checked {
+        for line in self.unfinished(subject)? {
+            let done = self.bench.operator.run(&line)?.expect(&[0, 2, 9])?;
+            self.said += &done.said();
+            require(
+                done.code != 0 || self.unfinished(subject)?.is_empty(),
+                "a repeated command leaves its record",
+                line,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Whether a message has said that this path loses its promise. A parent's command cannot release survival.
+    fn is_released(&self, path: &str) -> bool {
+        if self.kind == Kind::Survive && self.place == Place::Parent {
+            return false;
+        }
+        self.said.lines().filter(|line| WARNINGS.iter().any(|word| line.contains(word))).any(|line| {
+            let mut words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
+            let names_group = ["has", "have"].iter().any(|verb| line.contains(&format!("group {} {verb}", self.name)));
+            names_group || words.any(|top| top.starts_with('/') && is_within(path, top))
+        })
+    }
+
+    /// The files that are still promised.
+    fn files(&self) -> Checked<Vec<(String, Bytes)>> {
+        let all = match self.bench.mount.walk(&self.tree) {
+            Err(Error::Posix(Errno::ENOENT)) => Vec::new(),
+            all => all?,
+        };
+        let promised = all
+            .iter()
+            .filter(|(path, kind)| *kind == FileKind::File && !path.contains(".globalfs-") && !self.is_released(path));
+        promised.map(|(path, _)| Ok((path.clone(), self.bench.mount.read(path)?))).collect()
+    }
+
+    /// They must exist as soon as the action has ended.
+    pub fn check_second_copies(&self) -> Checked {
+        if !self.kind.waits_for_copies() {
+            return Ok(());
+        }
+        let stored = self.bench.stored(&[EU, AP]);
+        self.bench.mount.catch_up()?;
+        self.files()?
+            .iter()
+            .try_for_each(|(path, content)| require(stored.contains(content), "a file has no second copy", path))
+    }
+
+    pub fn check_new_files(&mut self) -> Checked {
+        let bench = self.bench;
+        bench.mount.catch_up()?;
+        if self.is_released(&self.tree) {
+            return Ok(());
+        }
+        for directory in [self.tree.clone(), self.child()] {
+            self.write(&bench.mount, &format!("{directory}/new-{}", self.secrets.len()))?;
+        }
+
+        match self.kind {
+            Kind::Encryption => {
+                let is_hidden = bench.stored(&[US, EU, AP]).iter().all(|blob| !self.secrets.contains(blob));
+                require(is_hidden, "a bucket has plain contents", &self.tree)
+            }
+            Kind::Quota if self.fatal_step.is_none() || self.unfinished(&self.name)?.is_empty() => self.check_quota(),
+            Kind::PlacementRule => {
+                let listed = bench.operator.must("place list --json")?.json();
+                require(items(&listed["rules"]).any(|rule| rule["path"] == self.tree), "a rule is gone", &self.tree)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_quota(&self) -> Checked {
+        let large = format!("{}/large", self.child());
+        let grown = self.bench.mount.at(&large, |client, path| async move {
+            let file = client.open(&path, OpenOptions::write_only().create(0o644)).await?;
+            let open = client.fs().table().file(file.stat().await?.ino).ok_or(Errno::EBADF)?;
+            client.fs().writes().allocate(&open, 0, QUOTA_BYTES + 1, 0, false).await?;
+            file.sync().await
+        });
+        require(matches!(grown, Err(Error::Posix(Errno::EDQUOT))), "a quota is gone", format!("{grown:?}"))?;
+        Ok(self.bench.mount.remove_all(&large)?)
+    }
+
+    pub fn remember_files(&mut self) -> Checked {
+        if matches!(self.kind, Kind::Copies | Kind::Sync | Kind::Survive | Kind::GroupPolicy) {
+            self.promised = self.files()?;
+        }
+        Ok(())
+    }
+
+    pub fn check_after_loss(&mut self) -> Checked {
+        for (path, content) in &self.promised {
+            let read = self
+                .bench
+                .reader
+                .read(path)
+                .map_err(|error| Failure::new("a promised file is lost", format!("{path}: {error}")))?;
+            require(read == content, "a promised file has other bytes", path)?;
+            report::count("files read after a loss");
+        }
+        if self.kind == Kind::Survive && !self.is_released(&self.child()) {
+            self.write(&self.bench.reader, &format!("{}/afterwards", self.child()))?;
+        }
+        Ok(())
+    }
+
+    /// `verified` is the run of `backup verify`, which lists what a restore would lack.
+    pub fn check_backup(&self, verified: &Done) -> Checked {
+        if self.promised.is_empty() {
+            return Ok(());
+        }
+        require(matches!(verified.code, 0 | 5), &verified.outcome, &verified.stderr)?;
+        let mut paths = self.promised.iter().map(|(path, _)| path.clone()).chain([self.tree.clone(), self.parent()]);
+        paths.try_for_each(|path| {
+            require(
+                verified.stdout.split([':', ' ', '\n']).all(|word| word != path),
+                "the backup lacks a promised file",
+                &path,
+            )
+        })
+    }
+}
+
+fn is_within(path: &str, top: &str) -> bool {
+    path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}

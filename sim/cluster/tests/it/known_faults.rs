@@ -1,0 +1,80 @@
+//! Faults that the search finds, and that are not mended yet. Each test expects its failure; with the cure it must
+//! expect none. `./x sim cluster` with the same arguments prints the timeline.
+
+use crate::{failures, play};
+
+fn expect_failure(line: &str, kind: &str) {
+    let played = play(line);
+    let found = failures(&played[0]);
+    assert!(found.contains(&kind), "`./x sim cluster {line}` no longer shows that {kind}, but {found:?}");
+}
+
+#[test]
+fn fsync_succeeds_for_a_write_that_a_failover_discards() {
+    expect_failure(
+        "--seed 203 --steps 4,5,6,7",
+        "after a failover, a file has other bytes that was overwritten under a promise during the loss",
+    );
+}
+
+#[test]
+fn replaced_servers_acknowledge_writes() {
+    expect_failure("--seed 65 --steps 6", "after a restore, a file is gone that was created with no loss since");
+}
+
+#[test]
+fn restore_takes_the_buckets_of_a_running_cluster() {
+    expect_failure("--seed 0 --steps 2,11,12", "a restore takes the buckets of a running cluster");
+}
+
+#[test]
+fn file_that_another_region_moves_in_gets_no_second_copy() {
+    expect_failure(
+        "--seed 73 --steps 0,1,2,3,7",
+        "after a failover, a file lacks its contents that was renamed under a promise",
+    );
+}
+
+#[test]
+fn upload_across_a_new_promise_lacks_its_policy() {
+    expect_failure(
+        "--seed 97 --steps 0,1,3,5,6",
+        "after a failover, a file lacks its contents that was uploaded while its promise was made",
+    );
+}
+
+#[test]
+fn two_removals_at_once_lock_a_quorum_out() {
+    expect_failure("--seed 53 --steps 2", "`node remove` succeeds, and leaves a group without a primary");
+}
+
+#[test]
+fn two_additions_to_a_policy_drop_one_region() {
+    expect_failure("--seed 36 --steps 2", "`data set` ends with 0, and has not done what it said");
+}
+
+#[test]
+fn new_promise_is_kept_while_learners_trail() {
+    expect_failure(
+        "--seed 127 --steps 0,1,2,3,4,5",
+        "after a failover, a file has other bytes that was created before `doctor` said kept",
+    );
+}
+
+#[test]
+fn doctor_misses_a_bucket_that_was_rolled_back() {
+    expect_failure(
+        "--seed 40 --steps 1,5",
+        "after a bucket's rollback and a bucket's replacement, a file lacks its contents that was created before `doctor` said kept",
+    );
+}
+
+#[test]
+fn remedy_fails_with_two_regions_lost() {
+    expect_failure("--seed 169 --steps 7,8,12", "a remedy fails: `data set` ends with 9");
+}
+
+#[test]
+fn return_of_a_region_lists_intact_files() {
+    expect_failure("--seed 32 --steps 3,9", "`region return` lists a file that the cluster has intact");
+}

@@ -1,0 +1,183 @@
+//! Buckets in memory, behind the delays and cuts of the [network](crate::network).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::kernel::{self, Machine};
+use crate::network;
+
+/// What a store adds to each way of a request.
+const SERVICE_TIME: Duration = Duration::from_millis(8);
+/// How long a client takes to find that a store does not answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+static BUCKETS: Mutex<BTreeMap<String, Bucket>> = Mutex::new(BTreeMap::new());
+
+/// A bucket. Clones are handles.
+#[derive(Clone, Debug)]
+pub struct Bucket(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    region: usize,
+    objects: Arc<InMemory>,
+    /// It answers only while there is none.
+    outages: u32,
+}
+
+/// All objects of a bucket at one time; by default none.
+#[derive(Default)]
+pub struct Contents(InMemory);
+
+impl Bucket {
+    /// Makes the empty bucket `s3://NAME`.
+    pub fn create(name: &str, region: usize) -> Bucket {
+        let bucket = Bucket(Arc::new(Mutex::new(State { region, objects: Arc::default(), outages: 0 })));
+        BUCKETS.lock().insert(name.into(), bucket.clone());
+        bucket
+    }
+
+    /// Begins or ends an outage. Several may overlap.
+    pub fn count_outage(&self, begins: bool) {
+        if begins { self.0.lock().outages += 1 } else { self.0.lock().outages -= 1 }
+    }
+
+    /// A copy of its objects.
+    pub fn contents(&self) -> Contents {
+        Contents(self.0.lock().objects.fork())
+    }
+
+    /// Replaces all its objects.
+    pub fn reset_to(&self, contents: &Contents) {
+        self.0.lock().objects = Arc::new(contents.0.fork());
+    }
+
+    /// The bytes of its blobs.
+    pub fn blobs(&self) -> Vec<Bytes> {
+        let objects = self.0.lock().objects.clone();
+        let read = async |found: ObjectMeta| objects.get(&found.location).await?.bytes().await;
+        at_once(objects.list(Some(&"blobs".into())).and_then(read).try_collect())
+    }
+
+    /// Deletes its blobs, and leaves its stamp and the backup.
+    pub fn delete_blobs(&self) {
+        let objects = self.0.lock().objects.clone();
+        let delete = async |found: ObjectMeta| objects.delete(&found.location).await;
+        at_once(objects.list(Some(&"blobs".into())).try_for_each(delete));
+    }
+}
+
+fn at_once<T>(work: impl Future<Output = Result<T>>) -> T {
+    work.now_or_never().and_then(Result::ok).expect("a store in memory neither waits nor fails")
+}
+
+pub(crate) fn open(name: &str) -> Arc<dyn ObjectStore> {
+    Arc::new(Client { name: name.into(), machine: Machine::current() })
+}
+
+/// A machine's way to a bucket.
+#[derive(Clone, Debug)]
+struct Client {
+    name: Arc<str>,
+    machine: Machine,
+}
+
+impl Client {
+    /// One way of a request. Either can fail, so an error does not mean that nothing was done.
+    async fn travel(&self) -> Result<Arc<InMemory>> {
+        let failure = |why: &str| Error::Generic { store: "S3", source: why.into() };
+        let bucket = BUCKETS.lock().get(&*self.name).cloned().ok_or_else(|| failure("NoSuchBucket"))?;
+        let machine = self.machine.state(|machine| machine.clone());
+        let line = || network::line(machine.region, bucket.0.lock().region, |line| *line);
+        sleep(kernel::jittered(line().delay + SERVICE_TIME)).await;
+
+        if line().is_cut || machine.is_isolated || bucket.0.lock().outages > 0 {
+            sleep(CONNECT_TIMEOUT).await;
+            return Err(failure("the connection has timed out"));
+        }
+        if machine.is_denied {
+            return Err(Error::PermissionDenied { path: self.name.to_string(), source: "ExpiredToken".into() });
+        }
+        while line().are_buckets_stalled {
+            sleep(CONNECT_TIMEOUT).await;
+        }
+        Ok(bucket.0.lock().objects.clone())
+    }
+
+    /// Objects get their times from the store's clock, which is right.
+    fn by_true_clock<T>(&self, work: impl Future<Output = T>) -> T {
+        let error_s = self.machine.state(|machine| std::mem::take(&mut machine.clock_error_s));
+        let result = at_once(work.map(Ok));
+        self.machine.state(|machine| machine.clock_error_s = error_s);
+        result
+    }
+}
+
+#[async_trait]
+impl ObjectStore for Client {
+    async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        // A copy, because the payload may hold a share of its sender's buffer.
+        let payload = Bytes::copy_from_slice(&Bytes::from(payload)).into();
+        let result = self.by_true_clock(self.travel().await?.put_opts(location, payload, options));
+        self.travel().await.and(result)
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        location: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.travel().await?.put_multipart_opts(location, options).await
+    }
+
+    async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
+        let result = self.travel().await?.get_opts(location, options).await;
+        self.travel().await.and(result)
+    }
+
+    fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let client = self.clone();
+        async move { Ok(client.travel().await?.delete_stream(locations)) }.try_flatten_stream().boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let client = self.clone();
+        let prefix = prefix.cloned();
+        let listing = async move {
+            let listed = client.travel().await?.list(prefix.as_ref());
+            client.travel().await.and(Ok(listed))
+        };
+        listing.try_flatten_stream().boxed()
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        let result = self.travel().await?.list_with_delimiter(prefix).await;
+        self.travel().await.and(result)
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        let result = self.by_true_clock(self.travel().await?.copy_opts(from, to, options));
+        self.travel().await.and(result)
+    }
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "s3://{}", self.name)
+    }
+}
