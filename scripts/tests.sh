@@ -9,6 +9,7 @@
 short_end_to_end='^(posix::|causal::effects_|crash::killed_(nodes|mounts)_|cut::(a_region|files_stay_open)_)'
 left_to_ci='package(geo-bench) or binary_id(partition-replica::it)
   or (binary_id(sim::it) and not test(::fresh_seeds_))
+  or (binary_id(sim-cluster::it) and not test(/^replay::/))
   or (package(multicast) and test(/^exhaustive::/))
   or (package(net) and test(/^congestion::/))
   or (package(fs-fuse) and test(::mount_directory_of_many_entries::))
@@ -166,9 +167,9 @@ test_python_suite() { # name, arguments of pytest
   run_pytest "cli/tests/$1" "${@:2}"
 }
 
-# ./x test where nextest is missing. This takes longer: cargo runs one test after the other, and also those left to ./x ci.
+# ./x test where nextest is missing. This takes longer: cargo runs one test after the other, and also most of those left to ./x ci.
 test_short_with_cargo() {
-  local names name skipped=()
+  local names name skipped=(table::every_cell_keeps_its_promise_or_reports_its_end)
   check_machine 2>/dev/null
   names=$(dev test "${workspace[@]}" --tests --quiet -- --list | sed -n 's/: test$//p')
   for name in "${too_new[@]}"; do
@@ -214,11 +215,12 @@ start_lints() { # function of ./x
 run_slice() { # number from 0 to 15
   say "slice $1 of the full tier and of the long scenarios"
   parts+=(slice)
-  # The package cannot be built from a binary with conda-forge's RocksDB.
-  GLOBALFS_TEST_FULL=1 rust_part slice 'not test(_empty_debian_tree)' --ignore-default-filter --partition "hash:$(($1 + 1))/16"
+  # The package cannot be built from a binary with conda-forge's RocksDB, and the whole table of promises is too long for a slice.
+  GLOBALFS_TEST_FULL=1 rust_part slice 'not (test(_empty_debian_tree) or package(sim-cluster))' \
+    --ignore-default-filter --partition "hash:$(($1 + 1))/16"
 
   local tests files
-  tests=$(run_pytest --collect-only --quiet -m 'long and not table' "${python_suites[@]}")
+  tests=$(run_pytest --collect-only --quiet -m long "${python_suites[@]}")
   mapfile -t files < <(sed -n 's|^\([a-z_/]*\.py\)::.*|cli/tests/\1|p' <<<"$tests" | LC_ALL=C sort -u)
   if [ ${#files[@]} -eq 0 ] || [ ${#files[@]} -gt 16 ]; then
     say "${#files[@]} files have long Python tests, but run_slice in scripts/tests.sh expects 1 to 16"
@@ -253,7 +255,7 @@ test_long() {
   list_programs
 
   rust_part tests "$long"
-  python_part python -m 'long and not table' "${python_suites[@]}"
+  python_part python -m long "${python_suites[@]}"
   totals '' tests python
 }
 
@@ -364,7 +366,7 @@ run_ci() { # nothing, or --slice N
 
   say "waiting for the lints"
   wait
-  totals "Left to ./x test --long and --full: the other 15 slices of the long scenarios, and the table of promises." "${parts[@]}"
+  totals "Left to ./x test --long and --full: the other 15 slices of the long scenarios, and most kills in the table of promises." "${parts[@]}"
 }
 
 # All clones share the compiled tests and their reports, so two runs at once would mix their results.

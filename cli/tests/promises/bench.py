@@ -9,7 +9,7 @@ from lifetime.failures import Failure
 from lifetime.machines import ANY_CODE
 from lifetime.services import Gateway
 
-from .actions import ON_CLUSTERS, ON_TREES
+from .actions import ON_TREES
 from .cell import COPIED
 
 CELLS_AT_ONCE = 8
@@ -21,8 +21,6 @@ class Bench:
     def __init__(self, site, cells):
         self.cells = cells
         self.failures = {}
-        # One action on the whole cluster stands for all cells.
-        self.is_shared = cells[0].action in ON_CLUSTERS
         self.cluster = Cluster(site)
         self.operator = self.cluster.operator
         self._blobs = {}
@@ -36,10 +34,7 @@ class Bench:
         self.operator.run("snapshot create", "/", "before")
         self.mount.catch_up()
 
-        if self.is_shared:
-            self._change_cluster()
-        else:
-            self._each(self._change_tree)
+        self._each(self._change_tree)
         self.operator.run("data status", "--wait")
         self._destroy_and_read()
         return [f"{cell}: {why}" for cell, why in self.failures.items()]
@@ -63,13 +58,9 @@ class Bench:
         self.gateway.boot(key, {"all": "/"})
         self.s3 = self.gateway.s3
 
-        # Cells that run at once must not race to found these groups.
-        def found(regions):
-            self.mount.local(regions).mkdir()
-            self.operator.insist("place set", f"/{regions}", "--survive", regions)
-
-        has_second = any("to survive" in cell.action for cell in self.cells)
-        list(ThreadPoolExecutor().map(found, ["us,eu,ap", "eu,ap,us"][: 1 + has_second]))
+        # Cells that run at once must not race to found this group.
+        self.mount.local("surviving").mkdir()
+        self.operator.insist("place set", "/surviving", "--survive", "us,eu,ap")
 
     def _each(self, work):
         def attempt(cell):
@@ -87,16 +78,6 @@ class Bench:
         if cell.step:
             cell.repeat()
             cell.check_now()
-
-    def _change_cluster(self):
-        first = self.cells[0]
-        ON_CLUSTERS[first.action](first)
-        first.repeat()
-        assert not first.is_refused, first.said
-        for cell in self.cells:
-            cell.said = first.said
-        self.operator.run("data status", "--wait")
-        self._each(lambda cell: cell.check_now())
 
     def _destroy_and_read(self):
         promised = {}

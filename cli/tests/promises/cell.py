@@ -8,9 +8,7 @@ from dataclasses import dataclass
 
 from lifetime.machines import ANY_CODE
 
-KINDS = ["copies", "sync", "survive", "group", "rule", "encryption", "quota"]
-PLACES = ["tree", "parent", "child"]
-COPIED = KINDS[:4]
+COPIED = ["copies", "sync", "survive", "group"]
 QUOTA = 1 << 20
 # One blob.
 FILE_BYTES = 8000
@@ -105,7 +103,7 @@ class Cell:
 
     def unfinished(self):
         commands = self.bench.operator.ask("status", codes=ANY_CODE).get("unfinished_commands", [])
-        return [one["line"] for one in commands if self.name in one["line"] or self.bench.is_shared]
+        return [one["line"] for one in commands if self.name in one["line"]]
 
     def repeat(self):
         """The line that `status` prints finishes the command, or is refused as it would have been."""
@@ -136,7 +134,7 @@ class Cell:
         """What must hold as soon as the action has ended, also for new files."""
         stored = self.bench.stored("eu", "ap")
         self.bench.mount.catch_up()
-        if self.kind in ("sync", "survive") and not self.bench.is_shared:
+        if self.kind in ("sync", "survive"):
             assert not [path for path, content in self.files().items() if content not in stored], "no second copy"
         if self.is_released(self.tree):
             return
