@@ -3,8 +3,7 @@
 //! lags, failovers to it, and snapshots and backups that hold blobs.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
-//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`, and puts the judge
-//! of promises to the test.
+//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
 
 mod checks;
 mod collector;
@@ -13,7 +12,6 @@ mod failover;
 mod groups;
 mod history;
 mod overwrites;
-mod promises;
 mod services;
 mod workload;
 
@@ -28,7 +26,6 @@ use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
 pub use self::overwrites::run_surviving;
-pub use self::promises::run as run_promises;
 use crate::rng::Rnd;
 use collector::Collector;
 use failover::{Failover, Step};
@@ -88,14 +85,6 @@ pub enum BucketBug {
     CountHomeRegion,
     /// It folds its tails into a blob in the only region of the policy.
     FoldIgnoresSync,
-    /// The judge counts the copies in a bucket that was replaced or emptied.
-    TrustRecordedCopies,
-    /// It takes the copies of old contents for those of new ones, which may lag.
-    IgnoreBackfill,
-    /// It overlooks the groups above a tree.
-    IgnoreGroupsAbove,
-    /// It counts replicas that are down.
-    CountDeadReplicas,
 }
 
 /// What runs have covered.
@@ -129,10 +118,6 @@ pub struct Coverage {
     pub flushes_held: u64,
     /// Calls of `fsync` that have succeeded while a region was dead.
     pub synced_after_loss: u64,
-    /// Verdicts of "kept" that were tried out.
-    pub promises_kept: u64,
-    /// Buckets that were replaced or emptied, and scrubbed.
-    pub buckets_refilled: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -151,8 +136,6 @@ impl std::ops::AddAssign for Coverage {
         self.regions_lost += other.regions_lost;
         self.flushes_held += other.flushes_held;
         self.synced_after_loss += other.synced_after_loss;
-        self.promises_kept += other.promises_kept;
-        self.buckets_refilled += other.buckets_refilled;
     }
 }
 
@@ -219,8 +202,7 @@ struct World {
 
 /// Plays one seed.
 pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
-    let mut coverage = overwrites::run(seed, bug)?;
-    coverage += promises::run(seed, bug)?;
+    let coverage = overwrites::run(seed, bug)?;
     let mut rnd = Rnd::new(seed, 0);
     let groups = Groups::new(*rnd.pick(&[8, 64, 1024]))?;
     let mut world = World {

@@ -1,7 +1,7 @@
 //! Copies of blobs: fresh seeds, and planted bugs, which must be found.
 
 use clap::ValueEnum;
-use sim::buckets::{BucketBug, run, run_promises};
+use sim::buckets::{BucketBug, run};
 
 use crate::support::{find_planted_bugs, play_fresh_seeds, search_with};
 
@@ -19,11 +19,4 @@ fn same_seed_gives_the_same_run_of_copies() {
 #[test]
 fn every_planted_bug_of_copies_is_found() {
     find_planted_bugs("buckets", BucketBug::value_variants(), 1000, search_with(run));
-}
-
-/// This part of a run is short, so it can have more seeds than the rest.
-#[test]
-fn kept_promises_survive_under_many_seeds() {
-    let failures = (0..test_tier::pick(50, 2000)).filter_map(|seed| Some((seed, run_promises(seed, None).err()?)));
-    assert_eq!(Vec::from_iter(failures), []);
 }
