@@ -1,4 +1,4 @@
-//! Buckets in memory, behind the delays and cuts of the [network](crate::network).
+//! Buckets in memory, behind the delays and cuts of the [network].
 
 use std::collections::BTreeMap;
 use std::fmt;
