@@ -74,7 +74,8 @@ type WeakStanding = Weak<Mutex<Standing>>;
 
 impl Siblings {
     fn join(&self, group: GroupId) -> Arc<Mutex<Standing>> {
-        let (standing, mut all) = (Arc::new(Mutex::new(Standing::Unchecked)), self.standings.lock());
+        let standing = Arc::new(Mutex::new(Standing::Unchecked));
+        let mut all = self.standings.lock();
         let of_group = all.entry(group).or_default();
         of_group.retain(|other| other.strong_count() > 0);
         of_group.push(Arc::downgrade(&standing));
