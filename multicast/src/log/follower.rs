@@ -33,6 +33,8 @@ impl Replicator {
         }
         let positions = std::iter::once(previous).chain(entries.iter().map(Entry::position));
         if let Some(index) = self.contradiction(positions) {
+            // The promise above has ended any ballot of its own.
+            self.step_down(self.now);
             return self.note_contradiction(ballot, index);
         }
         if !matches!(self.role, Role::Follower) || self.primary != Some(from) {

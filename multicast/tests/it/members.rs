@@ -487,6 +487,27 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     assert_eq!(sim.core(third).order().digest(), sim.core(second).order().digest());
 }
 
+/// It has promised the forced ballot by then, so its own vote must not count in its old one any more.
+#[test]
+fn primary_steps_down_when_a_forced_log_contradicts_its_own() {
+    let mut sim = cluster(&[1], 1, |_| {});
+    let primary = replica(&sim, 0);
+    let survivor = replica(&sim, 1);
+    assert!(executes(&mut sim, A, &write(1, &[A]), 500));
+    sim.is_forced = true;
+
+    let ballot = multicast::ids::Ballot { round: 1 << 40, owner: Some(survivor.1) };
+    let index = sim.core(primary).status().committed;
+    let previous = multicast::record::Position { ballot, index };
+    let heartbeat =
+        multicast::Message::Append { ballot, previous, entries: Vec::new(), committed: index, everywhere: index };
+    sim.deliver(survivor, primary, &heartbeat);
+    sim.run_for_ms(10);
+
+    assert!(sim.events.iter().any(|(_, event)| matches!(event, Event::Contradicted { .. })));
+    assert_eq!(sim.core(primary).status().role, multicast::core::RoleName::Follower);
+}
+
 /// They are a quorum among themselves, and could take the group back with a ballot above the forced one.
 #[test]
 fn cut_off_voters_never_lead_after_a_forced_membership() {
