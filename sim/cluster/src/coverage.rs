@@ -16,20 +16,16 @@ const IN_NEITHER: Reasons = &[
           token list, tenant list, cache list, identity list",
     ),
     ("it needs the kernel or other programs", "up, csi, mount, umount, reload, sync, clock, warmup, bench, wan"),
-    ("it changes only a local file", "gateway key"),
+    ("it changes only local files", "gateway key, identity authority"),
     ("nodes run the same service", "replicate"),
     ("it needs a replica that a bug has halted", "group skip"),
 ];
 
-const NOT_DRAWN: Reasons = &[
-    (
-        "a step of its own runs it",
-        "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
-          backup restore",
-    ),
-    ("simulated machines keep their addresses and authorities", "node set, identity authority"),
-    ("no machine joins with an old token", "token revoke"),
-];
+const NOT_DRAWN: Reasons = &[(
+    "a step of its own runs it",
+    "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
+          backup restore, node set, token revoke",
+)];
 
 const WITHOUT_CELLS: Reasons = &[
     ("it changes no tree, replica or bucket", "cache, identity, tenant, join, key, history, snapshot, node set, token"),

@@ -3,23 +3,26 @@
 //! `{home}` is a region and its group, `{tree}` a directory with files, `{region}` and `{node}` are any, `{local}` is a
 //! node of `{home}`, and `{name}` is new. Two operators at once share the first two.
 
-use self::Effect::{Lacks, LosesUpdates, RemovesNode, Shows, Unobserved, Weakens};
+use self::Effect::{Copies, Lacks, LosesUpdates, RemovesNode, Shows, Weakens};
 
 /// One command, after those that give it something to work on.
 pub struct Command {
     pub lines: &'static [&'static str],
-    pub effect: Effect,
+    /// A command without any must change nothing that users see, which the checks of files and promises show.
+    pub effects: &'static [Effect],
+    /// A second operator with other arguments may rightly undo the effects.
+    pub is_contested: bool,
 }
 
 /// What holds once the last line has ended with 0.
 #[derive(Clone, Copy)]
 pub enum Effect {
-    /// Only the checks of the files and promises.
-    Unobserved,
     /// This command prints a line that has these words in this order.
     Shows(&'static str, &'static str),
     /// It prints no such line.
     Lacks(&'static str, &'static str),
+    /// This directory has the files of `{tree}`.
+    Copies(&'static str),
     /// `{local}` is no longer a part of the cluster.
     RemovesNode,
     /// The operator has accepted that updates are lost.
@@ -28,63 +31,80 @@ pub enum Effect {
     Weakens(&'static str),
 }
 
-const fn command(lines: &'static [&'static str], effect: Effect) -> Command {
-    Command { lines, effect }
+const fn command(lines: &'static [&'static str], effects: &'static [Effect]) -> Command {
+    Command { lines, effects, is_contested: false }
+}
+
+const fn contested(lines: &'static [&'static str], effects: &'static [Effect]) -> Command {
+    Command { lines, effects, is_contested: true }
 }
 
 pub const ON_DATA: &[Command] = &[
-    command(&["data set /{home} --add {region} --no-check"], Shows("data list", "{home} {region}")),
-    command(&["data set / --add {region}"], Shows("data list", "{home} {region}")),
-    command(&["data set / --none"], Weakens("/")),
-    command(&["data set {tree} --tree --add {region}"], Shows("data list --depth 3", "{tree} {region}")),
-    command(&["data set {tree} --tree --remove {region}"], Weakens("{tree}")),
-    command(&["data scrub"], Unobserved),
-    command(&["data trim"], Unobserved),
-    command(&["place set {tree} --group {region}"], Weakens("{tree}")),
-    command(&["compact {tree}"], Unobserved),
+    command(&["data set /{home} --add {region} --no-check"], &[Shows("data list", "{home} {region}")]),
+    command(&["data set / --add {region}"], &[Shows("data list", "{home} {region}")]),
+    command(&["data set / --none"], &[Weakens("/"), Lacks("data list", "global {region}")]),
+    command(&["data set {tree} --tree --add {region}"], &[Shows("data list --depth 3", "{tree} {region}")]),
+    command(&["data set {tree} --tree --remove {region}"], &[Weakens("{tree}")]),
+    command(&["data scrub"], &[]),
+    command(&["data trim"], &[]),
+    contested(&["place set {tree} --group {region}"], &[Weakens("{tree}"), Shows("info {tree}", "group {region}")]),
+    command(&["compact {tree}"], &[]),
 ];
 
 pub const ON_MEMBERS: &[Command] = &[
-    command(&["group create {name} --on {node}"], Shows("group list", "{name} {node}")),
-    command(&["group create {name} --on {node}", "group delete {name}"], Lacks("group list", "{name}")),
-    command(&["group add-learner {home} {node}"], Shows("group list", "{home} {node}")),
-    command(&["group remove-learner {home} {node}"], Unobserved),
-    command(&["group promote {home} {node}"], Shows("group list", "{home} {node} voter")),
-    command(&["group add-voter {home} {node}"], Shows("group list", "{home} {node} voter")),
-    command(&["group remove-voter global {node}"], Lacks("group list", "global {node} voter")),
-    command(&["group replace {home} {local} {node}"], Unobserved),
-    command(&["group move {home} --to {region}"], Unobserved),
-    command(&["group auto"], Unobserved),
-    command(&["group recover {home} --from {node} --yes"], LosesUpdates),
-    command(&["region follow {region}"], Shows("group list", "global {region}")),
-    command(&["region set {region} --follow auto"], Unobserved),
+    command(&["group create {name} --on {node}"], &[Shows("group list", "{name} {node}")]),
+    command(&["group create {name} --on {node}", "group delete {name}"], &[Lacks("group list", "{name}")]),
+    command(&["group add-learner {home} {node}"], &[Shows("group list", "{home} {node}")]),
+    command(&["group remove-learner {home} {node}"], &[Lacks("group list", "{home} {node} learner")]),
+    command(&["group promote {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
+    command(&["group add-voter {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
+    command(&["group remove-voter global {node}"], &[Lacks("group list", "global {node} voter")]),
+    contested(
+        &["group replace {home} {local} {node}"],
+        &[Shows("group list", "{home} {node} voter"), Lacks("group list", "{home} {local} voter")],
+    ),
+    contested(&["group move {home} --to {region}"], &[Shows("group list", "{home} {region} voter primary")]),
+    command(&["group auto"], &[Lacks("doctor", "chosen by hand:")]),
+    command(&["group recover {home} --from {node} --yes"], &[LosesUpdates]),
+    command(&["region follow {region}"], &[Shows("group list", "global {region}")]),
+    command(&["region set {region} --follow auto"], &[Shows("region list", "{region} auto")]),
 ];
 
 pub const ON_NODES: &[Command] = &[
-    command(&["node drain {local} --shrink", "node remove {local}"], RemovesNode),
-    command(&["node remove {local} --lost"], RemovesNode),
+    command(&["node drain {local} --shrink", "node remove {local}"], &[RemovesNode]),
+    command(&["node remove {local} --lost"], &[RemovesNode]),
 ];
 
 pub const OTHERS: &[Command] = &[
-    command(&["snapshot create {tree} {name}"], Shows("snapshot list", "{name}")),
-    command(&["snapshot create / {name}", "snapshot delete / {name}"], Lacks("snapshot list", "{name}")),
-    command(&["snapshot create / {name}", "restore /scratch --from {name} --replace"], Unobserved),
-    command(&["snapshot schedule {tree} --keep hourly=2"], Unobserved),
-    command(&["clone {tree} /scratch/{name}"], Unobserved),
-    command(&["copy globalfs:{tree} globalfs:/scratch/{name} --region {home}"], Unobserved),
-    command(&["history on --window 1m --yes"], Unobserved),
-    command(&["backup off --yes", "history off --yes", "backup on --key-saved"], Unobserved),
-    command(&["purge --timeout 20s"], Unobserved),
-    command(&["fsck --online --repair --yes"], Unobserved),
-    command(&["place auto /scratch"], Unobserved),
-    command(&["place apply"], Unobserved),
+    command(&["snapshot create {tree} {name}"], &[Shows("snapshot list", "{name}")]),
+    command(&["snapshot create / {name}", "snapshot delete / {name}"], &[Lacks("snapshot list", "{name}")]),
+    command(
+        &[
+            "clone {tree} /scratch/{name}",
+            "snapshot create / {name}",
+            "restore /scratch/{name} --from {name} --replace",
+        ],
+        &[Copies("/scratch/{name}")],
+    ),
+    command(&["snapshot schedule {tree} --keep hourly=2"], &[Shows("snapshot schedule /", "2 hourly")]),
+    command(&["clone {tree} /scratch/{name}"], &[Copies("/scratch/{name}")]),
+    command(&["copy globalfs:{tree} globalfs:/scratch/{name} --region {home}"], &[Copies("/scratch/{name}")]),
+    command(&["history on --window 1m --yes"], &[Shows("history status", "kept for 1m")]),
+    contested(
+        &["backup off --yes", "history off --yes", "backup on --key-saved"],
+        &[Shows("backup status", "backup is on:")],
+    ),
+    command(&["purge --timeout 20s"], &[]),
+    command(&["fsck --online --repair --yes"], &[]),
+    command(&["place auto /scratch"], &[Shows("place list", "/scratch/*")]),
+    command(&["place apply"], &[]),
     command(
         &["subvolume create /{name}", "quota set /{name} --bytes 1MiB", "quota repair /{name}"],
-        Shows("subvolume list", "/{name}"),
+        &[Shows("subvolume list", "/{name}")],
     ),
     command(
         &["subvolume create /{name} --encrypt --key-saved", "subvolume rekey /{name}", "subvolume delete /{name}"],
-        Lacks("subvolume list", "/{name}"),
+        &[Lacks("subvolume list", "/{name}")],
     ),
     command(
         &[
@@ -93,7 +113,7 @@ pub const OTHERS: &[Command] = &[
             "tenant set {name} --sessions 5",
             "tenant token {name}",
         ],
-        Shows("tenant list", "{name}"),
+        &[Shows("tenant list", "{name}")],
     ),
     command(
         &[
@@ -102,14 +122,17 @@ pub const OTHERS: &[Command] = &[
             "tenant revoke {name} --all",
             "tenant delete {name}",
         ],
-        Lacks("tenant list", "{name}"),
+        &[Lacks("tenant list", "{name}")],
     ),
-    command(&["key add", "key activate --key-saved"], Unobserved),
-    command(&["identity issue {name}", "identity renew {name}", "identity revoke {name}"], Unobserved),
+    command(&["key add", "key activate --key-saved"], &[]),
+    command(
+        &["identity issue {name}", "identity renew {name}", "identity revoke {name}"],
+        &[Shows("identity list", "client.{name} revoked")],
+    ),
     command(
         &["cache add {name} --region {region} --address 198.19.0.1:4500", "cache remove {name}"],
-        Lacks("cache list", "{name}"),
+        &[Lacks("cache list", "{name}")],
     ),
-    command(&["region add {name} --bucket-of {region}", "region remove {name}"], Unobserved),
-    command(&["upgrade finish"], Unobserved),
+    command(&["region add {name} --bucket-of {region}", "region remove {name}"], &[Lacks("region list", "{name}")]),
+    command(&["upgrade finish"], &[Shows("upgrade status", "is finished")]),
 ];

@@ -16,8 +16,9 @@ use crate::mount::split;
 pub const LAG: Duration = Duration::from_secs(30);
 
 /// What a command that ended with 0 has promised for a tree.
-#[derive(Clone, Copy)]
 pub struct Promise {
+    /// Its name in `doctor`: the tree, or its group.
+    pub subject: String,
     /// The regions whose loss an acknowledged file outlives. With 0 it gets a copy later.
     pub sync: usize,
     pub since: Duration,
@@ -118,9 +119,18 @@ impl Model {
         };
     }
 
-    /// A `doctor` that began at `asked` has called this tree's promise kept.
-    pub fn confirm(&mut self, tree: &str, asked: Duration) {
-        let Some(promise) = self.promises.get(tree) else { return };
+    /// The files of a tree that have had their contents for at least this long.
+    pub fn settled_files(&self, tree: &str, age: Duration) -> Vec<(String, Bytes)> {
+        let is_settled = |file: &File| file.contents.len() == 1 && file.acknowledged + age < kernel::now();
+        let files = self.files.iter().filter(|(path, file)| split(path).0 == tree && is_settled(file));
+        files.map(|(path, file)| (path.clone(), file.contents[0].clone())).collect()
+    }
+
+    /// A `doctor` that began at `asked` has called this subject's promise kept.
+    pub fn confirm(&mut self, subject: &str, asked: Duration) {
+        let Some((tree, promise)) = self.promises.iter().find(|(_, promise)| promise.subject == subject) else {
+            return;
+        };
         let age_min = if promise.sync == 0 { LAG } else { Duration::ZERO };
         let margin = promise.sync.max(1);
         for (_, file) in self.files.iter_mut().filter(|(path, _)| split(path).0 == tree) {

@@ -3,6 +3,8 @@
 use std::thread::{self, sleep};
 use std::time::Duration;
 
+use bytes::Bytes;
+use fs_client::Durability;
 use sim_engine::rng::Rnd;
 use sim_machine::kernel;
 
@@ -10,14 +12,17 @@ use super::checks;
 use super::commands::{self, Command, Effect};
 use super::model::Promise;
 use super::world::World;
-use crate::fleet::REGIONS;
+use crate::fleet::{Fleet, REGIONS};
 use crate::host::{Done, Host, command_of, eventually};
+use crate::mount::{Mount, split};
 use crate::report::{self, Checked, require};
 
 /// After this time an operator gives a command up.
 const PATIENCE: Duration = Duration::from_mins(1);
 /// The time in which an effect reaches the replica that a command reads.
 const PROPAGATION: Duration = Duration::from_secs(15);
+/// The time in which a file reaches all replicas of a calm cluster.
+const SETTLING: Duration = Duration::from_secs(2);
 
 /// Runs a command that may be interrupted. The result has the messages of all attempts.
 pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
@@ -40,7 +45,7 @@ pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
     run(None).map(|second| Done { stderr: first.stderr + &second.stderr, ..second })
 }
 
-/// Asks for copies, `--sync` or `--survive` on a tree.
+/// Asks for copies, `--sync` or `--survive` on a tree, or for copies of its whole group.
 pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let first = world.region(random);
@@ -55,14 +60,20 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     let count = if survives { 3 } else { *random.pick(&[2, 3, 5]) }.min(regions.len());
     let sync = if survives { 1 } else { *random.pick(&[0, 1, 1, 1, 2, 2]) }.min(count - 1);
     let names = Vec::from_iter(regions[..count].iter().map(|region| REGIONS[*region])).join(",");
-    let line = match survives {
-        true => format!("place set {tree} --survive {names}"),
-        false => format!("data set {tree} --tree --regions {names} --sync {sync}"),
+    // After `init`, a region's directory stands for its group.
+    let group = split(&tree).0.trim_start_matches('/').to_owned();
+    let is_for_group = sync == 0 && world.fleet.authority.is_some() && !group.is_empty() && random.chance(600);
+    let line = match (survives, is_for_group) {
+        (true, _) => format!("place set {tree} --survive {names}"),
+        (_, true) => format!("data set /{group} --regions {names}"),
+        _ => format!("data set {tree} --tree --regions {names} --sync {sync}"),
     };
 
-    world.model.lock().withdraw(&tree);
-    if attempt(&world.operator(), random, &line)?.code == 0 {
-        world.model.lock().promises.insert(tree, Promise { sync, since: kernel::now() });
+    world.model.lock().withdraw(if is_for_group { split(&tree).0 } else { &tree });
+    let done = attempt(&world.operator(), random, &line)?;
+    if done.code == 0 && !done.said().contains("does not reach") {
+        let subject = if is_for_group { format!("group {group}") } else { tree.clone() };
+        world.model.lock().promises.insert(tree, Promise { subject, sync, since: kernel::now() });
     }
     Ok(())
 }
@@ -72,7 +83,37 @@ pub fn change_data(world: &mut World, random: &mut Rnd) -> Checked {
 }
 
 pub fn administer(world: &mut World, random: &mut Rnd) -> Checked {
-    run_one_of(world, random, commands::OTHERS).map(drop)
+    match random.below(12) {
+        0 if world.is_calm() => change_address(world, random),
+        1 if world.is_calm() && world.fleet.authority.is_none() => revoke_token(world),
+        _ => run_one_of(world, random, commands::OTHERS).map(drop),
+    }
+}
+
+/// A server restarts on another port, where the others must find it.
+fn change_address(world: &mut World, random: &mut Rnd) -> Checked {
+    let server = random.pick(&world.fleet.servers).clone();
+    let address = format!("{}:{}", server.machine.address(), random.range(4401, 4499));
+    let line = format!("node set {} --address {address} --listen {address}", server.name);
+    if attempt(&world.operator(), random, &line)?.code != 0 {
+        world.operator().insist(&line)?.expect(&[0])?;
+    }
+
+    sleep(PROPAGATION);
+    server.machine.halt();
+    Fleet::boot(&server);
+    sleep(PROPAGATION);
+    checks::quorums(world, "node set")
+}
+
+fn revoke_token(world: &mut World) -> Checked {
+    let issued = world.operator().insist("token client --json")?.expect(&[0])?.json();
+    let field = |name: &str| issued[name].as_str().unwrap_or_default();
+    world.operator().insist(&format!("token revoke {}", field("id")))?.expect(&[0])?;
+
+    let host = Host::new(&world.fleet.fresh("stranger-"), world.regions[0])?;
+    let joined = host.start(&format!("join --dir ~/globalfs --name {}", host.name), field("token")).finish()?;
+    require(joined.code != 0, "a machine joins with a revoked token", joined.said())
 }
 
 /// No such command may cost a healthy group its quorum.
@@ -152,9 +193,14 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     let operators = Vec::from_iter(
         (0..*random.pick(&[1, 2, 2, 2])).map(|number| Arguments::draw(world, random, home, &tree, first + number)),
     );
-    if let Effect::Weakens(path) = command.effect {
-        world.model.lock().withdraw(&operators[0].fill(path));
+    for effect in command.effects {
+        if let Effect::Weakens(path) = effect {
+            world.model.lock().withdraw(&operators[0].fill(path));
+        }
     }
+    // A command may read a replica that trails.
+    let was_calm = world.is_calm();
+    let originals = world.model.lock().settled_files(&tree, SETTLING);
 
     let results: Checked<Vec<Done>> = thread::scope(|scope| {
         let world = &*world;
@@ -166,17 +212,23 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     });
     let results = results?;
 
+    let is_observable = world.is_calm() && !(command.is_contested && operators.len() > 1);
     for (arguments, done) in operators.iter().zip(&results) {
-        match command.effect {
-            Effect::Shows(..) | Effect::Lacks(..) if done.code == 0 && world.is_calm() => {
-                check_listing(world, &name, command.effect, arguments).unwrap_or_else(report::fail)
+        for effect in command.effects {
+            match effect {
+                Effect::Shows(..) | Effect::Lacks(..) if done.code == 0 && is_observable => {
+                    check_listing(world, &name, *effect, arguments).unwrap_or_else(report::fail)
+                }
+                Effect::Copies(copy) if done.code == 0 && was_calm => {
+                    check_copy(world, &name, &originals, &arguments.fill(copy)).unwrap_or_else(report::fail)
+                }
+                Effect::RemovesNode if done.code == 0 => {
+                    drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
+                }
+                // Its old voters must not come back, and they will.
+                Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => world.is_over = true,
+                _ => {}
             }
-            Effect::RemovesNode if done.code == 0 => {
-                drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
-            }
-            // Its old voters must not come back, and they will.
-            Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => world.is_over = true,
-            _ => {}
         }
     }
     require(!world.fleet.servers.is_empty(), "the last server is removed", &name)?;
@@ -190,18 +242,35 @@ fn run_lines(world: &World, random: &mut Rnd, lines: &[&str], arguments: &Argume
     if done.code != 0 || lines.len() == 1 { Ok(done) } else { run_lines(world, random, &lines[1..], arguments) }
 }
 
+fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &str) -> Checked {
+    let reader = Mount::start(&world.mounts[0].host, Durability::Call)?;
+    reader.catch_up()?;
+    for (path, content) in originals {
+        let copied = format!("{copy}/{}", split(path).1);
+        let read = reader.read(&copied);
+        require(
+            read.as_ref().is_ok_and(|read| read == content),
+            &format!("`{name}` ends with 0, and its copy lacks a file"),
+            format!("{copied}: {:?}", read.err()),
+        )?;
+        report::count("copies compared");
+    }
+    reader.process.kill();
+    Ok(())
+}
+
 fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Arguments) -> Checked {
     let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else { return Ok(()) };
     let wanted = arguments.fill(wanted);
     let has_words = |line: &str| {
-        let mut words = line.split([' ', ',']);
+        let mut words = line.split([' ', ',', ';']);
         // After `setup`, a region's directory has a policy of its own in place of its group's.
         wanted.split(' ').all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
     };
 
     report::count("effects checked");
     eventually(PROPAGATION, || {
-        let listed = world.operator().run(listing)?;
+        let listed = world.operator().run(&arguments.fill(listing))?;
         let is_right = listed.stdout.lines().any(has_words) == matches!(effect, Effect::Shows(..));
         require(
             is_right,

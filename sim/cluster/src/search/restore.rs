@@ -83,7 +83,8 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
     if world.fleet.authority.is_some() {
         for host in &old {
             let new = Host::new(&host.name, host.region)?;
-            fs::write(holder.config(), fs::read_to_string(holder.config())?.replace(&host.address(), &new.address()))?;
+            let prefix = |host: &Host| format!("{}:", host.machine.address());
+            fs::write(holder.config(), fs::read_to_string(holder.config())?.replace(&prefix(host), &prefix(&new)))?;
             world.fleet.servers.push(new);
         }
     }

@@ -56,8 +56,8 @@ fn two_additions_to_a_policy_drop_one_region() {
 #[test]
 fn new_promise_is_kept_while_learners_trail() {
     expect_failure(
-        "--seed 127 --steps 0,1,2,3,4,5",
-        "after a failover, a file has other bytes that was created before `doctor` said kept",
+        "--seed 1798841376068923 --steps 0,2,3,4",
+        "after a failover, a file is gone that was created before `doctor` said kept",
     );
 }
 
