@@ -99,6 +99,28 @@ impl fmt::Display for LogIndex {
     }
 }
 
+/// The part of a group's history between two forced membership changes. Each force may give log indexes to other
+/// entries, so an index identifies an entry only together with its generation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// How often the group has been forced.
+    pub number: u64,
+    /// The index of its first entry. Zero if the group's level was too low to record that.
+    pub first: LogIndex,
+}
+
+impl Generation {
+    /// The first index at which this log may differ from that of generation `other`; `None` unless that is older.
+    #[must_use]
+    pub fn fork_from(self, other: u64) -> Option<LogIndex> {
+        match self.number.saturating_sub(other) {
+            0 => None,
+            1 => Some(self.first),
+            _ => Some(LogIndex::ZERO),
+        }
+    }
+}
+
 /// A group's proposal for a command's place in the order (Skeen 1985); the final one is the maximum over destinations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(pub u64);
@@ -256,7 +278,7 @@ impl VectorClock {
     }
 
     /// Lowers this clock's components for `group` to at most `index`.
-    pub(crate) fn clip(&mut self, group: GroupId, index: LogIndex) {
+    pub fn clip(&mut self, group: GroupId, index: LogIndex) {
         if let Some(seen) = self.seen.get_mut(group) {
             *seen = index.min(*seen);
         }

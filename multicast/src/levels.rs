@@ -106,3 +106,5 @@ pub const REGISTRY_LEVEL: Level = Level(7);
 
 /// The record of an unfinished command states its kind.
 pub const COMMAND_KIND_LEVEL: Level = Level(8);
+/// A forced group records the index at which its new [`Generation`](crate::ids::Generation) begins.
+pub const GENERATION_LEVEL: Level = Level(8);

@@ -165,6 +165,7 @@ impl NodeContext {
             core,
             state: replica.state.clone(),
             view: view.clone(),
+            generations: self.generations.clone(),
             mailbox: mailbox.clone(),
             wal: self.wal.clone(),
             router: self.router.clone(),

@@ -131,7 +131,7 @@ impl World {
                     self.subscribe(number, connection, event.group);
                 }
             }
-            ToClient::Vouchers(_) => {}
+            ToClient::Vouchers(_) | ToClient::Generations(_) => {}
             ToClient::Levels(levels) => client.session.handle_levels(&levels),
             ToClient::Reply { request, body } => {
                 if let Some(request) = client.requests.remove(&request) {

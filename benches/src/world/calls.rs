@@ -134,7 +134,7 @@ impl World<'_> {
                     self.subscribe(mount, event.group, node);
                 }
             }
-            ToClient::Levels(_) | ToClient::Vouchers(_) => {}
+            ToClient::Levels(_) | ToClient::Vouchers(_) | ToClient::Generations(_) => {}
         }
     }
 

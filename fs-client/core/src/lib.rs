@@ -22,6 +22,7 @@ pub mod content;
 pub mod copies;
 pub mod fence;
 pub mod fill;
+pub mod generations;
 pub mod group;
 pub mod intents;
 pub mod journal;

@@ -158,6 +158,15 @@ impl Progress {
         }
     }
 
+    /// Forgets the entries of `group` after `index`, which a force has discarded. No reply may be applied meanwhile.
+    pub(crate) fn rewind(&self, group: GroupId, index: LogIndex) {
+        self.forwarded.lock().clip(group, index);
+        let Some(group) = self.group(group) else { return };
+        for component in [&group.seen, &group.effects, &group.foreign] {
+            component.fetch_min(index.0, Ordering::AcqRel);
+        }
+    }
+
     /// The part of [`Progress::depend`] that must run before a reply becomes visible in the cache: a reader that finds
     /// it must not also find entries older than its dependencies. Results of this client's updates stay usable.
     pub fn see_causes(&self, dependencies: &VectorClock) {

@@ -3,7 +3,7 @@
 //! The driver's duties:
 //!
 //! 1. Report each connection's beginning, replies, events and end, in the order in which they happened on it.
-//! 2. Pass a reply to [`Session::handle_reply`] before its caller sees it, so that cache and clock include it.
+//! 2. Pass a reply to [`Session::accept_reply`] before its caller sees it, so that cache and clock include it.
 //! 3. Send [`Session::subscription`] whenever a method says so, or call [`Session::end_stream`] if that fails.
 //! 4. Send keep-alives, and register again where [`Session::may_have_expired`].
 //!
@@ -17,14 +17,15 @@ use metadata::wire::protocol::{Event, Position, Reply, Request};
 use metadata::wire::read::ReadOp;
 use multicast::Membership;
 use multicast::command::Destination;
-use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
-use parking_lot::Mutex;
+use multicast::ids::{Generation, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
+use parking_lot::{Mutex, RwLock};
 
 use crate::append_only_map::AppendOnlyMap;
 use crate::cache::Cache;
 use crate::call::CallError;
 use crate::fence::Fences;
 use crate::fill::{self, Validity};
+use crate::generations::{Generations, UpdatePositions};
 use crate::group::{Group, Stream};
 use crate::multi_group::MultiGroupUpdates;
 use crate::progress::{Progress, StreamId};
@@ -77,6 +78,8 @@ pub enum Expect {
         /// When the keep-alive was sent.
         sent_ms: u64,
     },
+    /// The answer to a read that only shows how far a replica of this group is.
+    Confirmation(GroupId),
     /// A reply that concerns neither cache nor clock.
     Other,
 }
@@ -106,6 +109,15 @@ pub struct Connected {
     pub keep_alive: bool,
 }
 
+/// A force of which the session has just learned.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Fork {
+    /// The forced group.
+    pub group: GroupId,
+    /// The session had seen entries that the group has discarded.
+    pub has_seen_discarded: bool,
+}
+
 /// Everything that one client knows of the cluster. Times are milliseconds on any clock that never goes back.
 #[derive(Debug)]
 pub struct Session {
@@ -115,6 +127,9 @@ pub struct Session {
     progress: Arc<Progress>,
     groups: AppendOnlyMap<GroupId, Group>,
     fences: Fences,
+    /// Held for reading while a reply or an event moves the clock.
+    generations: RwLock<Generations>,
+    update_positions: UpdatePositions,
     pub(crate) window: Arc<Mutex<SequenceWindow>>,
     /// Locked before the cache, and for as long as an outcome is applied: each counts once, whichever group reports it.
     pub(crate) multi_group: Mutex<MultiGroupUpdates>,
@@ -139,6 +154,8 @@ impl Session {
             window: Arc::new(Mutex::new(SequenceWindow::beginning_at(config.first_sequence))),
             multi_group: Mutex::default(),
             fences: Fences::default(),
+            generations: RwLock::default(),
+            update_positions: UpdatePositions::default(),
             levels: Mutex::default(),
             lost_ms: Mutex::default(),
         }
@@ -167,6 +184,11 @@ impl Session {
     /// The fences of the session's locks.
     pub fn fences(&self) -> &Fences {
         &self.fences
+    }
+
+    /// Tells whether a force has discarded an update.
+    pub fn update_positions(&self) -> &UpdatePositions {
+        &self.update_positions
     }
 
     /// All known groups, deleted ones included.
@@ -289,7 +311,45 @@ impl Session {
         }
     }
 
-    /// Applies a reply to streams, cache and clock.
+    /// A node has announced the [generations](crate::generations) of its replicas.
+    pub fn handle_generations(&self, node: ReplicaId, announced: &[(GroupId, Generation)]) -> Vec<Fork> {
+        let mut generations = self.generations.write();
+        let mut forks = Vec::new();
+        for &(group, generation) in announced {
+            let Some(fork) = generations.learn(node, group, generation) else { continue };
+            forks.push(Fork { group, has_seen_discarded: self.progress.seen(group) >= fork.max(LogIndex(1)) });
+
+            self.update_positions.discard_from(group, fork);
+            self.replace_stream(group, Stream::None, |_| true);
+            self.progress.rewind(group, fork);
+        }
+        forks
+    }
+
+    /// Applies a reply, and returns what its caller gets: a refusal, if the reply is from a discarded part of a log.
+    pub fn accept_reply(&self, connection: ConnectionId, expect: Expect, reply: Reply) -> Reply {
+        let generations = self.generations.read();
+        let is_discarded =
+            |group, position: &Position| generations.is_discarded(connection.node, group, position.index);
+        let reply = match (&expect, &reply) {
+            (
+                &(Expect::Update { group, .. } | Expect::Registration(group)),
+                Reply::Updated { position, .. } | Reply::Session(position),
+            ) if is_discarded(group, position) => Reply::NotPrimary { group, primary: None },
+            (&Expect::Confirmation(group), Reply::Read { position, .. }) if is_discarded(group, position) => {
+                Reply::Behind { applied: LogIndex::ZERO }
+            }
+            (
+                &(Expect::Read { group, .. } | Expect::Stream(group)),
+                Reply::Read { position, .. } | Reply::Session(position),
+            ) if is_discarded(group, position) => Reply::UnknownGroup { group },
+            _ => reply,
+        };
+        self.handle_reply(connection, expect, &reply);
+        reply
+    }
+
+    /// Applies a reply of the current generation to streams, cache and clock.
     pub fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: &Reply) {
         match (expect, reply) {
             (Expect::Stream(group), Reply::Session(position)) => self.begin_stream(group, connection, position),
@@ -314,6 +374,12 @@ impl Session {
                 Reply::Updated { outcome, position, is_noted, elsewhere },
             ) => {
                 self.learn_primary(group, connection.node);
+                if let Ok(done) = outcome {
+                    self.update_positions.note_executed(&op, done, group, position.index);
+                    for other in elsewhere {
+                        self.update_positions.note_executed(&op, done, other.group, other.index);
+                    }
+                }
                 self.observe(group, position, || {
                     let stream = self.stream_on(group, connection).filter(|_| *is_noted);
                     let validity = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
@@ -350,6 +416,10 @@ impl Session {
     #[must_use]
     pub fn handle_event(&self, connection: ConnectionId, event: &Event) -> bool {
         let Event { group, index, settled, .. } = *event;
+        let generations = self.generations.read();
+        if generations.is_discarded(connection.node, group, index) {
+            self.end_stream(group, connection);
+        }
         let Some(stream) = self.stream_on(group, connection) else { return false };
         self.progress.see_causes(&event.dependencies);
         if event.invalidate_all {
@@ -390,8 +460,17 @@ impl Session {
             self.progress.add_group(id);
             self.groups.add(id, Group::new(voters.clone()))
         };
-        self.groups.get(&id).is_some_and(|group| group.route().learn_members(members.version, voters, learners))
-            || is_new
+        let is_changed =
+            self.groups.get(&id).is_some_and(|group| group.route().learn_members(members.version, voters, learners));
+        if members.follows_force() {
+            self.generations.write().note_members(id, members.times_forced());
+        }
+        is_changed || is_new
+    }
+
+    /// False while the group's route has the members from before a force.
+    pub fn knows_current_members(&self, group: GroupId) -> bool {
+        self.generations.read().knows_current_members(group)
     }
 
     /// A node has reported how far its replica has applied the log; `None` if it cannot be read. `seen_before` is the

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use client_core::session::{ConnectionId, Expect, Session};
+use client_core::session::{ConnectionId, Expect, Fork, Session};
 use metadata::wire::protocol::{Event, Reply, Request};
 use metadata::wire::read::ReadOp;
-use multicast::ids::GroupId;
-use tokio::sync::Notify;
+use multicast::ids::{Generation, GroupId};
+use tokio::sync::{Notify, watch};
 
 use super::keep_alive::now_ms;
 use super::link::Link;
+use super::regions::Confirmed;
 use super::resuming::SessionRecords;
 use super::volume::OrphanBox;
 use crate::config::ClientConfig;
@@ -29,6 +30,8 @@ pub struct Dispatcher {
     pub(super) new_members: Notify,
     /// Wakes the task that sends keep-alives.
     pub(super) keep_alive: Notify,
+    /// Replaced at each new generation, in which indexes mean other entries.
+    pub(super) confirmed: watch::Sender<Arc<Confirmed>>,
     /// Replies from nodes, by kind.
     pub(super) replies: Counts<{ REPLY_KINDS.len() }>,
     pub(super) tenancy: Option<Arc<Tenancy>>,
@@ -44,6 +47,7 @@ impl Dispatcher {
             refresh_members: Notify::new(),
             new_members: Notify::new(),
             keep_alive: Notify::new(),
+            confirmed: watch::Sender::default(),
             replies: Counts::new(REPLY_KINDS),
         }
     }
@@ -59,10 +63,21 @@ impl Dispatcher {
         }
     }
 
-    pub(super) fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: &Reply) {
+    pub(super) fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: Reply) -> Reply {
         self.replies.add(reply_kind(&expect));
-        self.session.handle_reply(connection, expect, reply);
+        let reply = self.session.accept_reply(connection, expect, reply);
         self.records.note_clock(&self.session);
+        reply
+    }
+
+    pub(super) fn handle_generations(&self, connection: ConnectionId, generations: &[(GroupId, Generation)]) {
+        for Fork { group, has_seen_discarded } in self.session.handle_generations(connection.node, generations) {
+            if has_seen_discarded {
+                tracing::error!(%group, "a failover has discarded updates that this client has made or seen; `globalfs region return` lists them");
+            }
+            self.confirmed.send_replace(Arc::default());
+            self.refresh_members.notify_one();
+        }
     }
 
     pub(super) fn handle_event(&self, link: &Link, connection: ConnectionId, event: &Event) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 use client_core::fence::Fences;
+use client_core::generations::UpdatePositions;
 use client_core::journal::{Caller, Journals, Loss, Position, ReadStep, UpdateStep};
 use metadata::wire::access::{KeyVersion, Secret, Voucher};
 use metadata::wire::journal::Batch;
@@ -165,6 +166,9 @@ impl Journaling {
             let position = journals.position();
             match journals.update(now(), self.cache().progress(), &update.op, caller) {
                 UpdateStep::Answer(outcome) => {
+                    if let (Ok(done), Some(positions)) = (&outcome, self.update_positions()) {
+                        positions.note_journaled(&update.op, done, group);
+                    }
                     Some(Ok(Some((outcome.inspect(|done| self.at_risk.add(&update.op, done, origin)), position))))
                 }
                 UpdateStep::Send => Some(Ok(None)),
@@ -428,6 +432,10 @@ impl Volume for Journaling {
 
     fn is_read_only(&self) -> bool {
         self.inner.is_read_only()
+    }
+
+    fn update_positions(&self) -> Option<&UpdatePositions> {
+        self.inner.update_positions()
     }
 
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>> {

@@ -431,6 +431,7 @@ async fn receive(
                 Ok(ToClient::Reply { request, body }) => link.complete(dispatcher, id, request, body),
                 Ok(ToClient::Event(event)) => dispatcher.handle_event(link, id, &event),
                 Ok(ToClient::Levels(levels)) => dispatcher.session.handle_levels(&levels),
+                Ok(ToClient::Generations(generations)) => dispatcher.handle_generations(id, &generations),
                 Ok(ToClient::Vouchers(vouchers)) => {
                     link.tenancy.iter().for_each(|tenancy| tenancy.add_vouchers(&vouchers))
                 }
@@ -549,8 +550,7 @@ impl Link {
         let call = self.state.lock().calls.remove(&request);
         // A reply to a call that has been given up teaches nothing that is needed.
         if let Some(PendingReply { expect, reply: caller }) = call {
-            dispatcher.handle_reply(id, expect, &reply);
-            let _ = caller.send(reply);
+            let _ = caller.send(dispatcher.handle_reply(id, expect, reply));
         }
     }
 }

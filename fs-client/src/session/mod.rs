@@ -31,6 +31,7 @@ use client_core::append_only_map::AppendOnlyMap;
 use client_core::cache::Cache;
 use client_core::call::CallError;
 use client_core::fence::Fences;
+use client_core::generations::UpdatePositions;
 use client_core::group::Group;
 use client_core::pending::Update;
 use client_core::route::Member;
@@ -71,7 +72,7 @@ pub struct Engine {
     config: ClientConfig,
     past: past::Past,
     rounds: quota::Rounds,
-    confirmed: regions::Confirmed,
+
     update_counts: writers::UpdateCounts,
     read_counts: traffic::ReadCounts,
     on_expiry: OnceLock<ExpiryHandler>,
@@ -133,7 +134,7 @@ impl Engine {
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
         let (past, cluster) = (past::Past::new(&config), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
-        let (reach, rounds, confirmed, update_counts) = Default::default();
+        let (reach, rounds, update_counts) = Default::default();
         let engine = Arc::new(Engine {
             dispatcher,
             links,
@@ -143,7 +144,6 @@ impl Engine {
             config,
             past,
             rounds,
-            confirmed,
             update_counts,
             read_counts: traffic::ReadCounts::default(),
             on_expiry: OnceLock::new(),
@@ -359,6 +359,10 @@ impl Volume for Engine {
 
     fn fences(&self) -> Option<&Fences> {
         (!self.config.ignores_lost_locks).then(|| self.core().fences())
+    }
+
+    fn update_positions(&self) -> Option<&UpdatePositions> {
+        Some(self.core().update_positions())
     }
 
     fn on_expiry(&self, handler: ExpiryHandler) {

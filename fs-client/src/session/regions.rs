@@ -72,29 +72,44 @@ impl Engine {
 
     /// See [`Volume::await_regions`].
     pub(super) async fn await_clock_in(&self, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
+        let mut current = self.dispatcher.confirmed.subscribe();
+        loop {
+            let confirmed = current.borrow_and_update().clone();
+            tokio::select! {
+                biased;
+                // A new generation has changed the clock and the voters.
+                _ = current.changed() => {}
+                result = self.await_groups(&confirmed, policy, losses, home) => return result,
+            }
+        }
+    }
+
+    async fn await_groups(&self, confirmed: &Confirmed, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
         let (clock, present) = (self.clock(), self.groups());
         let writer = &Writer { local: &self.config.region, policy, losses, home: &self.voter_regions(home)? };
         let seen = clock.iter().map(|(group, _)| group).filter(|group| present.contains(group));
         let groups: BTreeSet<GroupId> = seen.chain([home]).collect();
-        let waits = groups.into_iter().map(|group| self.await_group(writer, group, &clock, group == home));
+        let waits = groups.into_iter().map(|group| self.await_group(confirmed, writer, group, &clock, group == home));
         try_join_all(waits).await.map(drop)
     }
 
     async fn await_group(
         &self,
+        confirmed: &Confirmed,
         writer: &Writer<'_, String>,
         group: GroupId,
         clock: &VectorClock,
         is_home: bool,
     ) -> Result<()> {
+        self.await_current_members(group).await?;
         let (voters, seen) = (self.voter_regions(group)?, (clock.index(group), clock.effects(group)));
         let mut need = log_need(writer, &voters);
-        let confirmed = need.among.extract_if(.., |region| self.confirmed.has(group, Some(region), seen)).count();
-        need.count = need.count.saturating_sub(confirmed);
+        let known = need.among.extract_if(.., |region| confirmed.has(group, Some(region), seen)).count();
+        need.count = need.count.saturating_sub(known);
         let copied = enough(need, |region| async move {
             let has_replica = self.await_replica(&region, group, clock).await?;
             if has_replica {
-                self.confirmed.note(group, Some(&region), seen);
+                confirmed.note(group, Some(&region), seen);
             } else if is_home && writer.policy.contains(&region) {
                 let remedy = format!("run `globalfs region follow {region}`");
                 return Err(Error::Config(format!(
@@ -106,13 +121,27 @@ impl Engine {
         if is_home || !may_give_up(writer, &voters) {
             return copied.await;
         }
-        if self.confirmed.has(group, None, seen) {
+        if confirmed.has(group, None, seen) {
             return Ok(());
         }
         tokio::select! {
             copied = copied => copied,
-            lost = self.await_lost_quorum(group) => lost.map(|()| self.confirmed.note(group, None, seen)),
+            lost = self.await_lost_quorum(group) => lost.map(|()| confirmed.note(group, None, seen)),
         }
+    }
+
+    /// The voters' regions decide which others must confirm, and a force moves the voters.
+    async fn await_current_members(&self, group: GroupId) -> Result<()> {
+        let since = waiting::since();
+        while !self.core().knows_current_members(group) {
+            if since.elapsed() >= self.config.patience() {
+                let why = "no node has reported the group's members since its failover".into();
+                return Err(Error::Timeout { group, elapsed_ms: since.elapsed().as_millis() as u64, why });
+            }
+            self.dispatcher.refresh_members.notify_one();
+            tokio::time::sleep(PAUSE).await;
+        }
+        Ok(())
     }
 
     /// Returns when no majority of a group's voters answers.
@@ -137,7 +166,7 @@ impl Engine {
             let (session, op) = (self.core().id(), ReadOp::Usage);
             let request = Request::Read { group, session, clock: clock.clone(), linearizable: false, op };
             let mut answers: FuturesUnordered<_> =
-                links.iter().map(|link| link.call(request.clone(), Expect::Other, until)).collect();
+                links.iter().map(|link| link.call(request.clone(), Expect::Confirmation(group), until)).collect();
             let mut may_have_replica = false;
             while let Some(answer) = answers.next().await {
                 match answer {

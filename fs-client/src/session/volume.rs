@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 use client_core::fence::Fences;
+use client_core::generations::UpdatePositions;
 pub use client_core::pending::Update;
 use metadata::wire::access::{KeyVersion, Secret, Voucher};
 use metadata::wire::op::FsOp;
@@ -137,6 +138,11 @@ pub trait Volume: Send + Sync + 'static {
     /// Returns when all that this client has seen would outlive the loss of so many regions, as far as the replicas in
     /// those of `policy` can ensure that. Each of these must have a replica of `home`.
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
+
+    /// Tells whether a force has discarded an update. `None` where groups are never forced.
+    fn update_positions(&self) -> Option<&UpdatePositions> {
+        None
+    }
 
     /// True if a region has no replica of a group. Asks nobody if one is known there.
     fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>>;

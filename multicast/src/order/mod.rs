@@ -17,7 +17,8 @@ use smallvec::SmallVec;
 use crate::by_command::ByCommand;
 use crate::by_group::ByGroup;
 use crate::command::{Command, Key, Mode};
-use crate::ids::{Ballot, CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
+use crate::ids::{Ballot, CommandId, Generation, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
+use crate::levels::GENERATION_LEVEL;
 use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys, Machine};
 use crate::membership::Membership;
 use crate::moment::Moment;
@@ -53,6 +54,8 @@ pub struct OrderState {
     level: Level,
     /// The entries that were applied without the machine; see [`Record::Skip`].
     skipped: BTreeSet<LogIndex>,
+    /// The entry of the last forced membership, from [`GENERATION_LEVEL`] on.
+    forced_at: Option<LogIndex>,
     /// The header of the state transfer from which this state was installed, if any.
     copied: Option<Arc<TransferHeader>>,
     /// The rows changed since the last drain.
@@ -153,6 +156,7 @@ impl OrderState {
             membership: None,
             level: Level::FIRST,
             skipped: BTreeSet::new(),
+            forced_at: None,
             copied: None,
             dirty: DirtyRows::default(),
             reply_rows: ReplyRows::default(),
@@ -223,6 +227,10 @@ impl OrderState {
             Record::Config { membership } => {
                 if membership.times_forced() > self.membership.as_ref().map_or(0, |before| before.times_forced()) {
                     machine.forced(&self.context(self.clock));
+                    if self.level >= GENERATION_LEVEL {
+                        self.forced_at = Some(index);
+                        self.dirty.insert(RowKey::Forced);
+                    }
                 }
                 self.membership = Some(Arc::clone(membership));
                 self.dirty.insert(RowKey::Members);
@@ -600,6 +608,13 @@ impl OrderState {
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
+    }
+
+    /// The generation of the last applied entry.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        let number = self.membership.as_ref().map_or(0, |membership| membership.times_forced());
+        Generation { number, first: self.forced_at.unwrap_or_default() }
     }
 
     /// The entries that were skipped at an operator's request.

@@ -24,6 +24,8 @@ pub(super) enum RowKey {
     Members,
     /// `e` session: it has ended.
     Ended(SessionId),
+    /// `f`: the entry of the last forced membership.
+    Forced,
     /// `k`: the skipped entries, if there are any.
     Skipped,
     /// `m`: applied index, clock, dependencies.
@@ -115,7 +117,7 @@ impl RowKey {
             RowKey::Settled(id) | RowKey::Prepared(id) => &[id.session.0, id.sequence],
             RowKey::Replies(index) => &[index.0],
             RowKey::Ended(session) | RowKey::Session(session) => &[session.0],
-            RowKey::Copied | RowKey::Members | RowKey::Skipped | RowKey::Meta | RowKey::Level => &[],
+            RowKey::Copied | RowKey::Members | RowKey::Forced | RowKey::Skipped | RowKey::Meta | RowKey::Level => &[],
         };
         let mut key = Vec::with_capacity(1 + 8 * words.len());
         key.push(self.tag());
@@ -128,6 +130,7 @@ impl RowKey {
             RowKey::Copied => b'b',
             RowKey::Members => b'c',
             RowKey::Ended(_) => b'e',
+            RowKey::Forced => b'f',
             RowKey::Skipped => b'k',
             RowKey::Meta => b'm',
             RowKey::Settled(_) => b'o',
@@ -151,6 +154,7 @@ impl RowKey {
             b'e' => expect_len(8).and_then(|()| word(0)).map(|session| RowKey::Ended(SessionId(session))),
             b'b' => expect_len(0).map(|()| RowKey::Copied),
             b'c' => expect_len(0).map(|()| RowKey::Members),
+            b'f' => expect_len(0).map(|()| RowKey::Forced),
             b'k' => expect_len(0).map(|()| RowKey::Skipped),
             b'm' => expect_len(0).map(|()| RowKey::Meta),
             b'o' => expect_len(16).and_then(|()| id()).map(RowKey::Settled),
@@ -185,6 +189,7 @@ impl OrderState {
                     }
                     state.membership = Some(Arc::new(membership));
                 }
+                RowKey::Forced => state.forced_at = Some(decode_value(&value)?),
                 RowKey::Skipped => state.skipped = decode_value(&value)?,
                 RowKey::Level => state.level = decode_value(&value)?,
                 RowKey::Session(session) => {
@@ -263,7 +268,8 @@ impl OrderState {
         let members = self.membership.iter().map(|_| RowKey::Members);
         let level = (self.level > Level::FIRST).then_some(RowKey::Level);
         let skipped = (!self.skipped.is_empty()).then_some(RowKey::Skipped);
-        let single = members.chain(level).chain(skipped).chain([RowKey::Meta]);
+        let forced = self.forced_at.map(|_| RowKey::Forced);
+        let single = members.chain(level).chain(forced).chain(skipped).chain([RowKey::Meta]);
         let keys = single.chain(ended).chain(sessions).chain(prepared).chain(settled);
         let rows = keys.flat_map(|key| [key.encode(), self.row(key).unwrap_or_default()]);
         rows.chain(replies).fold(0, |hash, bytes| xxh3_64_with_seed(&bytes, hash))
@@ -274,6 +280,7 @@ impl OrderState {
             RowKey::Copied => self.copied.as_deref().map(encode_value),
             RowKey::Members => self.membership.as_deref().map(encode_value),
             RowKey::Level => (self.level > Level::FIRST).then(|| encode_value(&self.level)),
+            RowKey::Forced => self.forced_at.as_ref().map(encode_value),
             RowKey::Skipped => (!self.skipped.is_empty()).then(|| encode_value(&self.skipped)),
             RowKey::Meta => Some(encode_value(&Meta {
                 applied: self.applied,

@@ -28,6 +28,7 @@ use crate::nodes::Nodes;
 use crate::recovery::is_member;
 use crate::request_log;
 use crate::server::client::Ticket;
+use crate::server::generations::Generations;
 use crate::server::peers::{Outbox, Router};
 use crate::status::{BackupAge, GroupStatus, HaltStatus, MissingCopies, ReplicaRole};
 use crate::storage::state::GroupState;
@@ -54,6 +55,8 @@ pub struct DriverParts {
     pub state: GroupState,
     /// The readers' view of the state.
     pub view: Arc<View>,
+    /// Tells clients the generation of that view.
+    pub generations: Arc<Generations>,
     /// The thread's input queue.
     pub mailbox: Arc<Mailbox>,
     /// The node's log.
@@ -109,6 +112,7 @@ pub struct Driver {
 impl Driver {
     /// Wraps a recovered replica.
     pub fn new(mut parts: DriverParts) -> Driver {
+        parts.generations.record(parts.group, parts.core.ordering().order().generation());
         parts.core.correct_clock(parts.clock.now(), parts.router.clock_correction_ns());
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
@@ -350,7 +354,7 @@ impl Driver {
             Execution::Batch(step) => step,
             Execution::Failed(index, problem) => return self.halt(index, problem).map(|()| true),
         };
-        let DriverParts { group, core, state, view, clock, audit, .. } = &mut self.parts;
+        let DriverParts { group, core, state, view, clock, audit, generations, .. } = &mut self.parts;
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
@@ -365,6 +369,7 @@ impl Driver {
             );
         }
         self.history.note(clock.now(), applied);
+        generations.record(*group, core.ordering().order().generation());
         view.advance(|header, subscriptions| {
             let changed = core.publish(step, header, subscriptions);
             view.note_changed(&changed);
@@ -407,7 +412,7 @@ impl Driver {
 
     /// Replaces the state with a received copy.
     fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
-        let DriverParts { group, core, state, view, .. } = &mut self.parts;
+        let DriverParts { group, core, state, view, generations, .. } = &mut self.parts;
         let ReceivedCopy { staged, order } = prepared;
         let index = order.applied();
         // The state may have caught up from the log meanwhile.
@@ -422,6 +427,7 @@ impl Driver {
             return Ok(Err(refused));
         }
         view.replace(|header| {
+            generations.record(*group, order.generation());
             state.replace_by(&staged)?;
             let installed = core.install_transfer(now, order, header);
             // The switch is already durable: the next start uses the copy.

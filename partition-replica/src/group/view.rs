@@ -408,7 +408,10 @@ pub(super) mod tests {
             }
             ToClient::Reply { request, body: Reply::Behind { applied } } => format!("behind {request} at {applied}"),
             ToClient::Reply { body: Reply::Session(position), .. } => format!("session at {}", position.index),
-            other @ (ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_)) => format!("{other:?}"),
+            other @ (ToClient::Reply { .. }
+            | ToClient::Levels(_)
+            | ToClient::Vouchers(_)
+            | ToClient::Generations(_)) => format!("{other:?}"),
         };
         client.taken().into_iter().map(word).collect()
     }

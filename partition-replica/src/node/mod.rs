@@ -44,6 +44,7 @@ use crate::replicas::{ReplicaHandle, Replicas};
 use crate::server::accept;
 use crate::server::access::AccessControl;
 use crate::server::client::Clients;
+use crate::server::generations::Generations;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
 use crate::status::{
@@ -99,6 +100,7 @@ pub(crate) struct NodeContext {
     pub identities: Arc<Identities>,
     pub nodes: Arc<Nodes>,
     pub clients: Clients,
+    pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
     pub copy_transport: CopyTransport,
@@ -206,6 +208,7 @@ impl Node {
             config,
             name: me.name,
             replicas: Replicas::default(),
+            generations: Arc::default(),
             groups: RwLock::new(groups),
             copies: copy_transport.copies.clone(),
             copy_transport,

@@ -95,6 +95,7 @@ fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
             return incoming.connection.close("not admitted");
         };
         let Incoming { receiver, connection, .. } = incoming;
+        client.follow_generations(&shared.generations);
         client.send_levels(&shared.replicas);
         tokio::select! {
             () = requests::serve(&shared, &client, receiver) => {}

@@ -1,9 +1,9 @@
 //! A client's connection: its ordered send queue and its requests in flight.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use metadata::read::viewer::Viewer;
@@ -13,11 +13,13 @@ use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
 use multicast::levels::ACCESS_LEVEL;
+use multicast::levels::GENERATION_LEVEL;
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::budget::{Budget, InFlight};
+use super::generations::{Announcer, Generations};
 use crate::replicas::Replicas;
 use crate::request_log;
 
@@ -35,6 +37,8 @@ pub struct Client {
     budget: Arc<Budget>,
     /// Only for a tenant.
     admission: Option<Admission>,
+    /// Unset if the client is too old for it.
+    announcer: OnceLock<Announcer>,
 }
 
 /// Requests are limited per class: updates may wait as long as another group is unreachable, and must not block other
@@ -93,6 +97,7 @@ impl Client {
             cut_off: AtomicBool::new(false),
             budget: budget.unwrap_or_default(),
             admission,
+            announcer: OnceLock::new(),
         })
     }
 
@@ -157,6 +162,13 @@ impl Client {
         self.push(&ToClient::Levels(readable.map(|(group, header)| (group, header.level)).collect()));
     }
 
+    /// From now on, tells the client of each new generation before anything else.
+    pub fn follow_generations(&self, generations: &Arc<Generations>) {
+        if self.knows(GENERATION_LEVEL) {
+            self.announcer.get_or_init(|| Announcer::new(generations.clone()));
+        }
+    }
+
     /// Queues a message. A client whose queue is full is disconnected, since it could not recover from a gap.
     pub fn push(&self, message: &ToClient) {
         self.push_after(message, || ());
@@ -173,6 +185,13 @@ impl Client {
                 self.push(&ToClient::Vouchers(vouchers));
             }
         }
+        if let Some(announcer) = self.announcer.get() {
+            announcer.announce(|generations| self.queue(generations, || ()));
+        }
+        self.queue(message, first);
+    }
+
+    fn queue<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
         match &self.outlet {
             Outlet::Channel { sender, connection } => {
                 if self.is_cut_off() {

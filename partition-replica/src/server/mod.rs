@@ -4,6 +4,7 @@ pub mod accept;
 pub mod access;
 mod budget;
 pub mod client;
+pub mod generations;
 mod operate;
 pub mod peers;
 mod requests;

@@ -57,7 +57,9 @@ fn invalidation_comes_before_every_reply_that_depends_on_it() {
             let seen = reader.received(node);
             let found = seen.iter().position(|message| match message {
                 ToClient::Event(event) => event.invalidated.contains(&key),
-                ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_) => false,
+                ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_) | ToClient::Generations(_) => {
+                    false
+                }
             });
             let found = found.expect("the name was read, so its change is reported");
             let reply = seen.iter().rposition(|message| matches!(message, ToClient::Reply { .. })).unwrap();
@@ -152,7 +154,9 @@ fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
         .iter()
         .flat_map(|message| match message {
             ToClient::Event(event) => event.invalidated.clone(),
-            ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_) => Vec::new(),
+            ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_) | ToClient::Generations(_) => {
+                Vec::new()
+            }
         })
         .collect();
     assert!(keys.contains(&key_inode(attr.ino)) && keys.contains(&key_inode(InodeId::ROOT)), "{keys:?}");
@@ -176,7 +180,11 @@ fn check_stream(messages: &[ToClient], group: GroupId) {
             } => {
                 assert!(position.index <= reached, "{} before its event, at {reached}", position.index);
             }
-            ToClient::Event(_) | ToClient::Reply { .. } | ToClient::Levels(_) | ToClient::Vouchers(_) => {}
+            ToClient::Event(_)
+            | ToClient::Reply { .. }
+            | ToClient::Levels(_)
+            | ToClient::Vouchers(_)
+            | ToClient::Generations(_) => {}
         }
     }
 }

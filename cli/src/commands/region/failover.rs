@@ -83,7 +83,9 @@ pub async fn run(
                 None => "give them more in the remaining regions with `globalfs group add-voter`",
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
-            tell!("mounts that have seen lost updates may hang or show files that are gone: remount them");
+            tell!(
+                "mounts of older releases that have seen lost updates may hang or show files that are gone: remount them"
+            );
         }
         for why in unfenced {
             tell!(

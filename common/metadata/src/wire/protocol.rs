@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use multicast::Elsewhere;
 use multicast::command::{Command, Key};
-use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
+use multicast::ids::{Generation, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::access::{Denial, Introduction, KeyVersion, Secret, Voucher, Welcome};
@@ -188,6 +188,9 @@ pub enum ToClient {
     Levels(Vec<(GroupId, Level)>),
     /// For a tenant, before the reply that names their blobs.
     Vouchers(Vec<Voucher>),
+    /// The generations of this node's replicas, before anything else from them. Only where the connection's dialect is 8
+    /// or higher.
+    Generations(Vec<(GroupId, Generation)>),
 }
 
 /// Progress and invalidations from a subscribed group.

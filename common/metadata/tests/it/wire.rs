@@ -878,6 +878,9 @@ fn golden() -> String {
         writeln!(text, "registry {}", hex(&bytes)).unwrap();
     }
     writeln!(text, "command kinds {}", hex(&command_kind_formats())).unwrap();
+    let generation = multicast::ids::Generation { number: 1, first: LogIndex(300) };
+    let announcement = codec::encode_to_client(&ToClient::Generations(vec![(GroupId(1), generation)]));
+    writeln!(text, "generations {}", hex(&announcement)).unwrap();
     for bytes in layout_formats() {
         writeln!(text, "layout {}", hex(&bytes)).unwrap();
     }

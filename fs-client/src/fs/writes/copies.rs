@@ -169,7 +169,22 @@ impl Writes<'_> {
     }
 
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
-    pub(super) async fn await_copies(self, mut node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
+    /// Fails if a force has discarded one of this mount's updates of the inode.
+    pub(super) async fn await_copies(self, node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
+        let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
+        self.await_buckets_and_logs(node, blobs).await?;
+
+        if wait.is_some_and(|(positions, start)| positions.report_loss(node.ino, start)) {
+            tracing::error!(
+                ino = node.ino.0,
+                "a failover has discarded a change of this file or directory; write it again"
+            );
+            return Err(Errno::EIO);
+        }
+        Ok(())
+    }
+
+    async fn await_buckets_and_logs(self, mut node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
         let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
         for _ in 0..MOVES_MAX {
             let attr = match self.fs.attrs().attr(node).await {

@@ -10,14 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn fsync_succeeds_for_a_write_that_a_failover_discards() {
-    expect_failure(
-        "--seed 203 --steps 4,5,6,7",
-        "after a failover, a file has other bytes that was overwritten under a promise during the loss",
-    );
-}
-
-#[test]
 fn replaced_servers_acknowledge_writes() {
     expect_failure("--seed 65 --steps 6", "after a restore, a file is gone that was created with no loss since");
 }
