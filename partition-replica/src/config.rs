@@ -47,6 +47,8 @@ pub struct NodeConfig {
     pub genesis: metadata::rows::genesis::Genesis,
     /// In a restored cluster, the rows with which its groups are founded instead.
     pub seed: Option<crate::backup::Seed>,
+    /// The first value of [`Node::set_superseded`](crate::Node::set_superseded).
+    pub superseded: Option<String>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
     /// support it.
     pub founding_level: Level,

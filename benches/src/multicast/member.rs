@@ -99,6 +99,7 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         // Nothing is executed.
         genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false },
         seed: None,
+        superseded: None,
         audit: None,
         founding_level: Level::NEWEST,
         identity: identity(&plan.dir).map_err(failed)?,

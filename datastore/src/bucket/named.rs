@@ -127,10 +127,18 @@ impl Bucket {
         self.check_step("read from it", async || fence::read_epoch(self).await).await
     }
 
+    /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not count.
+    pub async fn was_handed_over(&self, former: &Owner) -> Result<bool> {
+        Ok(self.stamp().await?.is_some_and(|stamp| Stamp::succeeds(&stamp, former)))
+    }
+
     /// Gives the bucket to a restored cluster. The new epoch keeps the previous one from deleting.
     pub async fn hand_over(&self, heir: &Owner, epoch: u64) -> Result<()> {
+        let old = self.stamp().await?;
         let write = async || {
-            let stamp = Stamp::new(heir).encode().map_err(|error| Failure::corrupt(error.to_string()))?;
+            let stamp = Stamp::succeeding(old.as_deref(), heir)
+                .encode()
+                .map_err(|error| Failure::corrupt(error.to_string()))?;
             fence::write_epoch(self, epoch).await?;
             self.put_over(&Path::from(STAMP), stamp.into()).await
         };

@@ -14,6 +14,8 @@ pub(crate) const STAMP: &str = "globalfs-bucket";
 pub(crate) const STAMP_LEN_MAX: u64 = 4096;
 /// Version of the bucket layout. Increment it with every change, so that older programs refuse the bucket.
 const LAYOUT: u32 = 1;
+/// So many fingerprints fit into a stamp.
+const PREDECESSORS_MAX: usize = 32;
 
 /// The region that a bucket is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +44,9 @@ pub(crate) struct Stamp {
     region_name: String,
     /// A random id that distinguishes this bucket from all others, even of the same region.
     id: String,
+    /// The authorities of the clusters from which restores have taken the bucket, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    predecessors: Vec<String>,
 }
 
 /// The part that every layout has.
@@ -105,7 +110,21 @@ impl Stamp {
             region: owner.region,
             region_name: owner.region_name.clone(),
             id: format!("{:032x}", rand::random::<u128>()),
+            predecessors: Vec::new(),
         }
+    }
+
+    /// The stamp of a restored cluster, in place of the encoded one.
+    pub(crate) fn succeeding(old: Option<&[u8]>, heir: &Owner) -> Stamp {
+        let old = old.and_then(|bytes| Stamp::decode(bytes).ok());
+        let earlier = old.into_iter().flat_map(|old| std::iter::once(old.authority).chain(old.predecessors));
+        let predecessors = earlier.filter(|authority| *authority != heir.authority).take(PREDECESSORS_MAX);
+        Stamp { predecessors: predecessors.collect(), ..Stamp::new(heir) }
+    }
+
+    /// Whether an encoded stamp is that of a successor of this owner's cluster.
+    pub(crate) fn succeeds(bytes: &[u8], owner: &Owner) -> bool {
+        Stamp::decode(bytes).is_ok_and(|stamp| stamp.predecessors.contains(&owner.authority))
     }
 
     /// The random id in an encoded stamp.
@@ -115,7 +134,9 @@ impl Stamp {
 
     /// Whether two encoded stamps differ only in their ids: one bucket is the other's successor.
     pub(crate) fn have_one_owner(one: &[u8], other: &[u8]) -> bool {
-        let owner = |bytes| Stamp::decode(bytes).ok().map(|stamp| Stamp { id: String::new(), ..stamp });
+        let owner = |bytes| {
+            Stamp::decode(bytes).ok().map(|stamp| Stamp { id: String::new(), predecessors: Vec::new(), ..stamp })
+        };
         owner(one).is_some_and(|one| Some(one) == owner(other))
     }
 

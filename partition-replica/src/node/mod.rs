@@ -100,6 +100,8 @@ pub(crate) struct NodeContext {
     pub identities: Arc<Identities>,
     pub nodes: Arc<Nodes>,
     pub clients: Clients,
+    /// See [`Node::set_superseded`].
+    pub superseded: RwLock<Option<String>>,
     pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
@@ -205,6 +207,7 @@ impl Node {
             identities,
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
+            superseded: RwLock::new(config.superseded.clone()),
             config,
             name: me.name,
             replicas: Replicas::default(),
@@ -353,6 +356,12 @@ impl Node {
         self.spawn("collector".into(), move || collector.run())?;
         self.collector = self.threads.pop();
         Ok(())
+    }
+
+    /// Refuses all updates with this reason, because others have continued without this node. `None` ends that.
+    pub fn set_superseded(&self, reason: Option<String>) {
+        self.shared.superseded.write().clone_from(&reason);
+        self.observe(|seen| seen.superseded = reason);
     }
 
     /// The groups that this node has a replica of.

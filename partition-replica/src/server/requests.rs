@@ -222,6 +222,9 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             }
         }
         Request::Update { group, command } => {
+            if let Some(why) = shared.superseded.read().as_deref() {
+                return ticket.reply(unavailable(group, why));
+            }
             shared.leases.lock().note(command.id.session, shared.clock.now());
             let client = ticket.client();
             if let Some(why) = objection(shared, client, &command) {

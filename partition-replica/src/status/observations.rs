@@ -22,6 +22,8 @@ pub struct Observations {
     pub tunnelled: Vec<String>,
     /// Set while the node lays out the cluster's replicas.
     pub layout: Option<LayoutReport>,
+    /// Why it refuses updates, if a restore or a failover has continued without it.
+    pub superseded: Option<String>,
 }
 
 /// The last round of the planner.

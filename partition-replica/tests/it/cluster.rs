@@ -133,6 +133,7 @@ impl Cluster {
                 is_encrypted: false,
             },
             seed: None,
+            superseded: None,
             audit: None,
             founding_level: Level::NEWEST,
             identity: self.identities[&node].clone(),

@@ -16,4 +16,5 @@ pub mod retention;
 pub mod scrub;
 pub mod scrub_schedule;
 pub mod spill;
+pub mod succession;
 pub mod survey;

@@ -144,6 +144,7 @@ fn as_tables(
     let clones = status::clones::alarms(cluster, nodes);
     for alarm in alarms::missing_keys(nodes)
         .into_iter()
+        .chain(alarms::superseded(nodes))
         .chain(clones)
         .chain(alarms::unusable_buckets(nodes))
         .chain(status::certificates::alarms(cluster, nodes))

@@ -12,6 +12,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::succession;
 use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
@@ -120,6 +121,8 @@ pub async fn run<'a>(
     };
     let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
     let region = marked.region(&region.name)?;
+    succession::mark_given_up(&marked, region).await;
+
     let finishing = async {
         for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
             force(operator, one).await?;

@@ -21,6 +21,7 @@ use datastore::BucketConfig;
 use fs_client::connect::{ClientOptions, topology};
 use health::status;
 use maintenance::collect::{self, Deleter, Sweep};
+use maintenance::succession::Succession;
 use net::Role;
 use partition_replica::backup::Seed;
 use partition_replica::{Limits, Node, NodeConfig};
@@ -73,7 +74,18 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let runtime = process::runtime()?;
     let (live, seed) = configuration(file, plan, &runtime)?;
     let cluster = live.cluster();
-    let (me, config) = (cluster.node(name)?, NodeConfig { seed, ..node_config(&cluster, plan)? });
+    let me = cluster.node(name)?;
+    let mut config = NodeConfig { seed, ..node_config(&cluster, plan)? };
+    let mut succession = Succession::load(me, &config.data_dir);
+    runtime.block_on(succession.check_all(&cluster));
+    config.superseded = succession.refusal(&cluster);
+    // Another restore has overtaken the one that this node was to complete.
+    if let Some(refusal) =
+        config.superseded.as_ref().filter(|_| config.seed.is_some() && succession.is_restored_elsewhere())
+    {
+        return Err(Failure::new(ErrorKind::Conflict, refusal));
+    }
+
     denied::keep_in(&cluster, &config.data_dir);
     denied::learn(&cluster, live.topology());
     let listen = config.listen;
@@ -111,6 +123,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let setup = Setup { cluster: &cluster, me, data: &data, present: &present, runtime: &runtime };
     let mut tasks = tasks::start(&setup, &node, live, rejoin, &program.progress)?;
     tasks.extend(report_sweep);
+    tasks.push(tasks::watch_for_successor(&setup, &node, succession)?);
     let failure = loop {
         let next_signal = async { tokio::time::timeout(WATCH_INTERVAL, signals.recv()).await };
         if let Ok(Some(signal)) = runtime.block_on(next_signal) {

@@ -21,6 +21,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         groups: group_infos(cluster),
         genesis: genesis(cluster),
         seed: None,
+        superseded: None,
         audit: None,
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,

@@ -20,6 +20,7 @@ use maintenance::compactor::Compactor;
 use maintenance::registry::{self, Feed};
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
+use maintenance::succession::Succession;
 use maintenance::{backup, mirror, ownership, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
@@ -37,6 +38,8 @@ use crate::program;
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a node that misses a peer or a bucket looks for a successor.
+const SUCCESSOR_INTERVAL: Duration = Duration::from_secs(15);
 /// The steward and the autopilot run the code of commands, which have a main thread's stack.
 const STEWARD_STACK_BYTES: usize = 8 << 20;
 
@@ -95,6 +98,31 @@ pub fn start(
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
     Ok(tasks.into_iter().flatten().collect())
+}
+
+/// Stops the node's updates when a bucket shows that others have continued without it.
+pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succession) -> Result<Task> {
+    let (sender, known) = watch::channel(succession.clone());
+    let present = setup.present.subscribe();
+    let own_status = node.reporter();
+    let handle = setup.runtime.handle().clone();
+    let run = move || loop {
+        std::thread::sleep(SUCCESSOR_INTERVAL);
+        let Some(status) = own_status() else { return };
+        let has_failing_bucket = status.observations.buckets.iter().any(|report| report.problem.is_some());
+        if has_failing_bucket || status.peers.values().any(|link| !link.connected) {
+            let cluster = present.borrow().clone();
+            handle.block_on(succession.check_some(&cluster));
+            sender.send_replace(succession.clone());
+        }
+    };
+    std::thread::Builder::new().name("successor".into()).spawn(run).context("watching for a successor")?;
+
+    let present = setup.present.subscribe();
+    Ok(Box::new(move |node| {
+        node.set_superseded(known.borrow().refusal(&present.borrow()));
+        Ok(())
+    }))
 }
 
 fn tell_lost_regions(setup: &Setup<'_>) -> Task {

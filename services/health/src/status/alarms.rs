@@ -51,6 +51,19 @@ pub fn all(
     all
 }
 
+/// The nodes that refuse updates, because a restore or a failover has continued without them.
+pub fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
+    let reasons =
+        nodes.iter().flat_map(|node| &node.answer).filter_map(|status| status.observations.superseded.clone());
+    reasons
+        .map(|what| Alarm {
+            is_problem: true,
+            what,
+            action: "Keep its disk until you have saved the files that only it has.".into(),
+        })
+        .collect()
+}
+
 /// The findings that are not about promises.
 pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
@@ -61,6 +74,7 @@ pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &
     outage
         .alarms(cluster)
         .into_iter()
+        .chain(superseded(nodes))
         .chain(halts)
         .chain(problems)
         .chain(clones::alarms(cluster, nodes))

@@ -10,11 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn replaced_servers_acknowledge_writes() {
-    expect_failure("--seed 65 --steps 6", "after a restore, a file is gone that was created with no loss since");
-}
-
-#[test]
 fn restore_takes_the_buckets_of_a_running_cluster() {
     expect_failure("--seed 0 --steps 2,11,12", "a restore takes the buckets of a running cluster");
 }

@@ -1,0 +1,133 @@
+//! A node that was down or cut off during a restore or a failover may still have its quorum and its clients. Whatever it
+//! acknowledged then would be missing from the cluster that has continued.
+//!
+//! Both commands leave a mark in the buckets. A node looks for it before it starts, and again while it misses a peer
+//! or a bucket fails. Once it has seen the mark it refuses updates, also after a restart without any bucket.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
+use datastore::{Bucket, BucketConfig};
+use futures::future::join_all;
+use rand::seq::IndexedRandom;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+/// The file in a node's data directory.
+const FILE_NAME: &str = "superseded";
+/// A node starts without the answer of a slower bucket.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What has continued without a node, the weaker reason first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Successor {
+    /// The other regions, from this epoch of the topology on.
+    Failover { epoch: u64 },
+    /// A cluster from the backup.
+    Restore,
+}
+
+/// What one node knows of its successor.
+#[derive(Clone)]
+pub struct Succession {
+    node: Node,
+    file: PathBuf,
+    known: Option<Successor>,
+}
+
+impl Succession {
+    /// Reads what the node has remembered in its data directory.
+    pub fn load(node: &Node, data: &Path) -> Succession {
+        let file = data.join(FILE_NAME);
+        let known = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Succession { node: node.clone(), file, known }
+    }
+
+    /// Whether a restore has replaced the whole cluster.
+    pub fn is_restored_elsewhere(&self) -> bool {
+        self.known == Some(Successor::Restore)
+    }
+
+    /// Why the node must refuse updates, if it must.
+    pub fn refusal(&self, cluster: &Cluster) -> Option<String> {
+        let Node { name, region, .. } = &self.node;
+        match self.known? {
+            // It has heard from the others by then, whose ballots depose its primaries.
+            Successor::Failover { epoch } if cluster.epoch >= epoch => None,
+            Successor::Failover { .. } => Some(format!(
+                "{name} refuses updates, because its region was given up: reconnect it to the other regions, and run \
+                 `globalfs region return {region}`"
+            )),
+            Successor::Restore => Some(format!(
+                "{name} refuses updates, because a restore has replaced its cluster (recorded in {}): stop it, and join \
+                 its clients to the restored cluster",
+                self.file.display()
+            )),
+        }
+    }
+
+    /// Looks into all buckets.
+    pub async fn check_all(&mut self, cluster: &Cluster) {
+        self.check(cluster, cluster.regions.iter().collect()).await;
+    }
+
+    /// Looks into the region's bucket and a random one, so that the cost does not grow with the cluster.
+    pub async fn check_some(&mut self, cluster: &Cluster) {
+        let other = cluster.regions.choose(&mut rand::rng()).filter(|other| other.name != self.node.region);
+        self.check(cluster, cluster.region(&self.node.region).into_iter().chain(other).collect()).await;
+    }
+
+    async fn check(&mut self, cluster: &Cluster, regions: Vec<&Region>) {
+        let reads =
+            regions.into_iter().map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
+        let found = join_all(reads).await.into_iter().filter_map(|read| read.ok()?.ok()?).max();
+        if found <= self.known {
+            return;
+        }
+
+        self.known = found;
+        let Some(refusal) = self.refusal(cluster) else { return };
+        tracing::error!("{refusal}");
+        let text = serde_json::json!(found).to_string();
+        if let Err(error) = net::replace_file(&self.file, &self.file.with_extension("new"), text.as_bytes(), None) {
+            tracing::warn!(%error, file = %self.file.display(), "cannot record the node's successor; check the disk");
+        }
+    }
+}
+
+/// Tells the nodes of a region that was given up, through every bucket that can be written.
+pub async fn mark_given_up(cluster: &Cluster, lost: &Region) {
+    let mark = async |region: &Region| {
+        let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
+        Result::Ok(bucket.put_named(&mark_name(&lost.name), format!("{}\n", cluster.epoch).into()).await?)
+    };
+    // The failover reports those that cannot, when it raises their epochs.
+    join_all(cluster.regions.iter().map(|region| timeout(BUCKET_TIMEOUT, mark(region)))).await;
+}
+
+/// The object that has the epoch of a region's last failover.
+fn mark_name(region: &str) -> String {
+    format!("globalfs-given-up-{region}")
+}
+
+async fn read_marks(cluster: &Cluster, region: &Region, own_region: &str) -> Result<Option<Successor>> {
+    let bucket = open(region).await?;
+    let owner = cluster.owner_of_bucket(region)?;
+    if bucket.was_handed_over(&owner).await? {
+        return Ok(Some(Successor::Restore));
+    }
+
+    let Some(mark) = bucket.get_named(&mark_name(own_region)).await? else { return Ok(None) };
+    // This fails for another cluster's bucket.
+    bucket.stamp_id(&owner).await?;
+    Ok(String::from_utf8_lossy(&mark).trim().parse().ok().map(|epoch| Successor::Failover { epoch }))
+}
+
+async fn open(region: &Region) -> Result<Bucket> {
+    let config = BucketConfig { create: false, ..region.bucket.clone() };
+    // A directory blocks for as long as its server is away.
+    Ok(tokio::task::spawn_blocking(move || Bucket::configure(&config)).await??)
+}
