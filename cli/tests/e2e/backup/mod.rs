@@ -168,10 +168,17 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
     await_backup(&cluster);
     eventually("a young backup", || (cluster.status()["backup"]["seconds"].as_u64()? < 15).then_some(()));
     fails(&cluster, &RESTORE, 9, "these nodes answer");
-    // Without a certificate only the buckets show that the cluster runs.
+    // That needs no certificate. Without a network, only the buckets show that the cluster runs.
     let (admin, aside) = (cluster.data().join("tls/client.admin.key"), cluster.folder().join("aside"));
     fs::rename(&admin, &aside).unwrap();
-    fails(&cluster, &RESTORE, 9, "keep arriving");
+    fails(&cluster, &RESTORE, 9, "these nodes answer");
+    let mut offline = std::process::Command::new("unshare");
+    offline.args(["--net", crate::common::cluster::binary(), "--config"]).arg(cluster.data().join("cluster.toml"));
+    let refused = offline.args(RESTORE).output().unwrap();
+    assert!(
+        refused.status.code() == Some(9) && String::from_utf8_lossy(&refused.stderr).contains("keep arriving"),
+        "{refused:?}"
+    );
     fs::rename(&aside, &admin).unwrap();
 
     cluster.lose_machines();

@@ -106,6 +106,10 @@ pub(super) struct Rebuilt {
     pub sources: Sources,
     /// For how long the lost cluster's writers may be resting, if it still runs.
     pub pause: Duration,
+    /// The time of its backup's newest state.
+    pub last_written: SystemTime,
+    /// Its topology, as the backup has it.
+    pub old: Topology,
     pub states: BTreeMap<GroupId, ScratchState>,
     /// Dropped last.
     _scratch: (Scratch, TempDir),
@@ -177,7 +181,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let time = groups.time(target.moment);
     let time_of = |id: &GroupId| Some((*id, format_time(groups.time(target.moment.min(groups.end(*id)?.last)).0)));
     let mut times: BTreeMap<GroupId, String> = replayed.keys().filter_map(time_of).collect();
-    let pause = groups.pause(SystemTime::now());
+    let pause = groups.pause();
+    let last_written = groups.last_written();
     if let Some(moment) = common {
         findings.common_snapshot = target.keep(&mut global, COMMON_SNAPSHOT, moment).map_err(scratch_failure)?;
     }
@@ -202,7 +207,21 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     }
     check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
     let _scratch = (scratch, folder);
-    Ok(Rebuilt { findings, target, lost, cluster, topology, configuration, access, sources, pause, states, _scratch })
+    Ok(Rebuilt {
+        findings,
+        target,
+        lost,
+        cluster,
+        topology,
+        configuration,
+        access,
+        sources,
+        pause,
+        last_written,
+        old,
+        states,
+        _scratch,
+    })
 }
 
 /// The buckets that the new cluster gets, each with its first region.

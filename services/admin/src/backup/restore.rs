@@ -29,9 +29,9 @@ use multicast::levels::HISTORY_LEVEL;
 use net::{CertificateStatus, Role};
 use partition_replica::status::BackupAge;
 
-use super::STATUS_TIMEOUT;
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
+use super::{STATUS_TIMEOUT, predecessor};
 use crate::{config_file, identity, init};
 
 /// A finished restore.
@@ -79,6 +79,10 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
     }
     let rebuilt = rebuild(file, plan, progress).await?;
+    let running = predecessor::answering_nodes(&rebuilt).await?;
+    if !running.is_empty() {
+        return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
+    }
     if !accepts_loss && !rebuilt.findings.losses.is_empty() {
         let Findings { losses, damage, time, .. } = &rebuilt.findings;
         let problem = format!(
@@ -90,10 +94,11 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
     let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
-    if !rebuilt.pause.is_zero() {
-        progress.step(format!("waiting {} s to see whether the cluster is only idle", rebuilt.pause.as_secs()));
+    let pause = predecessor::idle_pause(&rebuilt).await;
+    if !pause.is_zero() {
+        progress.step(format!("waiting {} s to see whether the cluster is only idle", pause.as_secs()));
     }
-    if sources.are_written(&rebuilt.lost, rebuilt.pause).await {
+    if sources.are_written(&rebuilt.lost, pause).await {
         return Err(still_running("new objects of its backup keep arriving"));
     }
     let (number, new_tls) = (topology.restored.unwrap_or_default(), file.tls.with_extension("unfinished"));
@@ -115,6 +120,7 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     for (_, archive) in &archives {
         archive.put_restore(number, topology).await?;
     }
+    check_won(cluster, &archives).await?;
     for region in cluster.regions.iter().filter(|region| sources.failure_of(region).is_some()) {
         progress.warn(format!(
             "the bucket of {} still belongs to the lost cluster. If it comes back, make sure that no old node runs, and \
@@ -125,6 +131,18 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     let tenants = rebuilt.access.iter().flat_map(|access| &access.tenants);
     let tenants = tenants.filter(|(_, tenant)| !tenant.machines.is_empty()).map(|(name, _)| name.clone()).collect();
     Ok(Restored { findings: rebuilt.findings, cluster: rebuilt.cluster, old_tls, tenants })
+}
+
+/// Another restore may have run at the same time. The stamps that were written last decide.
+async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)]) -> Result {
+    for (region, archive) in archives {
+        let owner = cluster.owner_of_bucket(cluster.region(region)?)?;
+        archive.bucket().stamp_id(&owner).await.map_err(|error| {
+            let problem = format!("another restore may have taken the bucket of {region} ({error}): use that one, or repeat this one alone");
+            Failure::new(ErrorKind::Conflict, problem)
+        })?;
+    }
+    Ok(())
 }
 
 /// The names of the nodes that answer, and the age of their backup. The certificates may be lost too.

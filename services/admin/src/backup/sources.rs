@@ -170,6 +170,11 @@ impl Sources {
         self.objects(group).filter_map(|(name, _)| Some((name.lineage, name.entries()?.1))).max()
     }
 
+    /// Whether none of the buckets with a backup is the one to which that was written.
+    pub fn are_all_copies(&self, cluster: &Cluster) -> bool {
+        self.listed.iter().filter(|source| !source.names.is_empty()).all(|source| source.original(cluster).is_some())
+    }
+
     /// Whether a cluster still writes to these buckets. Where only some are copies, the others may belong to a cluster
     /// that writes its backup to the originals.
     pub async fn are_written(&self, cluster: &Cluster, pause: Duration) -> bool {

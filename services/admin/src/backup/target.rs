@@ -17,9 +17,6 @@ use partition_replica::backup::ScratchState;
 use super::replay::{Replayed, scratch_failure};
 use super::sources::Sources;
 
-/// The clouds refuse the requests of a machine whose clock is further off.
-const CLOCK_ERROR_MAX: Duration = Duration::from_secs(20 * 60);
-
 /// The groups, as far as their backups go.
 pub(super) struct Groups<'a> {
     pub cluster: &'a Cluster,
@@ -56,11 +53,14 @@ impl Groups<'_> {
     }
 
     /// For how long the cluster, if it still runs, may write no segment.
-    pub fn pause(&self, now: SystemTime) -> Duration {
+    pub fn pause(&self) -> Duration {
+        Duration::from_secs(self.replayed.values().filter_map(|found| Some(found.rest?.pause_s)).max().unwrap_or(0))
+    }
+
+    /// The time of the newest state in any group's backup.
+    pub fn last_written(&self) -> SystemTime {
         let newest = self.replayed.values().map(|found| found.order.moment()).max().unwrap_or_default();
-        let age = now.duration_since(UNIX_EPOCH + Duration::from_nanos(self.time(newest).0.unsigned_abs()));
-        let longest = self.replayed.values().filter_map(|found| Some(found.rest?.pause_s)).max();
-        Duration::from_secs(longest.filter(|_| age.unwrap_or_default() < CLOCK_ERROR_MAX).unwrap_or(0))
+        UNIX_EPOCH + Duration::from_nanos(self.time(newest).0.unsigned_abs())
     }
 
     /// Names the logs that should go further than they do, and those that nodes on old disks have left behind.

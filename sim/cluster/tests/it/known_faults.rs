@@ -10,11 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn restore_takes_the_buckets_of_a_running_cluster() {
-    expect_failure("--seed 0 --steps 2,11,12", "a restore takes the buckets of a running cluster");
-}
-
-#[test]
 fn file_that_another_region_moves_in_gets_no_second_copy() {
     expect_failure(
         "--seed 73 --steps 0,1,2,3,7",

@@ -1,0 +1,51 @@
+//! A restore takes the buckets from the cluster that wrote the backup, so that one must be dead. Its certificates may be
+//! lost, and this machine's clock wrong: the signs of life here need neither.
+
+use std::time::Duration;
+
+use cluster::error::Result;
+use futures::future::join_all;
+use net::{ClusterCa, Endpoint, EndpointConfig, Role};
+use tokio::time::timeout;
+
+use super::STATUS_TIMEOUT;
+use super::rebuild::{self, Rebuilt};
+
+/// The clouds refuse the requests of a machine whose clock is further off.
+const CLOCK_ERROR_MAX: Duration = Duration::from_mins(20);
+
+/// The nodes of the backup's topology at whose addresses a handshake is answered, if only by a refusal.
+pub(super) async fn answering_nodes(Rebuilt { old, lost, sources, .. }: &Rebuilt) -> Result<Vec<String>> {
+    // A rehearsal on copies of the buckets takes nothing from anybody.
+    if sources.are_all_copies(lost) {
+        return Ok(Vec::new());
+    }
+
+    let stranger = &ClusterCa::create(&lost.name)?.issue(Role::Client, "restore")?;
+    let dial = async |name: &str, address: &str| {
+        let target = tokio::net::lookup_host(address).await.ok()?.next()?;
+        let mut config = EndpointConfig::client(stranger.clone());
+        if target.is_ipv6() {
+            config.bind = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
+        }
+        let endpoint = Endpoint::bind(config).ok()?;
+        let _refused = timeout(STATUS_TIMEOUT, endpoint.connect(target, name)).await;
+        endpoint.has_heard().then(|| format!("{name} at {address}"))
+    };
+    let nodes = old.nodes.iter().filter(|node| !node.removed);
+    Ok(join_all(nodes.map(|node| dial(&node.name, &node.address))).await.into_iter().flatten().collect())
+}
+
+/// For how long an idle cluster may add nothing to its backup. Zero if that is old by the clock of a store.
+pub(super) async fn idle_pause(Rebuilt { cluster, sources, pause, last_written, .. }: &Rebuilt) -> Duration {
+    let age = last_written.elapsed().unwrap_or_default();
+    if age < CLOCK_ERROR_MAX || pause.is_zero() {
+        return *pause;
+    }
+    for (_, source) in rebuild::buckets(cluster, sources) {
+        if let Ok(error) = source.archive.bucket().clock_error().await {
+            return if age.saturating_sub(error) < CLOCK_ERROR_MAX { *pause } else { Duration::ZERO };
+        }
+    }
+    *pause
+}
