@@ -108,3 +108,6 @@ pub const REGISTRY_LEVEL: Level = Level(7);
 pub const COMMAND_KIND_LEVEL: Level = Level(8);
 /// A forced group records the index at which its new [`Generation`](crate::ids::Generation) begins.
 pub const GENERATION_LEVEL: Level = Level(8);
+/// Groups record the inodes that enter a directory without its policy, a pending copy keeps its age through a move, and
+/// a change of a group's policy names the one that it replaces.
+pub const ENFORCEMENT_LEVEL: Level = Level(8);

@@ -7,6 +7,7 @@ use metadata::Store;
 use metadata::rows::sessions::owner_of;
 use metadata::wire::access::AccessChange;
 use metadata::wire::codec;
+use metadata::wire::copies::PolicyChange;
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::{FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, OpError};
@@ -134,7 +135,10 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::SetPlacement { placement: to, .. } | FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => {
             ("place", json!({ "group": to }))
         }
-        FsOp::SetData { regions, .. } => ("policy", json!({ "regions": regions })),
+        FsOp::Policy { change: PolicyChange::Covered(_), .. } => return None,
+        FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
+            ("policy", json!({ "regions": regions }))
+        }
         FsOp::SetInodeData { policy, .. } => ("policy", json!(policy)),
         FsOp::SetTopology { .. } => plain("topology"),
         FsOp::Ledger { label, change: LedgerChange::SetQuota(quota) } => {

@@ -1,15 +1,16 @@
 //! The loop on the primary of `global` that closes the difference between intents and trees. It only ever adds
 //! protection, and gives way to commands.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
 use cluster::progress::Progress;
-use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
+use fs_client::{Client, GroupId};
 use futures::{StreamExt, TryStreamExt, stream};
 use health::promises::{Assessment, heir_of, is_derived, is_followed_by};
 use health::status;
@@ -82,6 +83,8 @@ fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) 
 impl Steward {
     /// Works until the process ends.
     pub async fn run(self) {
+        // The groups that had uncovered inodes at the last judgement.
+        let uncovered = RefCell::new(BTreeSet::new());
         let judging = async {
             loop {
                 sleep(JUDGEMENT_PAUSE).await;
@@ -89,7 +92,9 @@ impl Steward {
                 let mut counts = BTreeMap::new();
                 if self.leading().is_some() {
                     let nodes = status::ask(&self.client, &cluster, NODE_TIMEOUT).await;
-                    counts = Assessment::make(&self.client, &cluster, &nodes).await.counts();
+                    let assessment = Assessment::make(&self.client, &cluster, &nodes).await;
+                    counts = assessment.counts();
+                    uncovered.replace(assessment.facts.groups_with_uncovered().collect());
                 }
                 self.verdicts.send_replace(counts);
             }
@@ -99,11 +104,22 @@ impl Steward {
             loop {
                 sleep(ROUND_PAUSE).await;
                 if let Some(registry) = self.leading().filter(|registry| !registry.commands().any(is_running)) {
+                    self.cover(uncovered.take()).await;
                     self.round(&registry, &mut audits_due).await;
                 }
             }
         };
         tokio::join!(judging, repairing);
+    }
+
+    async fn cover(&self, groups: BTreeSet<GroupId>) {
+        let cluster = &self.present.borrow().clone();
+        for group in groups {
+            self.attempt(cluster, async |enforcer, _| {
+                enforcer.client.fs().trees().cover_recorded(group).await.map_err(client_failure)
+            })
+            .await;
+        }
     }
 
     fn leading(&self) -> Option<Arc<Registry>> {

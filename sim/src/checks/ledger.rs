@@ -439,6 +439,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::SetTopology { .. }
         | FsOp::Batch(_)
         | FsOp::SetData { .. }
+        | FsOp::Policy { .. }
         | FsOp::Replicate { .. }
         | FsOp::Missing { .. }
         | FsOp::Compacted { .. }

@@ -497,6 +497,7 @@ impl Operands {
             | FsOp::SetTopology { .. }
             | FsOp::Batch(_)
             | FsOp::SetData { .. }
+            | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
             | FsOp::Compacted { .. }

@@ -86,7 +86,7 @@ impl OpKind {
             FsOp::SetTopology { .. } => OpKind::SetTopology,
             FsOp::Batch(_) => OpKind::Batch,
             FsOp::WriteAndSet { .. } => OpKind::WriteAndSet,
-            FsOp::SetData { .. } => OpKind::SetData,
+            FsOp::SetData { .. } | FsOp::Policy { .. } => OpKind::SetData,
             FsOp::Replicate { .. } => OpKind::Replicate,
             FsOp::SetInodeData { .. } => OpKind::SetInodeData,
             FsOp::Missing { .. } => OpKind::Missing,

@@ -245,6 +245,7 @@ impl GroupRows {
             keys::LEDGER => drop(rows::decode::<Ledger>(key, value)?),
             keys::COPIES => drop(rows::decode::<BlobCopies>(key, value)?),
             keys::PENDING => drop(rows::decode::<copies::PendingCopy>(key, value)?),
+            keys::UNCOVERED => drop(rows::decode::<copies::Uncovered>(key, value)?),
             keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
             _ if key == keys::policy() => drop(rows::decode::<copies::Policy>(key, value)?),
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),

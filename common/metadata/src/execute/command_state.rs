@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::wire::access::Scope;
+use crate::wire::contribution::Protection;
 use crate::wire::history::Touched;
 
 /// The original value of each key that an update has written.
@@ -22,11 +23,21 @@ pub(crate) struct CommandState {
     pub(crate) undo: Option<Undo>,
     /// What the command has changed, while history is on.
     pub(crate) touched: Vec<Touched>,
+    /// From the contributions to a command of several groups.
+    pub(crate) protection: Protection,
 }
 
 impl Default for CommandState {
     fn default() -> Self {
         let (scope, undo, touched) = Default::default();
-        CommandState { scope, is_time_corrected: false, is_in_journal: false, updates: 1, undo, touched }
+        CommandState {
+            scope,
+            is_time_corrected: false,
+            is_in_journal: false,
+            updates: 1,
+            undo,
+            touched,
+            protection: Protection::default(),
+        }
     }
 }

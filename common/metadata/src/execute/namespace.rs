@@ -15,7 +15,7 @@ use crate::rows::history::{self, index, past};
 use crate::rows::store::{Store, StoreMut};
 use crate::rows::{self, Correction, Counters, Volume, copies, holders, keys, volume};
 use crate::wire::codec;
-use crate::wire::contribution::{Contribution, Facts, Rank, Refusal};
+use crate::wire::contribution::{Contribution, Facts, Protection, Rank, Refusal};
 use crate::wire::footprint::key_inode;
 use crate::wire::history::Touched;
 use crate::wire::holders::Decision;
@@ -159,6 +159,7 @@ impl<'s> Namespace<'s> {
                 if part.refusals.is_empty() && !is_contended {
                     part.facts.directories = self.changing_directories(&op)?;
                 }
+                part.protection = self.protection(&op, &part.facts)?;
                 Ok(part)
             }),
             // Every destination detects the invalid payload itself when it executes.
@@ -188,6 +189,7 @@ impl<'s> Namespace<'s> {
         self.now = now;
         // Deferred work has changed nothing that programs see.
         self.command.touched.clear();
+        self.command.protection = Protection::default();
         let outcome = self
             .in_scope_of(command, |this| this.run(now, around, command, contributions))
             .and_then(|done| self.record_touched().map(|()| done));
@@ -339,6 +341,7 @@ impl<'s> Namespace<'s> {
             let knows = |part: &Contribution| level_of(command, &op) <= part.level;
             let contributions = received(command, contributions).filter(|parts| parts.iter().all(knows));
             far = contributions.iter().flatten().flat_map(|part| self.remote_directories(now, &op, part)).collect();
+            self.command.protection = Protection::merged(contributions.as_deref().unwrap_or_default());
             self.run_joint(now, session, &op, contributions)?
         } else {
             let contribution = self.contribution(&op)?;
@@ -348,7 +351,10 @@ impl<'s> Namespace<'s> {
             // The contribution has refused for a lease, but could not write the recall.
             self.recall(now, &op)?;
         }
-        if outcome.is_ok() && !unchanged {
+        if let Ok(done) = &outcome
+            && !unchanged
+        {
+            self.record_uncovered(&op, done)?;
             let footprint = command.footprint(self.group).unwrap_or_default();
             self.changes.keys.extend(footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
         }
@@ -506,6 +512,7 @@ impl<'s> Namespace<'s> {
             FsOp::Register(change) => self.register(change),
             FsOp::Access(change) => self.change_access(change),
             FsOp::SetData { regions, .. } => self.set_data(regions),
+            FsOp::Policy { change, .. } => self.change_policy(change),
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
             FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
             FsOp::Compacted { files, .. } => self.compacted(files),

@@ -103,6 +103,7 @@ impl TenantReader<'_> {
             | ReadOp::At { .. }
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
+            | ReadOp::Uncovered
             | ReadOp::PendingCopies { .. }
             | ReadOp::Layout { .. }
             | ReadOp::Accounts { .. }

@@ -10,7 +10,7 @@ use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::copies::{
     Backlog, BlobSample, CopyStatus, Debt, Direction, Obligations, PendingCopy, Places, Policy, Queue, QueueHead,
-    REGIONS_MAX, TASKS_MAX,
+    REGIONS_MAX, TASKS_MAX, Uncovered,
 };
 use crate::wire::types::{BlobId, TimeNs};
 
@@ -121,7 +121,13 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
         }
         debts.push(debt);
     }
-    Ok(Obligations { policy: regions, is_scanning: unscanned.is_some(), debts })
+    let has_uncovered = !uncovered(store, 1)?.is_empty();
+    Ok(Obligations { policy: regions, is_scanning: unscanned.is_some(), debts, has_uncovered })
+}
+
+/// The first of the inodes that have entered a directory without its policy.
+pub(crate) fn uncovered(store: &dyn Store, limit: usize) -> Result<Vec<Uncovered>, Error> {
+    store.scan(&[keys::UNCOVERED], &[], limit)?.iter().map(|(key, value)| rows::decode(key, value)).collect()
 }
 
 /// Blobs of one origin, from a place that `seed` chooses. Those with copies are drawn apart, as they may be few.

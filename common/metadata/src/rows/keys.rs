@@ -61,6 +61,7 @@
 //! | 37 | file transfer | ino | [`FileTransfer`](crate::rows::FileTransfer) |
 //! | 38 | registry | | [`RegistryHead`](crate::rows::registry::RegistryHead); in the global group only, as is the next |
 //! | 39 | registered | kind of subject, its number | [`Entry`](crate::wire::registry::Entry) |
+//! | 3a | uncovered | ino, directory | [`Uncovered`] |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -70,7 +71,7 @@ use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::wire::copies::{Direction, Queue};
+use crate::wire::copies::{Direction, Queue, Uncovered};
 use crate::wire::registry::Subject;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{BlobId, InodeId, TimeNs};
@@ -128,6 +129,11 @@ pub(crate) const TOUCHES: u8 = 0x33;
 pub(crate) const PAST_REFERENCES: u8 = 0x36;
 pub(crate) const FILE_TRANSFER: u8 = 0x37;
 pub(crate) const REGISTERED: u8 = 0x39;
+pub(crate) const UNCOVERED: u8 = 0x3a;
+
+pub(crate) fn uncovered(entry: &Uncovered) -> Vec<u8> {
+    [&of_inode(UNCOVERED, entry.node.ino)[..], &entry.parent.ino.0.to_be_bytes()].concat()
+}
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]

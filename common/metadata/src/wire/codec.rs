@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
-use crate::wire::contribution::{Contribution, Inherited};
+use crate::wire::contribution::{Contribution, Inherited, Protection};
 use crate::wire::holders::Decision;
 use crate::wire::op::FsOp;
 use crate::wire::outcome::Outcome;
@@ -43,6 +43,8 @@ pub const POLICY_CONTRIBUTION_VERSION: u8 = 4;
 pub const LABELLED_CONTRIBUTION_VERSION: u8 = 5;
 /// A corrected time, followed by a contribution of any other version.
 pub const TIMED_CONTRIBUTION_VERSION: u8 = 6;
+/// Policies and pending copies, followed by a contribution of version 3, 4 or 5; only where there are any.
+pub const PROTECTED_CONTRIBUTION_VERSION: u8 = 7;
 
 /// Encodes an operation as a command's payload.
 #[must_use]
@@ -113,14 +115,17 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
 }
 
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
-    let untimed = encode_untimed(contribution);
+    let mut untimed = encode_basic(contribution);
+    if contribution.protection != Protection::default() {
+        untimed = encode_as(PROTECTED_CONTRIBUTION_VERSION, &(&contribution.protection, untimed));
+    }
     match contribution.time {
         Some(time) => encode_as(TIMED_CONTRIBUTION_VERSION, &(time, untimed)),
         None => untimed,
     }
 }
 
-fn encode_untimed(contribution: &Contribution) -> Bytes {
+fn encode_basic(contribution: &Contribution) -> Bytes {
     let Inherited { default_acl, policy } = &contribution.inherited;
     let labels = || contribution.facts.parents.iter().map(|parent| parent.label);
     match (contribution.level, policy) {
@@ -147,6 +152,13 @@ pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
 }
 
 fn decode_untimed(bytes: &[u8]) -> Result<Contribution, Error> {
+    match decode_as::<(Protection, Bytes)>(PROTECTED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX) {
+        Ok((protection, rest)) => Ok(Contribution { protection, ..decode_basic(&rest)? }),
+        Err(_) => decode_basic(bytes),
+    }
+}
+
+fn decode_basic(bytes: &[u8]) -> Result<Contribution, Error> {
     let (level, default_acl, policy, contribution) = match bytes.first() {
         Some(&version @ LABELLED_CONTRIBUTION_VERSION) => {
             let (level, default_acl, policy, mut contribution, labels): (_, _, _, Contribution, Vec<Label>) =

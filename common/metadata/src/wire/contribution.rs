@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::wire::copies::InodePolicy;
 use crate::wire::outcome::OpError;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{Attr, Dirent, InodeId, NodeRef, TimeNs};
@@ -54,8 +55,47 @@ pub(crate) struct Contribution {
     /// The group's [corrected time](crate::execute::file_time). Encoded separately.
     #[serde(skip)]
     pub(crate) time: Option<TimeNs>,
+    /// Encoded separately.
+    #[serde(skip)]
+    pub(crate) protection: Protection,
     pub(crate) refusals: Vec<Refusal>,
     pub(crate) facts: Facts,
+}
+
+/// How the inodes that get a name or a home in another group are protected. From level 8 on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Protection {
+    /// Those that have any copies.
+    pub(crate) inodes: Vec<(InodeId, Coverage)>,
+    /// When the oldest pending copy of a blob that may move was requested.
+    pub(crate) owed_since: Option<TimeNs>,
+    /// One of these copies is of a blob that is older than its policy, or has failed.
+    pub(crate) is_overdue: bool,
+}
+
+/// The policies that apply to an inode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Coverage {
+    pub(crate) own: InodePolicy,
+    /// The regions of its group.
+    pub(crate) of_group: Vec<u16>,
+}
+
+impl Protection {
+    pub(crate) fn note_debt(&mut self, since: Option<TimeNs>, is_overdue: bool) {
+        self.owed_since = self.owed_since.into_iter().chain(since).min();
+        self.is_overdue |= is_overdue;
+    }
+
+    /// That of all destinations.
+    pub(crate) fn merged(parts: &[Contribution]) -> Protection {
+        let mut all = Protection::default();
+        for Contribution { protection, .. } in parts {
+            all.inodes.extend_from_slice(&protection.inodes);
+            all.note_debt(protection.owed_since, protection.is_overdue);
+        }
+        all
+    }
 }
 
 /// The xattrs of a directory from which a new inode gets its own.

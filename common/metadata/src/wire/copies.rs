@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::row_codec;
-use crate::wire::types::{BlobId, BlobRange, InodeId, TimeNs};
+use crate::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
 
 /// Most regions of a policy.
 pub const REGIONS_MAX: usize = 64;
@@ -251,6 +251,34 @@ pub struct Obligations {
     pub is_scanning: bool,
     /// One for each direction with pending copies.
     pub debts: Vec<Debt>,
+    /// It has an [`Uncovered`] entry.
+    #[serde(default)]
+    pub has_uncovered: bool,
+}
+
+/// An inode that has got a name in a directory of this group while it lacked that directory's policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Uncovered {
+    /// The file or directory.
+    pub node: NodeRef,
+    /// The directory of the name.
+    pub parent: NodeRef,
+    /// It has come from another group and stayed there, so it also needs the regions of this group's policy.
+    pub is_guest: bool,
+}
+
+/// A change of what a group records about policies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PolicyChange {
+    /// Replaces the group's policy. The outcome is `Exists` unless that is the expected one.
+    Replace {
+        /// The regions on which the sender has based its change; `None` if no policy was ever set.
+        expected: Option<Vec<u16>>,
+        /// The new ones, ascending.
+        regions: Vec<u16>,
+    },
+    /// These inodes have their policies now, or are gone. At most [`TASKS_MAX`].
+    Covered(Vec<Uncovered>),
 }
 
 /// The pending copies of one direction.

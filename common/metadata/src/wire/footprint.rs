@@ -270,6 +270,7 @@ impl FsOp {
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
             FsOp::Collected { home, .. }
             | FsOp::SetData { home, .. }
+            | FsOp::Policy { home, .. }
             | FsOp::Replicate { home, .. }
             | FsOp::Missing { home, .. }
             | FsOp::Compacted { home, .. }
@@ -340,6 +341,7 @@ impl ReadOp {
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Copies
             | ReadOp::Places { .. }
+            | ReadOp::Uncovered
             | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }

@@ -181,6 +181,7 @@ impl FsOp {
             | FsOp::Register(_)
             | FsOp::Access(_)
             | FsOp::SetData { .. }
+            | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
             | FsOp::Rewrite(_)
@@ -256,6 +257,7 @@ impl ReadOp {
             | ReadOp::Resolve(_)
             | ReadOp::Copies
             | ReadOp::Places { .. }
+            | ReadOp::Uncovered
             | ReadOp::PendingCopies { .. } => None,
         }
     }

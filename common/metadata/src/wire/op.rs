@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
-    ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, JOURNAL_LEVEL,
-    MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL,
-    SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, ENFORCEMENT_LEVEL, HISTORY_LEVEL,
+    JOURNAL_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL,
+    REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::wire::access::AccessChange;
 use crate::wire::birth::BirthShard;
 use crate::wire::compaction::{Rewrite, Wear};
-use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, StoredBlob};
+use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, PolicyChange, StoredBlob};
 use crate::wire::history::{CatalogChange, Retention};
 use crate::wire::journal::Batch;
 use crate::wire::moves::NamedInode;
@@ -600,6 +600,13 @@ pub enum FsOp {
     Repair(Box<Repair>),
     /// Changes the [registry](crate::wire::registry), in the global group.
     Register(Box<RegistryChange>),
+    /// Changes a group's policy under a condition, or clears its records of uncovered inodes.
+    Policy {
+        /// The group.
+        home: GroupId,
+        /// The change.
+        change: PolicyChange,
+    },
 }
 
 impl FsOp {
@@ -613,6 +620,7 @@ impl FsOp {
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
+            FsOp::Policy { .. } => ENFORCEMENT_LEVEL,
             FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,
             FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
             FsOp::Create { node: NewNode::Subvolume { .. }, .. }

@@ -140,6 +140,7 @@ impl FsOp {
             | FsOp::Register(_)
             | FsOp::Access(_)
             | FsOp::SetData { .. }
+            | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
             | FsOp::Compacted { .. }

@@ -10,7 +10,7 @@ use crate::wire::access::Access;
 use crate::wire::backup::{Activity, Backup};
 use crate::wire::codec;
 use crate::wire::compaction::Layout;
-use crate::wire::copies::{BlobSample, CopyStatus, Direction, PendingCopy, Places, Queue};
+use crate::wire::copies::{BlobSample, CopyStatus, Direction, PendingCopy, Places, Queue, Uncovered};
 use crate::wire::footprint::key_inode;
 use crate::wire::history::{Bookmark, HistoryStatus, Snapshot, TouchedPage};
 use crate::wire::op::{LockKind, LockRange};
@@ -205,6 +205,8 @@ pub enum ReadOp {
         /// The last subject of the previous page.
         after: Option<Subject>,
     },
+    /// The first of the inodes that lack the policies of their directories. Needs level 8.
+    Uncovered,
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -340,6 +342,8 @@ pub enum ReadAnswer {
     Registry(RegistryPage),
     /// To `BlobSample`.
     BlobSample(BlobSample),
+    /// To `Uncovered`.
+    Uncovered(Vec<Uncovered>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -380,6 +384,7 @@ impl ReadAnswer {
             | ReadAnswer::Activity(_)
             | ReadAnswer::Registry(_)
             | ReadAnswer::BlobSample(_)
+            | ReadAnswer::Uncovered(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -430,6 +435,7 @@ impl ReadAnswer {
             | ReadAnswer::Activity(_)
             | ReadAnswer::Registry(_)
             | ReadAnswer::BlobSample(_)
+            | ReadAnswer::Uncovered(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

@@ -7,7 +7,7 @@ use multicast::ids::GroupId;
 use crate::wire::access::{AccessChange, is_machine_name};
 use crate::wire::birth::Birth;
 use crate::wire::compaction::{MovedRange, RANGES_MAX, Rewrite};
-use crate::wire::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
+use crate::wire::copies::{PolicyChange, REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::wire::moves;
@@ -114,7 +114,12 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
                 && batch.requests.iter().all(|request| request.inodes.len() <= REQUESTED_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
-        FsOp::SetData { regions, .. } => policy_regions(regions),
+        FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
+            policy_regions(regions)
+        }
+        FsOp::Policy { change: PolicyChange::Covered(entries), .. } => {
+            (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed)
+        }
         FsOp::SetInodeData { node, policy, .. } => {
             policy_regions(&policy.regions)?;
             let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::execute::namespace::needs_ticks;
 use metadata::wire::copies::{
-    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, Queue, StoredBlob,
+    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, PolicyChange, Queue, StoredBlob,
+    Uncovered,
 };
-use metadata::wire::op::{Change, FsOp, SetAttr};
-use metadata::wire::outcome::Done;
+use metadata::wire::op::{Change, FsOp, RenameMode, SetAttr};
+use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, BlobRange, Content, NodeRef};
 use multicast::ids::{GroupId, SessionId};
@@ -433,4 +434,92 @@ fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
     world.cluster.submit(S, &op).unwrap();
     let costs = [pending, state(&world) - without, metadata::wire::codec::encode_op(&op).len()];
     assert_eq!(costs.map(|bytes| bytes / BLOBS), [82, 24, 16]);
+}
+
+fn uncovered(world: &World, group: GroupId) -> Vec<Uncovered> {
+    let Ok(ReadAnswer::Uncovered(entries)) = world.cluster.read(group, &ReadOp::Uncovered) else { panic!() };
+    entries
+}
+
+#[test]
+fn group_records_what_enters_a_directory_without_its_policy() {
+    for home in [HERE, THERE] {
+        let mut world = World::new();
+        let parent = world.cluster.mkdir_on(S, ROOT, "safe", home.0);
+        world.set_inode(parent, &[1]);
+        world.set_file(2, &[1]);
+        world.set_file(3, &[1, 2]);
+
+        for (number, node) in world.files.clone().into_iter().enumerate() {
+            let name = name(&number.to_string());
+            let op = match number % 2 {
+                0 => FsOp::Link { node, parent, name },
+                _ => FsOp::Rename {
+                    from_parent: ROOT,
+                    from_name: name.clone(),
+                    source: node,
+                    to_parent: parent,
+                    to_name: name,
+                    target: None,
+                    mode: RenameMode::NoReplace,
+                    ancestors: Vec::new(),
+                    keep_open: false,
+                },
+            };
+            world.cluster.submit(S, &op).unwrap();
+        }
+        let entries = uncovered(&world, home);
+        assert_eq!(
+            Vec::from_iter(entries.iter().map(|entry| entry.node.ino)),
+            [world.files[0].ino, world.files[1].ino]
+        );
+        world.cluster.check();
+
+        world.cluster.submit(S, &FsOp::Policy { home, change: PolicyChange::Covered(entries) }).unwrap();
+        assert_eq!(uncovered(&world, home), []);
+    }
+}
+
+#[test]
+fn guest_needs_the_regions_of_its_directorys_group() {
+    let mut world = World::new();
+    let parent = world.cluster.mkdir_on(S, ROOT, "safe", THERE.0);
+    world.set(THERE, &[1, 2]);
+    world.set(HERE, &[1]);
+    world.set_file(1, &[2]);
+    for (node, text) in world.files.clone().into_iter().zip(["a", "b"]) {
+        world.cluster.submit(S, &FsOp::Link { node, parent, name: name(text) }).unwrap();
+    }
+    assert_eq!(uncovered(&world, THERE), [Uncovered { node: world.files[0], parent, is_guest: true }]);
+}
+
+#[test]
+fn pending_copy_keeps_its_age_through_a_move() {
+    for queue in [Queue::New, Queue::Old] {
+        let mut world = World::new();
+        world.set_file(0, if queue == Queue::New { &[1] } else { &[] });
+        world.write(0, 0, (0, 1000));
+        world.set_file(0, &[1]);
+        let since = |world: &World, group| {
+            let listed = world.cluster.read(group, &ReadOp::PendingCopies { direction: EAST, queue });
+            let Ok(ReadAnswer::PendingCopies(copies)) = listed else { panic!() };
+            copies[0].since
+        };
+
+        let before = since(&world, HERE);
+        world.move_away(0);
+        assert_eq!(since(&world, THERE), before);
+    }
+}
+
+#[test]
+fn policy_is_not_replaced_from_an_old_view() {
+    let mut world = World::new();
+    world.set(HERE, &[0]);
+    let mut add = |region| {
+        let change = PolicyChange::Replace { expected: Some(vec![0]), regions: vec![0, region] };
+        world.cluster.submit(S, &FsOp::Policy { home: HERE, change })
+    };
+    assert_eq!([add(1), add(2)], [Ok(Done::Nothing), Err(OpError::Errno(Errno::Exists))]);
+    assert_eq!(world.status(HERE).policy.unwrap().regions, [0, 1]);
 }

@@ -758,6 +758,15 @@ fn command_kind_formats() -> Vec<u8> {
     postcard::to_allocvec(&(records, ReadOp::TypedRegistry { known: 1, after: None })).unwrap()
 }
 
+fn enforcement_formats() -> Vec<u8> {
+    use metadata::wire::copies::{PolicyChange, Uncovered};
+    let entries = vec![Uncovered { node: node(2), parent: node(3), is_guest: true }];
+    let changes =
+        [PolicyChange::Replace { expected: Some(vec![1]), regions: vec![2] }, PolicyChange::Covered(entries.clone())];
+    let ops = changes.map(|change| FsOp::Policy { home: GroupId(1), change });
+    postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries))).unwrap()
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
@@ -879,8 +888,9 @@ fn golden() -> String {
     }
     writeln!(text, "command kinds {}", hex(&command_kind_formats())).unwrap();
     let generation = multicast::ids::Generation { number: 1, first: LogIndex(300) };
-    let announcement = codec::encode_to_client(&ToClient::Generations(vec![(GroupId(1), generation)]));
+    let announcement = encode_to_client(&ToClient::Generations(vec![(GroupId(1), generation)]));
     writeln!(text, "generations {}", hex(&announcement)).unwrap();
+    writeln!(text, "enforcement {}", hex(&enforcement_formats())).unwrap();
     for bytes in layout_formats() {
         writeln!(text, "layout {}", hex(&bytes)).unwrap();
     }

@@ -210,8 +210,9 @@ impl<'a> Names<'a> {
         loop {
             let op = FsOp::Link { node: facts.at_home(node), parent: facts.at_home(parent), name: name.clone() };
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
-                Some(Done::Node { attr, .. }) => {
+                Some(Done::Node { attr, directories, .. }) => {
                     self.fs.table.adopt(attr.ino);
+                    self.fs.trees().confirm_arrival(attr.node(), None, facts.at_home(parent), &directories).await?;
                     return Ok(*attr);
                 }
                 Some(_) => return Err(Errno::EIO),
@@ -312,17 +313,23 @@ impl<'a> Names<'a> {
                 keep_open,
             };
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
-                Some(Done::Renamed { attr, target, .. }) => {
+                Some(Done::Renamed { attr, target, directories }) => {
                     self.fs.table.moved(attr.ino, attr.home);
                     if let Some(target) = target {
                         self.fs.table.moved(target.ino, target.home);
                         self.track_orphan(&target, keep_open);
                         if mode == RenameMode::Exchange {
-                            self.fs.trees().welcome(target.node(), to_parent, from_parent).await;
+                            self.fs
+                                .trees()
+                                .confirm_arrival(target.node(), Some(to_parent), from_parent, &directories)
+                                .await?;
                         }
                     }
-                    self.fs.trees().welcome(attr.node(), from_parent, to_parent).await;
-                    return Ok(());
+                    return self
+                        .fs
+                        .trees()
+                        .confirm_arrival(attr.node(), Some(from_parent), to_parent, &directories)
+                        .await;
                 }
                 Some(_) => return Ok(()),
                 None => {}

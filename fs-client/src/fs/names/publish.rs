@@ -101,9 +101,9 @@ impl Names<'_> {
             let keep_open = removal.as_ref().is_some_and(|removal| removal.keep_open);
             let replaced = target.map(|node| Replaced { node, data_version, keep_open });
             let op = FsOp::Publish(Publish { parent, name: name.clone(), replaced, file: file.clone() });
-            let (attr, old) = match self.fs.volume.update(op).await {
-                Ok(Ok(Done::Renamed { attr, target, .. })) => (attr, target),
-                Ok(Ok(Done::Removed { attr, .. })) => (attr.clone(), Some(attr)),
+            let (attr, old, directories) = match self.fs.volume.update(op).await {
+                Ok(Ok(Done::Renamed { attr, target, directories })) => (attr, target, directories),
+                Ok(Ok(Done::Removed { attr, directories })) => (attr.clone(), Some(attr), directories),
                 Ok(Ok(_)) => return Err(Errno::EIO),
                 Ok(Err(error)) => {
                     // Opens of the old file need not wait for the pause.
@@ -119,6 +119,9 @@ impl Names<'_> {
             };
             if let Some(old) = old {
                 self.track_orphan(&old, keep_open);
+            }
+            if let Some(Published::Nameless(_)) = file {
+                self.fs.trees().confirm_arrival(attr.node(), None, parent, &directories).await?;
             }
             return Ok(Publication::Done(*attr));
         }

@@ -25,7 +25,7 @@ const COPIED_BYTES_MAX: u32 = 64 << 20;
 /// The inodes whose policies a failed rename restores, at about 60 bytes each.
 const UNDONE_MAX: usize = 1 << 18;
 /// A rename does not wait longer for the global group. The next audit makes up for it.
-const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
 
 impl<'a> Trees<'a> {
     /// Prepares an inode for a name in the directory `to`. `from` is the directory that it leaves, and `replaced`
@@ -174,7 +174,7 @@ impl<'a> Trees<'a> {
 
     /// Widens the policy of all that is at or below `top`, and makes the copies for which a writer would wait. Returns
     /// the groups of those inodes.
-    async fn extend_policies(self, top: NodeRef, wanted: &InodePolicy) -> Result<BTreeSet<GroupId>> {
+    pub(super) async fn extend_policies(self, top: NodeRef, wanted: &InodePolicy) -> Result<BTreeSet<GroupId>> {
         let groups = &Mutex::new(BTreeSet::new());
         let widened = &Mutex::new(Vec::new());
         let nested = &Mutex::new(Vec::new());
@@ -348,16 +348,5 @@ impl<'a> Trees<'a> {
             }
             Ok(())
         })
-    }
-
-    /// The step after a rename, when it is known whether a file has moved to its directory's group.
-    pub(in crate::fs) async fn welcome(self, node: NodeRef, from: NodeRef, to: NodeRef) {
-        if self.fs.blobs.is_none() || from.home == to.home || node.kind != FileKind::File {
-            return;
-        }
-        // The name has changed, so the call must not fail any more.
-        if let Err(error) = self.adopt_group_policy(node, to.home).await {
-            tracing::warn!(ino = node.ino.0, %error, "a renamed file lacks the copies of its new place; run `globalfs data set` on it");
-        }
     }
 }

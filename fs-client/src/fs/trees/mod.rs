@@ -2,6 +2,7 @@
 
 mod arrival;
 mod registry;
+mod uncovered;
 mod walk;
 
 use std::sync::Arc;

@@ -311,6 +311,10 @@ impl Unpublished {
         };
         // The file has gone with its session, which must not look like a failed condition.
         finished.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
+        // The directory may have got a policy during the upload. The file must not replace a protected one without it.
+        if self.fs.tenancy.is_none() {
+            self.fs.trees().admit(node, None, self.near, None).await?;
+        }
         let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::Nameless(node))).await?;
         if let Publication::Done(attr) = &outcome
             && attr.waits_for_copies()

@@ -18,14 +18,6 @@ fn file_that_another_region_moves_in_gets_no_second_copy() {
 }
 
 #[test]
-fn upload_across_a_new_promise_lacks_its_policy() {
-    expect_failure(
-        "--seed 97 --steps 0,1,3,5,6",
-        "after a failover, a file lacks its contents that was uploaded while its promise was made",
-    );
-}
-
-#[test]
 fn two_removals_at_once_lock_a_quorum_out() {
     expect_failure("--seed 53 --steps 2", "`node remove` succeeds, and leaves a group without a primary");
 }

@@ -106,7 +106,8 @@ impl Namespace<'_> {
         if let Some(ino) = born {
             self.add_lease(session, journal, ino)?;
         }
-        if outcome.is_ok() {
+        if let Ok(done) = &outcome {
+            self.record_uncovered(&op, done)?;
             let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
             self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
         }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use multicast::levels::REGISTRY_LEVEL;
+use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL};
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -135,6 +135,10 @@ impl Namespace<'_> {
         let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
         let wanted: BTreeSet<u16> = group.iter().chain(&own.regions).copied().collect();
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
+            if how == Reference::Arrived && self.level >= ENFORCEMENT_LEVEL {
+                self.take_over_debt(blob, target)?;
+                continue;
+            }
             let (queue, may_exist) = match how {
                 // Tenants cannot copy blobs.
                 Reference::Written if own.sync > 0 && self.command.scope.is_none() => {
@@ -184,6 +188,19 @@ impl Namespace<'_> {
             pause_ms,
             &PendingCopy { task, since: self.now, failures: 0, reason: reason.into() },
         )
+    }
+
+    /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each move
+    /// would give it the grace period of a new blob.
+    fn take_over_debt(&mut self, blob: StoredBlob, target: u16) -> Result<(), Error> {
+        let direction = Direction { target, origin: blob.id.origin };
+        let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist: true };
+        let since = self.command.protection.owed_since.map_or(self.now, |since| since.min(self.now));
+        let (queue, reason) =
+            if self.command.protection.is_overdue { (Queue::Old, BACKFILL) } else { (Queue::New, "") };
+        // The judge reads only the head of each queue.
+        let due = TimeNs(since.0.max(0));
+        self.enqueue_at(direction, queue, due, &PendingCopy { task, since, failures: 0, reason: reason.into() })
     }
 
     fn pin(&mut self, blob: BlobId, is_pinned: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
@@ -278,6 +295,10 @@ impl Namespace<'_> {
 
     fn enqueue(&mut self, direction: Direction, queue: Queue, pause_ms: u64, copy: &PendingCopy) -> Result<(), Error> {
         let due = TimeNs(self.now.0.max(0).saturating_add_unsigned(pause_ms * 1_000_000));
+        self.enqueue_at(direction, queue, due, copy)
+    }
+
+    fn enqueue_at(&mut self, direction: Direction, queue: Queue, due: TimeNs, copy: &PendingCopy) -> Result<(), Error> {
         let slot = Slot { queue, due, number: copy.task.number };
         self.put(keys::pending(direction, slot), rows::encode(copy))?;
         self.set_slot(copy.task.blob.id, direction.target, Some(slot))?;
@@ -309,7 +330,7 @@ impl Namespace<'_> {
         self.put(keys::backlog(direction), rows::encode(&backlog))
     }
 
-    fn copies_of(&self, blob: BlobId) -> Result<BlobCopies, Error> {
+    pub(super) fn copies_of(&self, blob: BlobId) -> Result<BlobCopies, Error> {
         Ok(self.read(&keys::copies(blob))?.unwrap_or_default())
     }
 

@@ -11,6 +11,7 @@ mod collect;
 mod compaction;
 mod content;
 mod copies;
+mod coverage;
 mod create;
 mod deferred;
 mod entry;

@@ -282,6 +282,7 @@ impl Welcome {
             | FsOp::CancelMove { .. }
             | FsOp::SetTopology { .. }
             | FsOp::SetData { .. }
+            | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::SetInodeData { .. }
             | FsOp::Missing { .. }

@@ -91,6 +91,12 @@ impl GroupFacts {
 }
 
 impl Facts {
+    /// The groups into whose directories inodes have come without their policies.
+    pub fn groups_with_uncovered(&self) -> impl Iterator<Item = GroupId> {
+        let has_any = |group: &GroupFacts| group.obligations.as_ref().is_some_and(|owed| owed.has_uncovered);
+        self.groups.iter().filter(move |(_, group)| has_any(group)).map(|(id, _)| *id)
+    }
+
     /// Whether copies in these regions are left when the bucket in `host` is lost.
     #[must_use]
     pub fn outlives_bucket(&self, regions: &[u16], host: u16) -> bool {

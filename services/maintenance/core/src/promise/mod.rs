@@ -257,7 +257,8 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
             || obligations.debts.iter().any(|debt| debt.is_backfill || debt.has_failed));
 
     let due = promise.since.max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
-    let mut findings = Vec::from_iter(obligations.is_scanning.then_some(Finding::Applying));
+    let mut findings =
+        Vec::from_iter((obligations.is_scanning || obligations.has_uncovered).then_some(Finding::Applying));
     for debt in obligations.debts.iter().filter(|debt| promise.policy.regions.contains(&debt.target)) {
         if debt.has_failed {
             findings.push(Finding::CopiesFail(debt.target));

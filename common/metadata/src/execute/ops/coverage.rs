@@ -1,0 +1,118 @@
+//! A mount gives an inode the policy of a directory before it moves it there. But its view may be old, and older releases
+//! do not try, so the group of the directory checks again when it executes the update.
+//!
+//! It cannot protect a whole tree in one step, and a refusal would break programs that work. It therefore records the
+//! inode as [`Uncovered`]. The judge calls none of the group's promises kept until the sender or the steward has given
+//! the inode its policy.
+
+use multicast::levels::ENFORCEMENT_LEVEL;
+use smallvec::{SmallVec, smallvec};
+
+use super::bundle::blob_counts;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::{self, copies, keys};
+use crate::wire::contribution::{Coverage, Facts, Protection, Rank};
+use crate::wire::copies::{Direction, PendingCopy, PolicyChange, Uncovered};
+use crate::wire::op::{FsOp, RenameMode};
+use crate::wire::outcome::{Done, Errno};
+use crate::wire::types::{Attr, FileKind, NodeRef};
+
+/// An existing inode that gets a name in a further directory.
+struct Entrance {
+    node: NodeRef,
+    /// The directory that it leaves.
+    from: Option<NodeRef>,
+    to: NodeRef,
+}
+
+fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
+    let all: SmallVec<[Entrance; 2]> = match *op {
+        FsOp::Link { node, parent, .. } => smallvec![Entrance { node, from: None, to: parent }],
+        FsOp::Publish(ref publish) => {
+            publish.nameless().map(|node| Entrance { node, from: None, to: publish.parent }).into_iter().collect()
+        }
+        FsOp::Rename { from_parent, source, to_parent, target, mode, .. } if from_parent.ino != to_parent.ino => {
+            let exchanged = target.filter(|_| mode == RenameMode::Exchange);
+            let back = exchanged.map(|node| Entrance { node, from: Some(to_parent), to: from_parent });
+            back.into_iter().chain([Entrance { node: source, from: Some(from_parent), to: to_parent }]).collect()
+        }
+        _ => SmallVec::new(),
+    };
+    all.into_iter().filter(|entrance| matches!(entrance.node.kind, FileKind::File | FileKind::Directory))
+}
+
+impl Namespace<'_> {
+    pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
+        match change {
+            PolicyChange::Replace { expected, regions } => {
+                if copies::policy(self.store)?.map(|policy| policy.regions) != *expected {
+                    return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
+                }
+                self.set_data(regions)
+            }
+            PolicyChange::Covered(entries) => {
+                entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
+                Ok(Done::Nothing)
+            }
+        }
+    }
+
+    /// What the other destinations of a command must know about the inodes of this group's `facts`.
+    pub(crate) fn protection(&self, op: &FsOp, facts: &Facts) -> Result<Protection, Error> {
+        let mut protection = Protection::default();
+        if self.level < ENFORCEMENT_LEVEL {
+            return Ok(protection);
+        }
+
+        for attr in entrances(op).filter_map(|entrance| facts.node(entrance.node.ino)) {
+            let coverage = Coverage { own: self.inode_policy(attr)?, of_group: self.group_regions()? };
+            protection.inodes.extend((coverage != Coverage::default()).then_some((attr.ino, coverage)));
+        }
+
+        for blob in facts.bundle.iter().flat_map(|bundle| blob_counts(&bundle.extents).into_keys()) {
+            for copy in self.copies_of(blob)?.regions {
+                let Some(slot) = copy.slot else { continue };
+                let key = keys::pending(Direction { target: copy.region, origin: blob.origin }, slot);
+                let pending: PendingCopy = self.read(&key)?.ok_or(Error::CorruptRow { key })?;
+                protection.note_debt(Some(pending.since), !pending.reason.is_empty());
+            }
+        }
+        Ok(protection)
+    }
+
+    /// Checks what an update has brought into this group's directories.
+    pub(crate) fn record_uncovered(&mut self, op: &FsOp, done: &Done) -> Result<(), Error> {
+        let group = self.group;
+        if self.level < ENFORCEMENT_LEVEL {
+            return Ok(());
+        }
+        for Entrance { node, from, to } in entrances(op).filter(|entrance| entrance.to.home == group) {
+            let Some(attr) = done.inodes().find(|attr| attr.ino == node.ino) else { continue };
+            // A guest that only moves between this group's directories may be placed apart on purpose.
+            let is_guest = attr.home != group && from.is_none_or(|from| from.home != group);
+            let entry = Uncovered { node: attr.node(), parent: to, is_guest };
+            if !self.is_covered(attr, &entry)? {
+                self.put(keys::uncovered(&entry), rows::encode(&entry))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_covered(&self, attr: &Attr, entry: &Uncovered) -> Result<bool, Error> {
+        let wanted = self.inode_policy(&self.owned_inode(entry.parent.ino)?.attr)?;
+        if attr.home == self.group {
+            return Ok(wanted.regions.is_empty() || self.inode_policy(attr)?.covers(&wanted));
+        }
+
+        let reported = self.command.protection.inodes.iter().find(|(ino, _)| *ino == attr.ino);
+        let Coverage { own, of_group } = reported.map(|(_, coverage)| coverage.clone()).unwrap_or_default();
+        let has_region = |region: &u16| own.regions.contains(region) || of_group.contains(region);
+        Ok(own.covers(&wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
+    }
+
+    fn group_regions(&self) -> Result<Vec<u16>, Error> {
+        Ok(copies::policy(self.store)?.unwrap_or_default().regions)
+    }
+}

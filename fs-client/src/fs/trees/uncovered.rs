@@ -1,0 +1,139 @@
+//! [Admission](super::arrival) works from the mount's view, which may lack a new policy. The group then records the inode
+//! as [`Uncovered`].
+//!
+//! The outcome of the update brings the view up to date. Where `fsync` would rely on the policy, the caller mends the
+//! inode before it returns. The steward mends all others.
+
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, join_all};
+use metadata::wire::copies::{PolicyChange, Uncovered};
+use metadata::wire::op::FsOp;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::{Attr, FileKind, NodeRef};
+use multicast::ids::GroupId;
+use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL};
+
+use super::arrival::REGISTRY_PATIENCE;
+use super::{Trees, Walk};
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::fs::{FsResult, log_errno};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+impl<'a> Trees<'a> {
+    /// The step after an inode has got a name in `to`. `directories` are those of the update's outcome. After an error
+    /// the inode has its name, but not its protection yet.
+    pub(in crate::fs) fn confirm_arrival(
+        self,
+        node: NodeRef,
+        from: Option<NodeRef>,
+        to: NodeRef,
+        directories: &[Attr],
+    ) -> BoxFuture<'a, FsResult<()>> {
+        let may_wait = directories.iter().find(|dir| dir.ino == to.ino).is_none_or(Attr::waits_for_copies);
+        // Only now is it known whether a renamed file has moved to its directory's group.
+        let is_guest =
+            node.kind == FileKind::File && node.home != to.home && from.is_some_and(|from| from.home != to.home);
+        let entry = Uncovered { node, parent: to, is_guest };
+
+        Box::pin(async move {
+            let is_concerned = self.fs.blobs.is_some() && self.fs.volume.level(to.home) >= REGISTRY_LEVEL;
+            if !is_concerned || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
+                return Ok(());
+            }
+            let mending = async {
+                if may_wait && self.lacks_policy(&entry).await? {
+                    return self.mend(entry).await;
+                }
+                // Nothing waits for a group's policy, so the call need not fail for that.
+                if is_guest
+                    && self.fs.tenancy.is_none()
+                    && let Err(error) = self.mend_guest(entry).await
+                {
+                    tracing::warn!(ino = node.ino.0, %error, "a renamed file lacks the copies of its new place; see `globalfs doctor`");
+                }
+                Ok(())
+            };
+            // Any other code would tell the program that the name has not changed.
+            unless_gone(mending.await).inspect_err(|error| _ = log_errno(error)).map_err(|_| Errno::EIO)
+        })
+    }
+
+    async fn lacks_policy(self, entry: &Uncovered) -> Result<bool> {
+        let wanted = self.fs.writes().inode_policy(entry.parent).await?;
+        Ok(!wanted.regions.is_empty() && !self.fs.writes().inode_policy(entry.node).await?.covers(&wanted))
+    }
+
+    async fn mend(self, entry: Uncovered) -> Result<()> {
+        if self.fs.tenancy.is_none() {
+            self.cover(&entry).await?;
+            return self.clear(entry.parent.home, vec![entry]).await;
+        }
+
+        // A tenant may set no policy, so it waits for the steward.
+        let deadline = Instant::now() + self.fs.timeouts.deadline;
+        while self.lacks_policy(&entry).await? {
+            if Instant::now() >= deadline {
+                return Err(Errno::ETIMEDOUT.into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        match entry.node.kind {
+            FileKind::File => Ok(self.fs.writes().copy_whole_file(entry.node).await?),
+            _ => Ok(()),
+        }
+    }
+
+    async fn mend_guest(self, entry: Uncovered) -> Result<()> {
+        if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.mend(entry).await }
+    }
+
+    /// Gives an inode, with all below it, the policies that its directory has now.
+    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<()> {
+        let wanted = self.fs.writes().inode_policy(parent).await?;
+        if !wanted.regions.is_empty() {
+            let groups = self.extend_policies(node, &wanted).await?;
+            // The next audit makes up for a failure.
+            let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(parent, &groups)).await;
+        }
+        if is_guest { self.adopt_group_policy(node, parent.home).await } else { Ok(()) }
+    }
+
+    async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
+        if self.fs.volume.level(home) >= ENFORCEMENT_LEVEL {
+            let outcome = self.fs.volume.update(FsOp::Policy { home, change: PolicyChange::Covered(entries) }).await?;
+            outcome.map_err(|_| Errno::EIO)?;
+        }
+        Ok(())
+    }
+
+    /// Mends all inodes that a group has recorded as uncovered. One that fails holds up no other of its page.
+    pub fn cover_recorded(self, group: GroupId) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            loop {
+                let Ok(ReadAnswer::Uncovered(page)) = self.fs.volume.read_newest(group, ReadOp::Uncovered).await?
+                else {
+                    return Err(Errno::EIO.into());
+                };
+                if page.is_empty() {
+                    return Ok(());
+                }
+
+                let cover = |entry| async move { unless_gone(self.cover(&entry).await).map(|()| entry) };
+                let results = join_all(page.into_iter().map(cover)).await;
+                self.clear(group, results.iter().flatten().copied().collect()).await?;
+                results.into_iter().try_for_each(|result| result.map(drop))?;
+            }
+        })
+    }
+}
+
+/// What was removed meanwhile needs no policy.
+fn unless_gone(result: Result<()>) -> Result<()> {
+    match result {
+        Err(Error::Posix(Errno::ESTALE | Errno::ENOENT)) => Ok(()),
+        result => result,
+    }
+}
