@@ -8,9 +8,11 @@ use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{Client, connect};
 use health::names::region_names;
-use metadata::wire::copies::CopyStatus;
+use metadata::wire::copies::{CopyStatus, PolicyChange};
 use metadata::wire::op::FsOp;
+use metadata::wire::outcome::{Errno, OpError};
 use multicast::ids::GroupId;
+use multicast::levels::ENFORCEMENT_LEVEL;
 use serde::Serialize;
 
 /// A group's policy and backlogs; below the level of copies it has none.
@@ -24,22 +26,36 @@ pub(crate) async fn group_regions(client: &Client, group: GroupId) -> Result<Vec
     Ok(status.and_then(|status| status.policy).unwrap_or_default().regions)
 }
 
-/// Replaces a group's policy.
-async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
-    let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
-    let outcome = client.update(op).await.map_err(connect::client_failure)?;
-    outcome.map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))?;
+/// The same, or `None` if no policy was ever set.
+async fn stored_regions(client: &Client, group: &Group) -> Result<Option<Vec<u16>>> {
+    Ok(copies(client, group).await?.policy.map(|policy| policy.regions))
+}
+
+/// Replaces a group's policy. Returns false, and changes nothing, if that is no longer the `expected` one.
+async fn replace_policy(client: &Client, group: &Group, expected: Option<Vec<u16>>, regions: &[u16]) -> Result<bool> {
+    let home = group.id;
+    let op = match client.level(home).await.map_err(connect::client_failure)? >= ENFORCEMENT_LEVEL {
+        true => FsOp::Policy { home, change: PolicyChange::Replace { expected, regions: regions.to_vec() } },
+        false => FsOp::SetData { home, regions: regions.to_vec() },
+    };
+    match client.update(op).await.map_err(connect::client_failure)? {
+        Ok(_) => {}
+        Err(OpError::Errno(Errno::Exists)) => return Ok(false),
+        Err(error) => return Err(Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name))),
+    }
 
     if let Err(error) = client.fs().trees().note_group_policy(group.id, regions, &[].into()).await {
         tracing::warn!(group = group.name, %error, "the policy is set, but group global has not recorded it; repeat the command later");
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Gives the root's policy to a group that has never had one.
 pub(crate) async fn inherit(client: &Client, cluster: &Cluster, group: &Group) -> Result {
     match copies(client, &cluster.groups[0]).await?.policy {
-        Some(root) if copies(client, group).await?.policy.is_none() => set_policy(client, group, &root.regions).await,
+        Some(root) if copies(client, group).await?.policy.is_none() => {
+            replace_policy(client, group, None, &root.regions).await.map(drop)
+        }
         _ => Ok(()),
     }
 }

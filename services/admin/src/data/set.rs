@@ -16,7 +16,7 @@ use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 
-use super::{GroupPolicy, copies, group_regions, set_policy};
+use super::{GroupPolicy, copies, group_regions, replace_policy, stored_regions};
 use crate::follow;
 use crate::operator::Operator;
 use crate::promises::{Enforcer, shown};
@@ -273,8 +273,9 @@ async fn set_groups(
 ) -> Result<Vec<GroupPolicy>> {
     let Enforcer { client, cluster, progress } = *enforcer;
     let mut policies = Vec::new();
-    for group in groups {
-        let old = group_regions(client, group.id).await?;
+    while let Some(group) = groups.get(policies.len()) {
+        let stored = stored_regions(client, group).await?;
+        let old = stored.clone().unwrap_or_default();
         let new = change.of_group(&old);
         let lost = Vec::from_iter(old.iter().copied().filter(|region| !new.contains(region)));
         if !lost.is_empty() {
@@ -287,7 +288,10 @@ async fn set_groups(
         if groups.len() < cluster.groups.len() {
             cover_units(enforcer, path, group, &new, &lost).await?;
         }
-        set_policy(client, group, &new).await?;
+        if !replace_policy(client, group, stored, &new).await? {
+            // Another command came first, so this group starts over.
+            continue;
+        }
         if groups.len() < cluster.groups.len() && !change.targets().is_empty() {
             enforcer.cover_guests(path, group.id, &old, &new).await?;
         }

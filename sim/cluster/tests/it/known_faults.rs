@@ -23,11 +23,6 @@ fn two_removals_at_once_lock_a_quorum_out() {
 }
 
 #[test]
-fn two_additions_to_a_policy_drop_one_region() {
-    expect_failure("--seed 36 --steps 2", "`data set` ends with 0, and has not done what it said");
-}
-
-#[test]
 fn new_promise_is_kept_while_learners_trail() {
     expect_failure(
         "--seed 1798841376068923 --steps 0,2,3,4",
