@@ -94,8 +94,14 @@ pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name:
 }
 
 /// Fails unless each group has a quorum that answers without this node. If it `must_be_replaced`, the planner must
-/// be free to do that.
-pub async fn check_dispensable(client: &Client, cluster: &Cluster, node: &Node, must_be_replaced: bool) -> Result {
+/// be free to do that. The result must be checked again in the change that removes the node.
+pub async fn check_dispensable(
+    client: &Client,
+    cluster: &Cluster,
+    node: &Node,
+    must_be_replaced: bool,
+) -> Result<Quorums> {
+    let mut quorums = Quorums { node: node.name.clone(), groups: Vec::new() };
     let (members, reports) = tokio::join!(Members::ask(client, cluster), status::ask(client, cluster, PATIENCE));
     for group in &cluster.groups {
         let voters = members.voters(group.id);
@@ -114,16 +120,41 @@ pub async fn check_dispensable(client: &Client, cluster: &Cluster, node: &Node, 
         let answers = |voter: &&&Node| {
             voter.id != node.id && reports.iter().any(|report| report.name == voter.name && report.answer.is_ok())
         };
-        if voters.iter().any(|voter| voter.id == node.id)
-            && 2 * voters.iter().filter(answers).count() <= members.seats(group.id)
-        {
-            let problem = format!(
-                "group {0} has no quorum without {1}, so nothing was changed. Start its other voters, or join servers and \
-                 drain {1}; if that is lost, run `globalfs group recover {0}` first",
-                group.name, node.name
-            );
-            return Err(Failure::new(ErrorKind::Conflict, problem));
+        if voters.iter().any(|voter| voter.id == node.id) {
+            let others = voters.iter().filter(answers).map(|voter| voter.name.clone()).collect();
+            quorums.groups.push(Quorum { group: group.name.clone(), seats: members.seats(group.id), others });
         }
     }
-    Ok(())
+    quorums.check(&Topology::default()).map(|()| quorums)
+}
+
+/// The quorums on which the removal of a node relies.
+#[derive(Default)]
+pub struct Quorums {
+    node: String,
+    groups: Vec<Quorum>,
+}
+
+struct Quorum {
+    group: String,
+    /// The number of voters.
+    seats: usize,
+    /// The names of those that have answered, besides the node.
+    others: Vec<String>,
+}
+
+impl Quorums {
+    /// Fails if this topology has locked out too many of their voters. Another removal may have come first.
+    pub fn check(&self, topology: &Topology) -> Result {
+        let is_left = |name: &&String| !topology.nodes.iter().any(|node| node.removed && node.name == **name);
+        let is_lost = |quorum: &&Quorum| 2 * quorum.others.iter().filter(is_left).count() <= quorum.seats;
+        let Some(Quorum { group, .. }) = self.groups.iter().find(is_lost) else { return Ok(()) };
+
+        let node = &self.node;
+        let problem = format!(
+            "group {group} has no quorum without {node}, so nothing was changed. Start its other voters, or join servers \
+             and drain {node}; if that is lost, run `globalfs group recover {group}` first"
+        );
+        Err(Failure::new(ErrorKind::Conflict, problem))
+    }
 }

@@ -234,9 +234,10 @@ impl Applicant<'_> {
             return Ok(false);
         }
 
-        if let Some(old) = replaced.and_then(|name| cluster.node(&name).ok()) {
-            roster::check_dispensable(self.client, cluster, old, true).await?;
-        }
+        let quorums = match replaced.and_then(|name| cluster.node(&name).ok()) {
+            Some(old) => roster::check_dispensable(self.client, cluster, old, true).await?,
+            None => roster::Quorums::default(),
+        };
         if let Some((bucket, keys)) = self.application.bucket.as_ref().filter(|_| offered.new_region.is_some()) {
             secrets::spread(self.client, cluster, keys.as_slice()).await?;
             let bucket =
@@ -255,6 +256,7 @@ impl Applicant<'_> {
             let mut after = next.clone();
             is_accepted = self.admit(&mut after)? == *offered;
             if is_accepted {
+                quorums.check(&after)?;
                 *next = after;
             }
             Ok(())

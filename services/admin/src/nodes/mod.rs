@@ -182,14 +182,14 @@ pub async fn set_address(
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
     // A stolen server must be locked out at once. The planner gives its replicas to others.
     if is_lost && operator.cluster.roster.is_some() {
-        roster::check_dispensable(operator.client, operator.cluster, node, false).await?;
+        let quorums = roster::check_dispensable(operator.client, operator.cluster, node, false).await?;
         for group in &roster::of(operator.cluster)?.pinned {
             operator.progress.warn(format!(
                 "you choose the members of group {group}: if {} is one, use `globalfs group replace` or `group auto`",
                 node.name
             ));
         }
-        return mark_removed(operator, file, node).await;
+        return mark_removed(operator, file, node, &quorums).await;
     }
 
     // A following region's learners came without an operator's command, so they need none to go.
@@ -227,10 +227,10 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
         operator.remove(group, node.id).await?;
         follow::hand_over(operator, group, node).await;
     }
-    mark_removed(operator, file, node).await
+    mark_removed(operator, file, node, &roster::Quorums::default()).await
 }
 
-async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node) -> Result {
+async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node, quorums: &roster::Quorums) -> Result {
     // No refusal, because a stolen server must be locked out.
     if operator.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some()) {
         operator.progress.warn(format!(
@@ -244,7 +244,7 @@ async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node) -> R
             for known in next.nodes.iter_mut().filter(|known| known.name == node.name) {
                 known.removed = true;
             }
-            Ok(())
+            quorums.check(next)
         };
         topology::change(operator.client, file, mark).await?;
     }

@@ -18,11 +18,6 @@ fn file_that_another_region_moves_in_gets_no_second_copy() {
 }
 
 #[test]
-fn two_removals_at_once_lock_a_quorum_out() {
-    expect_failure("--seed 53 --steps 2", "`node remove` succeeds, and leaves a group without a primary");
-}
-
-#[test]
 fn new_promise_is_kept_while_learners_trail() {
     expect_failure(
         "--seed 1798841376068923 --steps 0,2,3,4",
