@@ -8,7 +8,7 @@
 use metadata::wire::copies::InodePolicy;
 
 /// So many of these regions must get something.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Need<R> {
     /// All are tried at once, and the fastest count.
     pub among: Vec<R>,

@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::copies::Need;
 use datastore::{BlobStore, Fallback, Region};
-use futures::future::try_join;
+use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
 use metadata::wire::op::{Change, FsOp};
@@ -195,14 +196,16 @@ impl Writes<'_> {
             node.home = attr.home;
             let policy = self.inode_policy(node).await?;
             let further = with_buckets(store, |buckets| buckets.further(&policy));
-            let lacks = |blob: &StoredBlob| need(store, &policy, blob.id, &blobs[blob], true).count > 0;
-            let late: &Vec<StoredBlob> = &blobs.keys().copied().filter(lacks).collect();
+            let late = self.late_copies(store, &policy, blobs);
             let own = policy.regions.iter().find(|region| store.share_bucket(Region(**region), store.local()));
             let regions = further.among.iter().copied().chain(own.copied());
             let names = regions.filter_map(|region| store.region_name(Region(region))).collect();
             let logged = self.fs.volume.await_regions(names, further.count, node.home);
             // The fastest regions count; replicators finish the others.
-            let copied = enough(further, |region| self.copy_late(store, attr.home, late, Region(region)));
+            let home = attr.home;
+            let copied = try_join_all(late.iter().map(|(need, blobs)| {
+                enough(need.clone(), move |region| self.copy_late(store, home, blobs, Region(region)))
+            }));
             try_join(copied, logged).await.map_err(|error| log_errno(&error))?;
             // The old group of a file that has moved knows none of its blobs.
             if late.is_empty() || !self.fs.attrs().attr(node).await.is_ok_and(|attr| attr.home != node.home) {
@@ -211,6 +214,22 @@ impl Writes<'_> {
             }
         }
         Err(Errno::ESTALE)
+    }
+
+    /// The blobs that are in too few buckets, by what they need. Another region's blob may need this one's bucket.
+    fn late_copies(
+        self,
+        store: &BlobStore,
+        policy: &InodePolicy,
+        blobs: &BTreeMap<StoredBlob, Holders>,
+    ) -> BTreeMap<Need<u16>, Vec<StoredBlob>> {
+        let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (blob, holders) in blobs {
+            let is_own = blob.id.writer == self.fs.session().0;
+            late.entry(need(store, policy, blob.id, holders, is_own)).or_default().push(*blob);
+        }
+        late.retain(|need, _| need.count > 0);
+        late
     }
 
     /// Refuses a rename that would take a file or a name to a group which a region of its `sync` policy does not follow.
@@ -252,7 +271,8 @@ impl Writes<'_> {
             let fs = self.fs.clone();
             tokio::spawn(async move {
                 for part in blobs.chunks(TASKS_MAX) {
-                    let tasks = fs.writes().tasks(home, part, Region(target)).await?;
+                    let places = fs.writes().places(home, part.iter().map(|blob| blob.id).collect()).await?;
+                    let tasks = pending_tasks(part, places, Region(target));
                     fs.writes().report(home, tasks, Region(target)).await?;
                 }
                 Ok::<(), Error>(())
@@ -268,24 +288,22 @@ impl Writes<'_> {
             return self.await_replicators(home, blobs, target).await.map(|()| true);
         }
         for part in blobs.chunks(TASKS_MAX) {
-            let tasks = self.tasks(home, part, target).await?;
-            let copy = |(blob, _): (StoredBlob, u64)| async move {
-                store.copy(&blob_ids::blob_ref(blob), target, false).await
-            };
-            stream::iter(tasks.clone()).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
+            let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
+            // A large file gets its policy in steps, so a copy may be missing without being requested.
+            let is_missing = |places: &Places| !places.stored.contains(&target.0);
+            let missing = Vec::from_iter(
+                part.iter()
+                    .zip(&places)
+                    .filter(|(_, places)| places.as_ref().is_some_and(is_missing))
+                    .map(|(blob, _)| *blob),
+            );
+            let tasks = pending_tasks(part, places, target);
+            let copy = |blob: StoredBlob| async move { store.copy(&blob_ids::blob_ref(blob), target, false).await };
+            stream::iter(missing).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
             crate::waiting::note_progress();
             self.report(home, tasks, target).await?;
         }
         Ok(true)
-    }
-
-    /// Those of the blobs whose copy in a region is pending, each with the number of its task.
-    async fn tasks(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<Vec<(StoredBlob, u64)>> {
-        let places = self.places(home, blobs.iter().map(|blob| blob.id).collect()).await?;
-        let task = |(blob, places): (&StoredBlob, Option<Places>)| {
-            Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
-        };
-        Ok(blobs.iter().zip(places).filter_map(task).collect())
     }
 
     async fn report(self, home: GroupId, done: Vec<(StoredBlob, u64)>, target: Region) -> Result<()> {
@@ -307,7 +325,7 @@ impl Writes<'_> {
             let (mut left, mut since) = (part.len(), Instant::now());
             loop {
                 let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
-                let is_pending = |places: &&Places| places.pending.iter().any(|(region, _)| *region == target.0);
+                let is_pending = |places: &&Places| !places.stored.contains(&target.0);
                 match places.iter().flatten().filter(is_pending).count() {
                     0 => break,
                     pending if pending < left => {
@@ -328,6 +346,14 @@ impl Writes<'_> {
         }
         Ok(())
     }
+}
+
+/// Those of the blobs whose copy in a region is pending, each with the number of its task.
+fn pending_tasks(blobs: &[StoredBlob], places: Vec<Option<Places>>, target: Region) -> Vec<(StoredBlob, u64)> {
+    let task = |(blob, places): (&StoredBlob, Option<Places>)| {
+        Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
+    };
+    blobs.iter().zip(places).filter_map(task).collect()
 }
 
 /// The updates of an open file that the regions it waits for may lack.

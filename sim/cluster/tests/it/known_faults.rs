@@ -10,14 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn file_that_another_region_moves_in_gets_no_second_copy() {
-    expect_failure(
-        "--seed 73 --steps 0,1,2,3,7",
-        "after a failover, a file lacks its contents that was renamed under a promise",
-    );
-}
-
-#[test]
 fn new_promise_is_kept_while_learners_trail() {
     expect_failure(
         "--seed 1798841376068923 --steps 0,2,3,4",
