@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client_core::intents;
 use futures::{StreamExt, stream};
+use metadata::wire::read::ReadOp;
 use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
 use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, ReplicaId};
@@ -99,6 +100,12 @@ impl Client {
     #[doc(hidden)]
     pub async fn await_regions(&self, regions: Vec<String>, losses: usize, home: GroupId) -> Result<()> {
         self.engine.await_regions(regions, losses, home).await
+    }
+
+    /// Adds all that a group has committed to what this client has seen.
+    #[doc(hidden)]
+    pub async fn catch_up_with(&self, group: GroupId) -> Result<()> {
+        self.engine.read_newest(group, ReadOp::Usage).await.map(drop)
     }
 
     /// Begins a change of a tree. Checks no permissions.

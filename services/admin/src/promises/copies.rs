@@ -9,11 +9,13 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::fs::{Located, Visit, Walk};
-use fs_client::{Attr, Client, FileKind, GroupId, InodePolicy};
+use fs_client::{Attr, Client, FileKind, GroupId, InodePolicy, Watcher};
+use futures::future::try_join_all;
 use health::names::region_names;
 use health::promises::{Assessment, Verdict, probe_buckets};
 use health::status;
 use metadata::wire::copies::{Places, Queue};
+use metadata::wire::registry::Intent;
 use metadata::wire::types::InodeId;
 use tokio::time::{Instant, sleep};
 
@@ -93,6 +95,27 @@ impl Enforcer<'_> {
             self.await_replicas(group, &policy).await?;
         }
         Ok(())
+    }
+
+    /// Names and small files from before a promise of `sync` are only in the logs, and nobody has waited for those. Returns
+    /// whether all that these groups have committed reaches enough regions within the deadline.
+    pub(super) async fn have_logs_spread(&self, intent: &Intent, groups: &BTreeSet<GroupId>) -> bool {
+        let policy = &intent.policy.filtered(|region| self.is_in_use(region));
+        if policy.sync == 0 {
+            return true;
+        }
+
+        let spread = |&home: &GroupId| async move {
+            self.client.catch_up_with(home).await.map_err(client_failure)?;
+            self.await_replicas(home, policy).await
+        };
+        let Err(failure) = try_join_all(groups.iter().map(spread)).await else { return true };
+        self.progress.warn(format!(
+            "the promise for {} is not kept until other regions have its earlier updates ({}): see `globalfs doctor`",
+            plain(&intent.path),
+            failure.message()
+        ));
+        false
     }
 
     /// Waits until this command's updates of a group are in the regions for which `fsync` would wait.

@@ -197,7 +197,11 @@ impl Enforcer<'_> {
         let found = self.search(found).await.map_err(client_failure)?;
 
         let audit = self.enforce(&found, intent, options).await?;
-        let state = audit.strays.first().map_or(IntentState::Applied, |stray| IntentState::Blocked(stray.clone()));
+        let state = match audit.strays.first() {
+            Some(stray) => IntentState::Blocked(stray.clone()),
+            None if self.have_logs_spread(intent, &audit.groups).await => IntentState::Applied,
+            None => IntentState::Applying,
+        };
         let moved = self.client.fs().trees().find(intent.top, &found.path).await.map_err(client_failure)?;
         self.revise(
             intent,

@@ -71,8 +71,18 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
         let region = node.map_or(u16::MAX, |node| cluster.region_number(&node.region));
         Member { node: ReplicaId(member.node), region, is_voter: member.role == MembershipRole::Voter, is_up }
     };
+    let members = Vec::from_iter(best.members.iter().map(member));
+
+    let answers =
+        |member: &&Member| nodes.iter().flat_map(|node| &node.answer).any(|status| status.node == member.node.0);
+    let is_late = |member: &&Member| {
+        best.lag_ms.get(&member.node.0).is_some_and(|lag| u128::from(*lag) > cluster.timeouts.lag.as_millis())
+    };
+    let has_current = |region: &u16| members.iter().any(|member| member.region == *region && member.is_up);
+    let late = members.iter().filter(answers).filter(is_late).map(|member| member.region);
     GroupFacts {
-        members: best.members.iter().map(member).collect(),
+        trailing: late.filter(|region| !has_current(region)).collect(),
+        members,
         obligations: best.obligations.clone().filter(|_| view.has_primary),
     }
 }
@@ -86,7 +96,8 @@ pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
         is_voter: voters.iter().any(|voter| voter.id == node.id),
         is_up: node.region != lost,
     };
-    GroupFacts { members: members.readable(group).into_iter().map(member).collect(), obligations: None }.fate(|_| false)
+    GroupFacts { members: members.readable(group).into_iter().map(member).collect(), ..GroupFacts::default() }
+        .fate(|_| false)
 }
 
 /// The groups' policies. Until the intents are derived, a group's mark stands for its surviving trees.

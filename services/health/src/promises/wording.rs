@@ -123,10 +123,11 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
         Finding::BucketUnseen(of) => format!("no node has confirmed the bucket of {}", region(of)),
         Finding::TreeUnseen => "its directory could not be examined".into(),
         Finding::OlderWriters => "what older clients write may not outlive their region".into(),
-        Finding::Applying => "the protection has not reached all files".into(),
+        Finding::Applying => "the protection has not reached all files or regions".into(),
         Finding::BucketSuspect(of) => {
             format!("the bucket of {} is new or has lost contents, and a scrub is finding out which", region(of))
         }
+        Finding::LogOwed(id, of) => format!("the replica of group {} in {} is far behind", group(id), region(of)),
         Finding::CopiesOwed(to) => format!("copies to {} are still being made", region(to)),
     }
 }
@@ -192,6 +193,9 @@ pub(super) fn remedy(cluster: &Cluster, holder: &Holder, finding: &Finding) -> R
         (Finding::CopiesFail(_), _) => Remedy::advice("`globalfs data status` names the files and the reasons."),
         (Finding::OlderWriters, _) => Remedy::advice("Upgrade them; `globalfs reload` does that for a running mount."),
         (Finding::Uncovered(_) | Finding::TreeUnseen, Holder::Group(_)) => Remedy::command(&["upgrade", "finish"]),
+        (Finding::LogOwed(..), _) => {
+            Remedy::advice("It catches up by itself; `globalfs status` shows its lag and its link.")
+        }
         (Finding::BucketUnseen(_), _) => Remedy::advice("If that lasts for minutes, check the nodes of its region."),
         (Finding::VotersDown(_) | Finding::ReplicaDown(..) | Finding::GroupUnseen(_) | Finding::TreeUnseen, _) => {
             Remedy::advice("Start the nodes that are down, and upgrade those of an earlier release.")

@@ -10,14 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn new_promise_is_kept_while_learners_trail() {
-    expect_failure(
-        "--seed 1798841376068923 --steps 0,2,3,4",
-        "after a failover, a file is gone that was created before `doctor` said kept",
-    );
-}
-
-#[test]
 fn doctor_misses_a_bucket_that_was_rolled_back() {
     expect_failure(
         "--seed 40 --steps 1,5",

@@ -1,6 +1,6 @@
 //! What was observed of a cluster, and what a loss would make of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::wire::copies::Obligations;
 use metadata::wire::types::TimeNs;
@@ -39,6 +39,8 @@ pub struct GroupFacts {
     pub members: Vec<Member>,
     /// `None` unless its primary has reported them.
     pub obligations: Option<Obligations>,
+    /// The regions whose replicas answer, but all lack entries that are older than the allowed lag.
+    pub trailing: BTreeSet<u16>,
 }
 
 /// A voter or a learner.

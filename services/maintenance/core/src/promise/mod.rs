@@ -140,6 +140,8 @@ pub enum Finding {
     BucketSuspect(u16),
     /// The region lacks old contents.
     CopiesOwed(u16),
+    /// The region's replicas of the group lack old names and small files.
+    LogOwed(GroupId, u16),
 }
 
 impl Finding {
@@ -147,7 +149,9 @@ impl Finding {
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         match self {
-            Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_) => Verdict::Repairing,
+            Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_) | Finding::LogOwed(..) => {
+                Verdict::Repairing
+            }
             Finding::GroupUnseen(_) | Finding::BucketUnseen(_) | Finding::TreeUnseen | Finding::OlderWriters => {
                 Verdict::Unknown
             }
@@ -216,7 +220,8 @@ fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
 
 fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Option<Finding> {
     if promise.policy.sync == 0 {
-        return None;
+        let trailing = promise.policy.regions.iter().find(|region| group.trailing.contains(region));
+        return trailing.map(|region| Finding::LogOwed(id, *region));
     }
     if group.members.is_empty() {
         return Some(Finding::GroupUnseen(id));

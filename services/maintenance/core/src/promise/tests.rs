@@ -12,7 +12,11 @@ const HOME: GroupId = GroupId(1);
 fn voting_in(regions: &[u16]) -> GroupFacts {
     let member =
         |(node, region): (u32, &u16)| Member { node: ReplicaId(node), region: *region, is_voter: true, is_up: true };
-    GroupFacts { members: (1..).zip(regions).map(member).collect(), obligations: Some(Obligations::default()) }
+    GroupFacts {
+        members: (1..).zip(regions).map(member).collect(),
+        obligations: Some(Obligations::default()),
+        ..GroupFacts::default()
+    }
 }
 
 fn sound() -> (Promise, Facts) {
@@ -119,4 +123,16 @@ fn suspicion_of_a_bucket_outlasts_a_clean_sample() {
         let next = revised(0, Some(&first), &probe(generation, stamp, lacks_blobs));
         assert_eq!(health(next.as_ref(), Some(&probe(generation, stamp, false))), BucketHealth::Suspect);
     }
+}
+
+#[test]
+fn copies_need_the_names_and_the_policy_of_every_file() {
+    let (_, mut facts) = sound();
+    let promise = Promise::of_group(HOME, &[0, 1]);
+    home(&mut facts).trailing = [2].into();
+    assert_eq!(judge(&promise, &facts), []);
+
+    home(&mut facts).trailing = [1].into();
+    home(&mut facts).obligations.as_mut().unwrap().has_uncovered = true;
+    assert_eq!(judge(&promise, &facts), [Finding::Applying, Finding::LogOwed(HOME, 1)]);
 }
