@@ -96,7 +96,9 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
             Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?))
         }
         ReadOp::Uncovered => Ok(ReadAnswer::Uncovered(copies::uncovered(store, crate::wire::copies::TASKS_MAX)?)),
-        ReadOp::BlobSample { origin, seed } => Ok(ReadAnswer::BlobSample(copies::sample(store, *origin, *seed)?)),
+        ReadOp::BlobSample { origin, seed } => {
+            Ok(ReadAnswer::BlobSample(super::blob_sample::draw(store, *origin, *seed)?))
+        }
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))

@@ -1,6 +1,7 @@
 //! Answers reads from the rows of one group.
 
 pub mod answer;
+mod blob_sample;
 mod layout;
 pub mod leftovers;
 pub mod viewer;

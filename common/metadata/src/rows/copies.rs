@@ -1,23 +1,19 @@
 //! Reads a group's policy, the [copies](crate::wire::copies) of its blobs, and the queues of those that are pending.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::rows::keys::Slot;
 use crate::rows::store::Store;
-use crate::rows::{self, BlobRow, keys};
+use crate::rows::{self, keys};
 use crate::wire::copies::{
-    Backlog, BlobSample, CopyStatus, Debt, Direction, Obligations, PendingCopy, Places, Policy, Queue, QueueHead,
-    REGIONS_MAX, TASKS_MAX, Uncovered,
+    Backlog, CopyStatus, Debt, Direction, Obligations, PendingCopy, Places, Policy, Queue, QueueHead, REGIONS_MAX,
+    TASKS_MAX, Uncovered,
 };
 use crate::wire::types::{BlobId, TimeNs};
 
 /// Most pending copies in one answer.
 const LISTED_MAX: usize = 100;
-/// Rows of each kind that a sample reads.
-const SAMPLED_MAX: usize = 128;
 
 /// The copies of one blob that its group refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,28 +124,4 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
 /// The first of the inodes that have entered a directory without its policy.
 pub(crate) fn uncovered(store: &dyn Store, limit: usize) -> Result<Vec<Uncovered>, Error> {
     store.scan(&[keys::UNCOVERED], &[], limit)?.iter().map(|(key, value)| rows::decode(key, value)).collect()
-}
-
-/// Blobs of one origin, from a place that `seed` chooses. Those with copies are drawn apart, as they may be few.
-pub(crate) fn sample(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSample, Error> {
-    let mut sample = BlobSample { blobs: Vec::new(), is_complete: true };
-    let mut drawn = BTreeSet::new();
-    for kind in [keys::BLOB, keys::COPIES] {
-        let start = keys::of_blob(kind, BlobId { origin, writer: seed, sequence: 0 });
-        let prefix = [&[kind][..], &origin.to_be_bytes()].concat();
-        let mut page = store.scan(&prefix, &start, SAMPLED_MAX)?;
-        if page.len() < SAMPLED_MAX {
-            let wrapped = store.scan(&prefix, &[], SAMPLED_MAX - page.len())?;
-            page.extend(wrapped.into_iter().filter(|(key, _)| *key < start));
-        }
-        sample.is_complete &= page.len() < SAMPLED_MAX;
-        drawn.extend(page.iter().filter_map(|(key, _)| keys::blob_of(key)));
-    }
-
-    for blob in drawn {
-        if rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0) {
-            sample.blobs.push((blob, places(store, blob)?));
-        }
-    }
-    Ok(sample)
 }

@@ -523,3 +523,19 @@ fn policy_is_not_replaced_from_an_old_view() {
     assert_eq!([add(1), add(2)], [Ok(Done::Nothing), Err(OpError::Errno(Errno::Exists))]);
     assert_eq!(world.status(HERE).policy.unwrap().regions, [0, 1]);
 }
+
+#[test]
+fn sample_spreads_over_a_writers_blobs_and_has_its_newest() {
+    let mut world = World::new();
+    for at in 0..600 {
+        world.write(0, 0, (at * 1000, 1000));
+    }
+    for seed in [0, 5, u64::MAX] {
+        let Ok(ReadAnswer::BlobSample(sample)) = world.cluster.read(HERE, &ReadOp::BlobSample { origin: 0, seed })
+        else {
+            panic!()
+        };
+        let quarters = BTreeSet::from_iter(sample.blobs.iter().map(|(blob, _)| (blob.sequence - 1) / 150));
+        assert_eq!((quarters.len(), sample.blobs.last().unwrap().0.sequence, sample.is_complete), (4, 600, false));
+    }
+}

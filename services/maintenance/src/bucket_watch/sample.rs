@@ -1,5 +1,6 @@
 //! Looks for a few of the blobs that a bucket should have.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::config::{Cluster, Region};
@@ -44,10 +45,22 @@ pub(super) async fn lacks_any(
 ) -> Result<bool> {
     let drawn = join_all(cluster.groups.iter().map(|group| draw(client, cluster, group.id))).await;
     let blobs = drawn.into_iter().flatten().flatten().flat_map(|(_, sample)| sample.blobs);
-    let mut expected =
+    let expected =
         Vec::from_iter(blobs.filter(|(_, places)| places.stored.contains(&region.number)).map(|(blob, _)| blob));
-    expected.shuffle(&mut rand::rng());
 
     let exists = async |blob: BlobId| bucket.has_object(&blob_ids::object_id(blob).object_path()).await;
-    Ok(try_join_all(expected.into_iter().take(count).map(exists)).await?.contains(&false))
+    Ok(try_join_all(choose(expected, count).into_iter().map(exists)).await?.contains(&false))
+}
+
+/// Up to half are the newest of their writers, which a bucket loses first when it goes back to an earlier state.
+fn choose(mut blobs: Vec<BlobId>, count: usize) -> BTreeSet<BlobId> {
+    blobs.sort_unstable();
+    let by_writer = BTreeMap::from_iter(blobs.iter().map(|blob| (blob.writer, *blob)));
+    let mut newest = Vec::from_iter(by_writer.into_values());
+    newest.shuffle(&mut rand::rng());
+    newest.truncate(count / 2);
+
+    blobs.retain(|blob| !newest.contains(blob));
+    blobs.shuffle(&mut rand::rng());
+    newest.into_iter().chain(blobs).take(count).collect()
 }

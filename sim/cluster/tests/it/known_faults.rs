@@ -10,14 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn doctor_misses_a_bucket_that_was_rolled_back() {
-    expect_failure(
-        "--seed 40 --steps 1,5",
-        "after a bucket's rollback and a bucket's replacement, a file lacks its contents that was created before `doctor` said kept",
-    );
-}
-
-#[test]
 fn remedy_fails_with_two_regions_lost() {
     expect_failure("--seed 169 --steps 7,8,12", "a remedy fails: `data set` ends with 9");
 }
