@@ -160,7 +160,7 @@ impl<'a> Assessment<'a> {
             promise: describe(self.cluster, promise),
             verdict: Verdict::of(findings).name(),
             reasons: findings.iter().map(|finding| wording::reason(self.cluster, finding)).collect(),
-            remedy: findings.first().map(|finding| wording::remedy(self.cluster, holder, finding)).unwrap_or_default(),
+            remedy: wording::remedy(self.cluster, holder, findings),
         }
     }
 

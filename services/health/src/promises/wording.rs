@@ -132,24 +132,20 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
     }
 }
 
-pub(super) fn remedy(cluster: &Cluster, holder: &Holder, finding: &Finding) -> Remedy {
+/// Mends the worst of the findings, together with all that would make its commands fail.
+pub(super) fn remedy(cluster: &Cluster, holder: &Holder, findings: &[Finding]) -> Remedy {
+    let Some(finding) = findings.first() else { return Remedy::default() };
     let region = |number: &u16| region_name(cluster, *number);
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
     match (finding, holder) {
-        (Finding::RegionGone(lost), _) => {
+        (Finding::RegionGone(_), _) => {
             let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
-            match holder {
-                Holder::Tree(intent) => {
-                    let lost = region(lost);
-                    let mut words = vec!["data", "set", &intent.path, "--tree", "--remove", &lost];
-                    words.extend(
-                        substitute(cluster, &intent.policy.regions).into_iter().flat_map(|name| ["--add", name]),
-                    );
-                    remedy.then(&words)
-                }
-                Holder::Group(_) => remedy.then(&["data", "set", "/", "--remove", &region(lost)]),
-            }
+            without_regions(cluster, holder, findings, remedy)
+        }
+        (Finding::NoReplica(_, of), _) if !has_nodes(cluster, *of) => {
+            let remedy = Remedy::advice(format!("Give {} a server, or do without it:", region(of)));
+            without_regions(cluster, holder, findings, remedy)
         }
         (Finding::BucketFails(_), _) => Remedy::advice("Check the store and its credentials."),
         (Finding::BucketUnstamped(of), _) => match cluster.numbered_region(*of).filter(|of| of.bucket.is_folder()) {
@@ -207,14 +203,43 @@ pub(super) fn remedy(cluster: &Cluster, holder: &Holder, finding: &Finding) -> R
     }
 }
 
-/// A region that can take the place of a lost one in a policy.
-fn substitute<'a>(cluster: &'a Cluster, regions: &[u16]) -> Option<&'a str> {
-    let is_fit = |region: &&Region| {
-        region.is_in_use()
-            && cluster.nodes.iter().any(|node| node.region == region.name)
-            && cluster.sharing_bucket(region).iter().all(|number| !regions.contains(number))
+fn has_nodes(cluster: &Cluster, region: u16) -> bool {
+    cluster.nodes.iter().any(|node| cluster.region_number(&node.region) == region)
+}
+
+/// Adds the command that takes all unusable regions out of a policy. It would refuse to leave one of them in.
+fn without_regions(cluster: &Cluster, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
+    let names = |regions: &[u16]| region_names(cluster, regions).join(",");
+    let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
+    let gone = Vec::from_iter(findings.iter().filter_map(gone));
+    let Holder::Tree(Intent { path, policy, .. }) = holder else {
+        return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };
-    cluster.regions.iter().find(is_fit).map(|region| region.name.as_str())
+
+    let is_usable = |region: &u16| !gone.contains(region) && (policy.sync == 0 || has_nodes(cluster, *region));
+    let (kept, removed): (Vec<u16>, Vec<u16>) = policy.regions.iter().copied().partition(is_usable);
+    let added = Vec::from_iter(substitutes(cluster, &policy.regions).take(removed.len()));
+    let left = [kept, added.clone()].concat();
+
+    let command = |options: &[&str]| remedy.then(&[&["data", "set", path, "--tree"], options].concat());
+    match left.len() {
+        0 => command(&["--none"]),
+        count if count < policy.sync.into() => command(&["--regions", &names(&left), "--sync", &count.to_string()]),
+        _ if added.is_empty() => command(&["--remove", &names(&removed)]),
+        _ => command(&["--remove", &names(&removed), "--add", &names(&added)]),
+    }
+}
+
+/// The regions that can take the places of lost ones in a policy.
+fn substitutes(cluster: &Cluster, regions: &[u16]) -> impl Iterator<Item = u16> {
+    let mut taken = regions.to_vec();
+    let take = move |region: &Region| {
+        let is_fit = region.is_in_use()
+            && has_nodes(cluster, region.number)
+            && cluster.sharing_bucket(region).iter().all(|number| !taken.contains(number));
+        is_fit.then_some(region.number).inspect(|number| taken.push(*number))
+    };
+    cluster.regions.iter().filter_map(take)
 }
 
 /// Adds the command that asks for an intent anew.

@@ -10,11 +10,6 @@ fn expect_failure(line: &str, kind: &str) {
 }
 
 #[test]
-fn remedy_fails_with_two_regions_lost() {
-    expect_failure("--seed 169 --steps 7,8,12", "a remedy fails: `data set` ends with 9");
-}
-
-#[test]
 fn return_of_a_region_lists_intact_files() {
     expect_failure("--seed 32 --steps 3,9", "`region return` lists a file that the cluster has intact");
 }
