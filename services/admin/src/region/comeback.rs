@@ -293,8 +293,8 @@ async fn changed(
     drop(counter);
     let mut new = BTreeSet::new();
     for (ino, inode) in &found {
-        let state = |attr: &Attr| (attr.ctime, attr.data_version);
-        let is_known = present(operator, &inode.attr).await?.is_some_and(|now| state(&now) == state(&inode.attr));
+        let fork = lost.known_until_ns.get(&operator.cluster.group_name(inode.attr.home)).copied();
+        let is_known = had_reached_cluster(&inode.attr, present(operator, &inode.attr).await?.as_ref(), fork);
         new.extend((!is_known).then_some(*ino));
     }
     let mut paths = names.all_paths(&new).or_kind(ErrorKind::Other)?;
@@ -305,6 +305,19 @@ async fn changed(
     let mut changed: Vec<_> = found.into_iter().filter(|(ino, _)| new.contains(ino)).map(named).collect();
     changed.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(changed)
+}
+
+/// Whether the cluster got an inode's last update before the fork, whatever it has done with the inode since.
+fn had_reached_cluster(old: &Attr, present: Option<&Attr>, fork_ns: Option<u64>) -> bool {
+    let Some(present) = present else { return false };
+    let state = |attr: &Attr| (attr.data_version, attr.mtime, attr.size, attr.mode, attr.uid, attr.gid);
+    if present.ctime >= old.ctime && state(present) == state(old) {
+        return true;
+    }
+
+    // Only a journal logs an update after its time, and under `sync` it has promised nothing until others have that.
+    let is_before_fork = |attr: &Attr| fork_ns.is_some_and(|fork| attr.ctime.0.unsigned_abs() <= fork);
+    old.waits_for_copies() && is_before_fork(old) && !is_before_fork(present) && present.data_version > old.data_version
 }
 
 /// The inode as the cluster has it. Both sides may have given its number to different files.

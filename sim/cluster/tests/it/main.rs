@@ -1,7 +1,6 @@
 //! The simulator from outside, because each simulation needs a process.
 #![allow(clippy::unwrap_used)]
 
-mod known_faults;
 mod replay;
 mod table;
 
