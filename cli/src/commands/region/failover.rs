@@ -24,6 +24,9 @@ pub struct FailoverArgs {
     /// The region whose bucket gets the blobs that can be rescued [default: the first other one]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
+    /// Nodes of other regions that do not answer, and whose updates may be lost although they were promised
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    give_up: Vec<String>,
     /// Where the list of lost files is kept [default: failover-REGION.json]
     #[arg(long, value_name = "FILE")]
     list: Option<PathBuf>,
@@ -39,7 +42,7 @@ pub async fn run(
     args: &FailoverArgs,
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
-    let plan = failover::plan(operator, client_options, region, args.to.as_deref()).await?;
+    let plan = failover::plan(operator, client_options, region, args.to.as_deref(), &args.give_up).await?;
     if !args.yes {
         match args.json {
             true => say!("{}", plan.as_json()),

@@ -68,13 +68,16 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Assesses the loss of a region, and fails if a failover is not safe now. `to` names the refuge. Changes nothing.
+/// Assesses the loss of a region, and fails if a failover is not safe now. `to` names the refuge, and `given_up`
+/// the nodes elsewhere whose updates may be lost. Changes nothing.
 pub async fn plan<'a>(
     operator: &Operator<'a>,
     client_options: &ClientOptions,
     region: &'a Region,
     to: Option<&str>,
+    given_up: &[String],
 ) -> Result<Plan<'a>> {
+    given_up.iter().try_for_each(|name| operator.cluster.node(name).map(drop))?;
     let refuge = refuge(operator.cluster, region, to)?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
@@ -82,6 +85,7 @@ pub async fn plan<'a>(
     }
     let risk = risk::assess(operator, client_options, region).await?;
     check(&risk.standings, region)?;
+    super::silent::check(operator, &risk.standings, region, given_up).await?;
     Ok(Plan { region, refuge, risk })
 }
 

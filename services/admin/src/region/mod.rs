@@ -9,6 +9,7 @@ mod rescue;
 pub mod risk;
 mod saving;
 pub mod set;
+mod silent;
 
 use std::path::Path;
 use std::time::Duration;

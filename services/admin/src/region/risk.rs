@@ -41,6 +41,8 @@ pub struct Standing<'a> {
     pub outside: Vec<(&'a Node, GroupStatus)>,
     /// The replicas in the region, the most advanced first.
     pub inside: Vec<(&'a Node, GroupStatus)>,
+    /// All nodes that do not answer, whether they have a replica or not.
+    pub silent: Vec<&'a Node>,
     /// A quorum of its voters is outside, whether it answers or not.
     pub has_quorum: bool,
     /// A quorum of its voters is outside, and answers.
@@ -168,7 +170,8 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
         let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
         let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;
         let goes_on = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
-        Standing { group, outside, inside, has_quorum, goes_on }
+        let silent = cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id)).collect();
+        Standing { group, outside, inside, silent, has_quorum, goes_on }
     };
     cluster.groups.iter().map(standing).collect()
 }

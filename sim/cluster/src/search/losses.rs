@@ -36,7 +36,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         conditions::silence_server(world, random)?;
     }
     sleep(Duration::from_secs(random.range(2, 8)));
-    fail_over(world, random, &doomed)?;
+    fail_over(world, random, &doomed, &servers.concat())?;
 
     world.heal();
     checks::quorums(world, "region failover")?;
@@ -71,7 +71,7 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
 }
 
 /// It may be refused while other things are wrong, but not afterwards.
-fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize]) -> Checked {
+fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Host]) -> Checked {
     let mut refused = Vec::new();
     for region in regions {
         let line = format!("region failover {} --yes --list ~/failover.json", REGIONS[*region]);
@@ -80,7 +80,9 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize]) -> Checked 
         }
     }
 
+    let dead = Vec::from_iter(dead.iter().map(|host| host.name.as_str())).join(",");
     for line in refused {
+        let line = if regions.len() > 1 { format!("{line} --give-up {dead}") } else { line };
         world.heal();
         eventually(PATIENCE, || {
             let done = world.operator().run(&line)?;

@@ -200,6 +200,14 @@ pub fn breach(promise: &Promise, before: &Facts, after: &Facts) -> Option<Findin
         .find(|finding| finding.verdict() == Verdict::Broken && !known.contains(finding))
 }
 
+/// Whether a force of `group` may discard something promised, if its replicas in `unheard` regions besides the lost one
+/// cannot be compared. A writer has waited for so many regions as `sync` says, and those may be exactly the unheard.
+#[must_use]
+pub fn may_rest_on_unheard(promise: &Promise, group: GroupId, unheard: usize) -> bool {
+    let confirmations = usize::from(promise.policy.sync).min(promise.policy.regions.len().saturating_sub(1));
+    (promise.groups.contains(&group) || promise.groups_above.contains(&group)) && unheard >= confirmations.max(1)
+}
+
 fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     let InodePolicy { regions, sync } = &promise.policy;
     let finding = |&number: &u16| match facts.regions.get(&number).map(|region| region.bucket) {

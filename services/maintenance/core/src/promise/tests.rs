@@ -136,3 +136,13 @@ fn copies_need_the_names_and_the_policy_of_every_file() {
     home(&mut facts).obligations.as_mut().unwrap().has_uncovered = true;
     assert_eq!(judge(&promise, &facts), [Finding::Applying, Finding::LogOwed(HOME, 1)]);
 }
+
+#[test]
+fn force_needs_one_of_the_regions_that_have_confirmed() {
+    let (mut promise, _) = sound();
+    let risks = |promise: &Promise, group| [0, 1, 2].map(|unheard| may_rest_on_unheard(promise, group, unheard));
+    assert_eq!(risks(&promise, HOME), [false, true, true]);
+    assert_eq!(risks(&promise, GroupId(9)), [false; 3]);
+    promise.policy.sync = 2;
+    assert_eq!(risks(&promise, GroupId::GLOBAL), [false, false, true]);
+}

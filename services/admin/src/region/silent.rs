@@ -1,0 +1,67 @@
+//! A failover continues each group from the best replica that answers. A silent one may be better, and the only one with
+//! updates that were promised. The failover then refuses, until that node answers or the operator gives it up by name.
+
+use std::collections::BTreeSet;
+
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use health::promises::Judged;
+use maintenance_core::promise::may_rest_on_unheard;
+
+use super::risk::Standing;
+use crate::operator::Operator;
+
+/// Fails if a force could discard promised updates that a silent node outside `lost` still has.
+pub(super) async fn check(
+    operator: &Operator<'_>,
+    standings: &[Standing<'_>],
+    lost: &Region,
+    given_up: &[String],
+) -> Result {
+    let cluster = operator.cluster;
+    let may_return = |node: &&Node| {
+        !given_up.contains(&node.name) && cluster.region(&node.region).is_ok_and(|region| region.lost.is_none())
+    };
+    let stopped = standings.iter().filter(|standing| !standing.has_quorum);
+    let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, unheard_members(standing, lost))));
+    doubtful.retain(|(_, unheard)| unheard.iter().any(may_return));
+    if doubtful.is_empty() {
+        return Ok(());
+    }
+
+    let assessment = operator.assess().await;
+    for (standing, unheard) in doubtful {
+        let regions = BTreeSet::from_iter(unheard.iter().map(|node| &node.region)).len();
+        let is_at_risk = |Judged { promise, .. }: &&Judged| {
+            may_rest_on_unheard(promise, standing.group.id, regions)
+                && (promise.policy.sync > 0 || is_stale(cluster, standing))
+        };
+        let subject = match assessment.promises.iter().find(is_at_risk) {
+            Some(judged) => assessment.report(judged).subject,
+            None if assessment.registry.is_none() => "a tree".into(),
+            None => continue,
+        };
+
+        let names = Vec::from_iter(unheard.into_iter().filter(may_return).map(|node| node.name.as_str())).join(",");
+        let problem = format!(
+            "nothing was changed, because only {names} may have updates of group {} that were promised for {subject}, and \
+             there is no answer. Start those nodes, or accept that loss with `--give-up {names}`",
+            standing.group.name
+        );
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    Ok(())
+}
+
+/// If no replica answers, any silent node may be a member.
+fn unheard_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
+    let is_member = |node: &Node| {
+        standing.outside.first().is_none_or(|(_, best)| best.members.iter().any(|member| member.node == node.id.0))
+    };
+    standing.silent.iter().copied().filter(|node| node.region != lost.name && is_member(node)).collect()
+}
+
+/// Without `sync`, a promise covers only what is older than the allowed lag.
+fn is_stale(cluster: &Cluster, standing: &Standing<'_>) -> bool {
+    standing.outside.first().is_none_or(|(_, best)| u128::from(best.silence_ms) > cluster.timeouts.lag.as_millis())
+}
