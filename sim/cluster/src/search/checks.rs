@@ -20,6 +20,7 @@ use crate::report::{self, Checked, Failure, note, require};
 const REPAIR_TIME: Duration = Duration::from_mins(5);
 /// The time in which groups must answer again.
 const PATIENCE: Duration = Duration::from_secs(30);
+const FILES_PER_OLD_MOUNT: usize = 16;
 
 pub fn ask_doctor(world: &mut World, _: &mut Rnd) -> Checked {
     doctor(world).map(drop)
@@ -157,6 +158,36 @@ pub fn read_files(world: &mut World) -> Checked {
     let last = failures.pop();
     failures.into_iter().for_each(report::fail);
     last.map_or(Ok(()), Err)
+}
+
+/// Mounts that have seen lost updates must recover without a remount.
+pub fn read_through_old_mounts(world: &World) -> Checked {
+    let files = world.model.lock().files.clone();
+    for mount in world.mounts.iter().filter(|mount| mount.process.ending().is_none()) {
+        eventually(PATIENCE, || {
+            let caught_up = mount.call(|client| async { Ok(client.fs().names().catch_up().await?) });
+            // It also reports a write that has failed.
+            note(&mount.host.name, format_args!("catches up: {caught_up:?}"));
+            for tree in &world.trees {
+                let listed = mount.walk(tree).map(drop);
+                let is_answered = matches!(listed, Ok(()) | Err(Error::Posix(Errno::ENOENT)));
+                require(
+                    is_answered,
+                    "a mount does not recover from a failover",
+                    format!("{}: {tree}: {listed:?}", mount.host.name),
+                )?;
+            }
+            files.iter().take(FILES_PER_OLD_MOUNT).try_for_each(|(path, file)| {
+                let is_right = mount.read(path).is_ok_and(|read| file.contents.contains(&read));
+                require(
+                    is_right,
+                    "an old mount misreads a file after a failover",
+                    format!("{}: {path}", mount.host.name),
+                )
+            })
+        })?;
+    }
+    Ok(())
 }
 
 /// What is wrong with a file, unless it has one of these contents.

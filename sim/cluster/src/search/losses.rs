@@ -46,6 +46,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
     if world.is_over {
         return Ok(());
     }
+    checks::read_through_old_mounts(world)?;
 
     if random.chance(700) {
         checks::follow_doctor(world)?;
@@ -53,7 +54,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
     if random.chance(400) {
         doomed.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
     }
-    remount(world)
+    Ok(())
 }
 
 /// Returns its servers.
@@ -123,15 +124,6 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let host = world.fleet.add_client(region)?;
     world.mounts.push(eventually(PATIENCE, || Mount::start(&host, world.mounts[0].durability))?);
     world.operator().run(&format!("data scrub {name}")).map(drop)
-}
-
-/// The manual asks for that wherever a mount may have seen lost updates.
-fn remount(world: &mut World) -> Checked {
-    for mount in &mut world.mounts {
-        mount.process.kill();
-        *mount = eventually(PATIENCE, || Mount::start(&mount.host, mount.durability))?;
-    }
-    Ok(())
 }
 
 /// A bucket loses contents, and nobody is told. Whatever `doctor` still calls kept must outlive another.
