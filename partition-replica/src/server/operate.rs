@@ -7,7 +7,7 @@ use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Op
 use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
-use multicast::levels::SKIP_LEVEL;
+use multicast::levels::{GENERATION_LEVEL, SKIP_LEVEL};
 
 use super::client::Ticket;
 use crate::group::mailbox::Input;
@@ -43,6 +43,9 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
         return refuse(ticket, Refusal::NotPermitted);
     }
     let group = operation.group();
+    if let Some(problem) = protects_old_replica(shared, &operation) {
+        return refuse(ticket, Refusal::Failed(problem));
+    }
     let replica = shared.replicas.get(group);
     match (operation, replica) {
         (Operation::Change { change, .. }, Some(replica)) => {
@@ -91,7 +94,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             found.map(|found| Operated::Leftovers(Box::new(found))).ok_or(Refusal::Quarantined)
         }),
         (Operation::Host { .. }, _) => on_disk(shared, ticket, move |shared| shared.host(group).map(Operated::Hosted)),
-        (Operation::Unhost { members, .. }, _) => {
+        (Operation::Unhost { members, .. } | Operation::Discard { members, .. }, _) => {
             on_disk(shared, ticket, move |shared| shared.unhost(group, members).map(|()| Operated::Unhosted));
         }
         (Operation::ProbeBuckets { samples }, _) => {
@@ -102,6 +105,26 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             on_disk(shared, ticket, |shared| shared.purge(through).map(|()| Operated::Purged).map_err(Refusal::Failed));
         }
     }
+}
+
+/// A replica that a failover has left behind may have updates that no other has. Only `region return`, which saves
+/// those, may end it. Returns the reason if the operation would delete or reuse such a replica.
+fn protects_old_replica(shared: &NodeContext, operation: &Operation) -> Option<String> {
+    let group = operation.group();
+    let forces = match operation {
+        Operation::Unhost { members, .. } => members.times_forced(),
+        Operation::Host { .. } | Operation::Rebuild { .. } => shared.router.members().of(group)?.times_forced(),
+        _ => return None,
+    };
+    // Below that level, `region return` may be of a release that knows no `Discard`.
+    let knows_discard = shared.replicas.get(group)?.view.header().level >= GENERATION_LEVEL;
+    let is_given_up = shared.nodes.is_lost(shared.config.number) || shared.superseded.read().is_some();
+
+    (knows_discard && is_given_up && shared.generations.of(group).number < forces).then(|| {
+        "its replica is from before a failover, and may have updates that no other node has: save or discard them with \
+         `globalfs region return` first"
+            .into()
+    })
 }
 
 /// Answers a request that blocks on the disk.

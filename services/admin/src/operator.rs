@@ -18,6 +18,7 @@ use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use metadata::wire::registry::CommandKind;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
+use multicast::levels::GENERATION_LEVEL;
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
@@ -262,7 +263,25 @@ impl Operator<'_> {
     /// Stops the node's replica and deletes its data. `members` is the committed membership without the node, which
     /// usually has not received it. Returns false if the node is unreachable.
     pub async fn unhost(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
-        match self.client.operate(node, Operation::Unhost { group: group.id, members }).await {
+        self.end_replica(group, node, Operation::Unhost { group: group.id, members }).await
+    }
+
+    /// The same for a replica that a failover has left behind, which its node protects from level 8 on.
+    pub(crate) async fn discard(
+        &self,
+        group: &Group,
+        node: ReplicaId,
+        level: Level,
+        members: Membership,
+    ) -> Result<bool> {
+        if level < GENERATION_LEVEL {
+            return self.unhost(group, node, members).await;
+        }
+        self.end_replica(group, node, Operation::Discard { group: group.id, members }).await
+    }
+
+    async fn end_replica(&self, group: &Group, node: ReplicaId, request: Operation) -> Result<bool> {
+        match self.client.operate(node, request).await {
             Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
             Ok(Reply::Operated(Operated::Refused(refusal))) => {
                 Err(Failure::new(ErrorKind::Conflict, format!("{}: group {}: {refusal}", self.name(node), group.name)))

@@ -130,6 +130,13 @@ pub enum Operation {
         /// The change to make.
         change: MemberChange,
     },
+    /// As [`Operation::Unhost`], also for a replica that a failover has left behind. Requires dialect 8.
+    Discard {
+        /// The group.
+        group: GroupId,
+        /// Its present members.
+        members: Membership,
+    },
 }
 
 /// A place in a group's two lists of garbage.
@@ -159,6 +166,7 @@ impl Operation {
         match *self {
             Operation::Host { group }
             | Operation::Unhost { group, .. }
+            | Operation::Discard { group, .. }
             | Operation::Change { group, .. }
             | Operation::ChangeFrom { group, .. }
             | Operation::Force { group, .. }

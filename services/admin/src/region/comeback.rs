@@ -20,7 +20,7 @@ use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, Level};
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -354,8 +354,8 @@ async fn rejoin<'a>(
     groups: impl Iterator<Item = (&'a Standing<'a>, Membership)>,
 ) -> Result<Option<String>> {
     for (Standing { group, inside, .. }, members) in groups {
-        for (node, _) in inside {
-            if !operator.unhost(group, node.id, members.clone()).await? {
+        for (node, replica) in inside {
+            if !operator.discard(group, node.id, Level(replica.level), members.clone()).await? {
                 return Err(Failure::new(
                     ErrorKind::Unavailable,
                     format!("{} does not answer: run the command again", node.name),
