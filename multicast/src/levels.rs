@@ -111,3 +111,5 @@ pub const GENERATION_LEVEL: Level = Level(8);
 /// Groups record the inodes that enter a directory without its policy, a pending copy keeps its age through a move, and
 /// a change of a group's policy names the one that it replaces.
 pub const ENFORCEMENT_LEVEL: Level = Level(8);
+/// Groups suspend lost regions in their policies, and copy to their substitutes.
+pub const SUSPENSION_LEVEL: Level = Level(8);

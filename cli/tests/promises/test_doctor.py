@@ -101,7 +101,11 @@ def test_doctor_mends_broken_promises(cluster):
     cluster.destroy(cluster.nodes["eu-1"])
     assert cluster.operator.ask("doctor", codes=(5,))["verdict"] == "broken"
     cluster.operator.insist("region failover", "eu", "--yes")
-    mend(cluster, "region eu was given up", "data set")
+    advice = " ".join(point["remedy"]["advice"] for point in findings(cluster, "region eu was given up"))
+    assert "globalfs region return eu" in advice
+    for line in re.findall(r"permanently lost, run `(.*?)`\.", advice, re.DOTALL):
+        cluster.operator.paste(line)
+    assert not findings(cluster, "region eu was given up")
 
 
 @pytest.mark.long

@@ -54,9 +54,9 @@ pub fn blob_need(policy: &InodePolicy, buckets: Buckets<'_>, holders: &[u16], is
     let counts = |region: &u16| is_local(region) || policy.regions.iter().any(|one| (buckets.are_same)(*one, *region));
     let held = buckets.apart(&[], holders.iter().copied().filter(counts)).len();
     let among = buckets.apart(holders, policy.regions.iter().copied().filter(|region| !(is_new && is_local(region))));
-    let count = match buckets.further(policy).count {
+    let count = match policy.sync {
         0 => 0,
-        further => (further + 1).saturating_sub(held).min(among.len()),
+        _ => (buckets.further(policy).count + 1).saturating_sub(held).min(among.len()),
     };
     Need { among, count }
 }

@@ -53,6 +53,7 @@ impl Attachment {
 
     /// Tenants may not name a group, so their directories inherit.
     fn learn_rules(&self, cluster: &Cluster) {
+        self.client.fs().writes().set_suspensions(cluster.suspensions());
         let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
         self.client.fs().names().set_surviving_groups(surviving.map(|group| group.id).collect());
         let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());

@@ -2,20 +2,21 @@
 //! protection, and gives way to commands.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
 use cluster::progress::Progress;
+use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
-use fs_client::{Client, GroupId};
 use futures::{StreamExt, TryStreamExt, stream};
 use health::promises::{Assessment, heir_of, is_derived, is_followed_by};
 use health::status;
 use maintenance::registry::{Feed, SILENCE_MAX, is_running};
 use maintenance::replicator::age;
+use maintenance_core::promise::Facts;
 use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
 use metadata::wire::types::InodeId;
 use tokio::sync::watch;
@@ -83,8 +84,8 @@ fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) 
 impl Steward {
     /// Works until the process ends.
     pub async fn run(self) {
-        // The groups that had uncovered inodes at the last judgement.
-        let uncovered = RefCell::new(BTreeSet::new());
+        // The facts of the last judgement, until the groups have been mended.
+        let observed = RefCell::new(Facts::default());
         let judging = async {
             loop {
                 sleep(JUDGEMENT_PAUSE).await;
@@ -94,7 +95,7 @@ impl Steward {
                     let nodes = status::ask(&self.client, &cluster, NODE_TIMEOUT).await;
                     let assessment = Assessment::make(&self.client, &cluster, &nodes).await;
                     counts = assessment.counts();
-                    uncovered.replace(assessment.facts.groups_with_uncovered().collect());
+                    observed.replace(assessment.facts);
                 }
                 self.verdicts.send_replace(counts);
             }
@@ -104,7 +105,7 @@ impl Steward {
             loop {
                 sleep(ROUND_PAUSE).await;
                 if let Some(registry) = self.leading().filter(|registry| !registry.commands().any(is_running)) {
-                    self.cover(uncovered.take()).await;
+                    self.mend_groups(observed.take()).await;
                     self.round(&registry, &mut audits_due).await;
                 }
             }
@@ -112,9 +113,12 @@ impl Steward {
         tokio::join!(judging, repairing);
     }
 
-    async fn cover(&self, groups: BTreeSet<GroupId>) {
+    async fn mend_groups(&self, facts: Facts) {
         let cluster = &self.present.borrow().clone();
-        for group in groups {
+        if facts.outdated_suspensions().next().is_some() && facts.suspensions == cluster.suspensions() {
+            self.attempt(cluster, async |enforcer, _| enforcer.spread_suspensions(&facts).await).await;
+        }
+        for group in facts.groups_with_uncovered() {
             self.attempt(cluster, async |enforcer, _| {
                 enforcer.client.fs().trees().cover_recorded(group).await.map_err(client_failure)
             })

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use admin::operator::Operator;
-use admin::region::failover::{self, Outcome};
+use admin::region::failover::{self, Choices, Outcome};
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::Result;
@@ -21,7 +21,10 @@ pub struct FailoverArgs {
     /// Carry out the failover; without this only the plan is shown
     #[arg(long)]
     yes: bool,
-    /// The region whose bucket gets the blobs that can be rescued [default: the first other one]
+    /// The region that takes the lost one's place in all data policies, until that returns
+    #[arg(long, value_name = "REGION")]
+    substitute: Option<String>,
+    /// The region whose bucket gets the blobs that can be rescued [default: the substitute, or the first other one]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
     /// Nodes of other regions that do not answer, and whose updates may be lost although they were promised
@@ -42,7 +45,12 @@ pub async fn run(
     args: &FailoverArgs,
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
-    let plan = failover::plan(operator, client_options, region, args.to.as_deref(), &args.give_up).await?;
+    let choices =
+        Choices { refuge: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
+    let plan = failover::plan(operator, client_options, region, &choices).await?;
+    for outlook in &plan.suspension.outlooks {
+        tell!("after the failover, {outlook}");
+    }
     if !args.yes {
         match args.json {
             true => say!("{}", plan.as_json()),

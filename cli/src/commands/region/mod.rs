@@ -138,6 +138,7 @@ doubled, and control characters and bytes that are not UTF-8 are written as \\xH
     #[command(after_help = "Examples:
   globalfs region failover us          shows what would be lost
   globalfs region failover us --yes
+  globalfs region failover us --yes --substitute ap    ap gets its copies meanwhile
   globalfs region failover us --yes --give-up sa-1     if that node is lost too
 
 Groups with a quorum elsewhere are left alone. Every other group continues from its most advanced replica elsewhere, \

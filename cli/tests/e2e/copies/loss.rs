@@ -175,7 +175,7 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
         let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
         [Some(0), Some(6)].contains(&failover.status.code()).then(|| String::from_utf8(failover.stderr).unwrap())
     });
-    assert!(said.contains("in /eu/synced can fail"), "{said}");
+    assert!(said.contains("/eu/synced takes writes, with a copy only in ap"), "{said}");
     cluster.heal();
     eventually("the late file to be listed", || {
         let listed = cluster.globalfs(&["region", "return", "eu"]).stdout;

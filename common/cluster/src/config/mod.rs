@@ -28,6 +28,7 @@ use std::time::Duration;
 use anyhow::Context;
 use datastore::{BucketConfig, KeyId, Keyring, Owner};
 use metadata::wire::subvolume::Label;
+use metadata::wire::suspension::Suspensions;
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::wan::Wan;
@@ -494,6 +495,15 @@ impl Cluster {
         let is_gone = |host: &Region| host.number == region.number || host.lost.is_some();
         let gone = self.regions.iter().filter(|other| is_gone(self.host_of_bucket(other)));
         gone.chain(&self.removed_regions).map(|other| other.number).collect()
+    }
+
+    /// The regions that a failover has suspended in all policies.
+    pub fn suspensions(&self) -> Suspensions {
+        let suspension = |region: &Region| {
+            let lost = region.lost.as_ref().filter(|lost| lost.is_suspended)?;
+            Some((region.number, lost.substitute.filter(|substitute| !self.is_removed(*substitute))))
+        };
+        Suspensions(self.regions.iter().filter_map(suspension).collect())
     }
 
     /// Whether the region with that number has been removed.

@@ -97,6 +97,12 @@ pub struct Lost {
     /// For each group that was forced, its survivor's log. Earlier releases did not record it.
     #[serde(default)]
     pub known_logs: BTreeMap<String, KnownLog>,
+    /// Writers do not wait for the region. The failover of an earlier release has not warned of that, and leaves it unset.
+    #[serde(default)]
+    pub is_suspended: bool,
+    /// The number of the region that gets its copies meanwhile.
+    #[serde(default)]
+    pub substitute: Option<u16>,
 }
 
 /// How far a replica's log went.

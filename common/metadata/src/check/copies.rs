@@ -39,6 +39,11 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
     let mut wrong = |about, what: String| see(ScanFact::Wrong { about, what }).map(Some);
     let copies_of = |blob| rows::read::<BlobCopies>(store, &keys::copies(blob)).map(Option::unwrap_or_default);
 
+    let suspensions = match copies::suspensions(store) {
+        Err(Error::CorruptRow { .. }) => return Ok(()),
+        found => found?.regions,
+    };
+
     // A new policy reaches the files by one scan, and their past versions by another.
     if let Some(Policy { regions, unscanned: None }) = &status.policy
         && !recorder.is_some_and(|recorder| recorder.applies_policy)
@@ -46,8 +51,12 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         each(store, keys::BLOB, |key, row: BlobRow| {
             let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
             let known = copies_of(blob)?;
-            let is_wanted =
-                |copy: &RegionCopy| copy.is_pinned || copy.region == blob.origin || regions.contains(&copy.region);
+            let is_wanted = |copy: &RegionCopy| {
+                copy.is_pinned
+                    || copy.region == blob.origin
+                    || regions.contains(&copy.region)
+                    || suspensions.has_substitute(copy.region)
+            };
             let is_known = |region: &u16| *region == blob.origin || known.get(*region).is_some();
             if known.regions.iter().all(is_wanted) && regions.iter().all(is_known) {
                 return Ok(None);

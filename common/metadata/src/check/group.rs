@@ -20,6 +20,7 @@ use crate::rows::{
 use crate::wire::access::{Access, SessionOwner};
 use crate::wire::history::{Catalog, Recorder, Retention, Snapshot};
 use crate::wire::subvolume::{Account, Amount, Label, Ledger};
+use crate::wire::suspension::GroupSuspensions;
 use crate::wire::types::{Attr, FileKind, InodeId};
 use crate::wire::values::{COOKIE_RESERVED_MAX, DirentRow, ExtentRow, InodeRow, Moves, Source, Topology};
 use crate::wire::{copies, validate};
@@ -247,6 +248,7 @@ impl GroupRows {
             keys::PENDING => drop(rows::decode::<copies::PendingCopy>(key, value)?),
             keys::UNCOVERED => drop(rows::decode::<copies::Uncovered>(key, value)?),
             keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
+            _ if key == keys::suspensions() => drop(rows::decode::<GroupSuspensions>(key, value)?),
             _ if key == keys::policy() => drop(rows::decode::<copies::Policy>(key, value)?),
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),
             keys::JOURNAL => self.journals.push((SessionId(number(1)?), rows::decode(key, value)?)),

@@ -96,6 +96,7 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
             Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?))
         }
         ReadOp::Uncovered => Ok(ReadAnswer::Uncovered(copies::uncovered(store, crate::wire::copies::TASKS_MAX)?)),
+        ReadOp::Suspensions => Ok(ReadAnswer::Suspensions(copies::suspensions(store)?.regions)),
         ReadOp::BlobSample { origin, seed } => {
             Ok(ReadAnswer::BlobSample(super::blob_sample::draw(store, *origin, *seed)?))
         }

@@ -98,6 +98,7 @@ impl TenantReader<'_> {
             | ReadOp::Topology { .. }
             | ReadOp::History
             | ReadOp::Snapshots
+            | ReadOp::Suspensions
             | ReadOp::Resolve(_) => unfiltered(),
             ReadOp::Subvolume(_)
             | ReadOp::At { .. }

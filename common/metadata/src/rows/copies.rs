@@ -10,6 +10,7 @@ use crate::wire::copies::{
     Backlog, CopyStatus, Debt, Direction, Obligations, PendingCopy, Places, Policy, Queue, QueueHead, REGIONS_MAX,
     TASKS_MAX, Uncovered,
 };
+use crate::wire::suspension::GroupSuspensions;
 use crate::wire::types::{BlobId, TimeNs};
 
 /// Most pending copies in one answer.
@@ -68,6 +69,10 @@ pub(crate) fn policy(store: &dyn Store) -> Result<Option<Policy>, Error> {
     rows::read(store, &keys::policy())
 }
 
+pub(crate) fn suspensions(store: &dyn Store) -> Result<GroupSuspensions, Error> {
+    Ok(rows::read(store, &keys::suspensions())?.unwrap_or_default())
+}
+
 pub(crate) fn backlog(store: &dyn Store, direction: Direction) -> Result<Backlog, Error> {
     Ok(rows::read(store, &keys::backlog(direction))?.unwrap_or_default())
 }
@@ -118,7 +123,13 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
         debts.push(debt);
     }
     let has_uncovered = !uncovered(store, 1)?.is_empty();
-    Ok(Obligations { policy: regions, is_scanning: unscanned.is_some(), debts, has_uncovered })
+    Ok(Obligations {
+        policy: regions,
+        is_scanning: unscanned.is_some(),
+        debts,
+        has_uncovered,
+        suspensions: suspensions(store)?,
+    })
 }
 
 /// The first of the inodes that have entered a directory without its policy.

@@ -35,6 +35,7 @@
 //! | 1e | leases | ino / 512 | [`LeaseBlock`](crate::rows::LeaseBlock) |
 //! | 1f | contested | | [`Contested`](crate::rows::Contested) |
 //! | 20 | data policy | | [`Policy`](crate::wire::copies::Policy) |
+//! | 20 01 | suspensions | | [`GroupSuspensions`](crate::wire::suspension::GroupSuspensions) |
 //! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::rows::copies::BlobCopies) |
 //! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::wire::copies::PendingCopy) |
 //! | 23 | backlog | target, origin | [`Backlog`](crate::wire::copies::Backlog) |
@@ -130,6 +131,10 @@ pub(crate) const PAST_REFERENCES: u8 = 0x36;
 pub(crate) const FILE_TRANSFER: u8 = 0x37;
 pub(crate) const REGISTERED: u8 = 0x39;
 pub(crate) const UNCOVERED: u8 = 0x3a;
+
+pub(crate) fn suspensions() -> Vec<u8> {
+    vec![0x20, 0x01]
+}
 
 pub(crate) fn uncovered(entry: &Uncovered) -> Vec<u8> {
     [&of_inode(UNCOVERED, entry.node.ino)[..], &entry.parent.ino.0.to_be_bytes()].concat()

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::row_codec;
+use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
 
 /// Most regions of a policy.
@@ -254,6 +255,9 @@ pub struct Obligations {
     /// It has an [`Uncovered`] entry.
     #[serde(default)]
     pub has_uncovered: bool,
+    /// The regions that are suspended in its policies.
+    #[serde(default)]
+    pub suspensions: GroupSuspensions,
 }
 
 /// An inode that has got a name in a directory of this group while it lacked that directory's policy.
@@ -279,6 +283,8 @@ pub enum PolicyChange {
     },
     /// These inodes have their policies now, or are gone. At most [`TASKS_MAX`].
     Covered(Vec<Uncovered>),
+    /// Replaces the group's suspensions.
+    Suspend(Suspensions),
 }
 
 /// The pending copies of one direction.

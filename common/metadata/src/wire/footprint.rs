@@ -342,6 +342,7 @@ impl ReadOp {
             | ReadOp::Copies
             | ReadOp::Places { .. }
             | ReadOp::Uncovered
+            | ReadOp::Suspensions
             | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }

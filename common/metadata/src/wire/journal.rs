@@ -258,6 +258,7 @@ impl ReadOp {
             | ReadOp::Copies
             | ReadOp::Places { .. }
             | ReadOp::Uncovered
+            | ReadOp::Suspensions
             | ReadOp::PendingCopies { .. } => None,
         }
     }

@@ -24,6 +24,7 @@ pub mod registry;
 pub mod repair;
 pub mod row_codec;
 pub mod subvolume;
+pub mod suspension;
 pub mod types;
 pub mod validate;
 pub mod values;

@@ -18,6 +18,7 @@ use crate::wire::outcome::OpError;
 use crate::wire::publish::{PageRequest, SortedEntry};
 use crate::wire::registry::{RegistryPage, Subject};
 use crate::wire::subvolume::{Account, Label, SubvolumeStatus};
+use crate::wire::suspension::Suspensions;
 use crate::wire::types::{Attr, Content, Dirent, InodeId};
 
 /// A read, sent to a replica of the group that holds the inode in its first field.
@@ -207,6 +208,8 @@ pub enum ReadOp {
     },
     /// The first of the inodes that lack the policies of their directories. Needs level 8.
     Uncovered,
+    /// The regions that are suspended in the group's policies. Needs level 8.
+    Suspensions,
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -344,6 +347,8 @@ pub enum ReadAnswer {
     BlobSample(BlobSample),
     /// To `Uncovered`.
     Uncovered(Vec<Uncovered>),
+    /// To `Suspensions`.
+    Suspensions(Suspensions),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -385,6 +390,7 @@ impl ReadAnswer {
             | ReadAnswer::Registry(_)
             | ReadAnswer::BlobSample(_)
             | ReadAnswer::Uncovered(_)
+            | ReadAnswer::Suspensions(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -436,6 +442,7 @@ impl ReadAnswer {
             | ReadAnswer::Registry(_)
             | ReadAnswer::BlobSample(_)
             | ReadAnswer::Uncovered(_)
+            | ReadAnswer::Suspensions(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

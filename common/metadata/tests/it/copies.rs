@@ -539,3 +539,24 @@ fn sample_spreads_over_a_writers_blobs_and_has_its_newest() {
         assert_eq!((quarters.len(), sample.blobs.last().unwrap().0.sequence, sample.is_complete), (4, 600, false));
     }
 }
+
+#[test]
+fn substitute_gets_the_copies_of_a_suspended_region_until_that_returns() {
+    let mut world = World::new();
+    let suspend = |world: &mut World, regions: &[(u16, Option<u16>)]| {
+        let change = PolicyChange::Suspend(metadata::wire::suspension::Suspensions(regions.iter().copied().collect()));
+        world.cluster.submit(S, &FsOp::Policy { home: HERE, change }).unwrap();
+        (0..8).for_each(|_| world.cluster.on(HERE, |namespace| namespace.tick()));
+    };
+    world.set_file(0, &[0, 1]);
+    let old = world.write(0, 0, (0, 1000));
+    let unprotected = world.write(1, 0, (0, 1000));
+    suspend(&mut world, &[(0, Some(2))]);
+    let new = world.write(0, 1, (1000, 1000));
+
+    let wanted = |world: &World| [old, unprotected, new].map(|blob| Vec::from_iter(world.places(HERE, blob).wanted()));
+    assert_eq!(wanted(&world), [vec![0, 1, 2], vec![0], vec![1, 0, 2]]);
+    world.cluster.check();
+    suspend(&mut world, &[]);
+    assert_eq!(wanted(&world), [vec![0, 1], vec![0], vec![1, 0]]);
+}

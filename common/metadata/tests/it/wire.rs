@@ -764,7 +764,14 @@ fn enforcement_formats() -> Vec<u8> {
     let changes =
         [PolicyChange::Replace { expected: Some(vec![1]), regions: vec![2] }, PolicyChange::Covered(entries.clone())];
     let ops = changes.map(|change| FsOp::Policy { home: GroupId(1), change });
-    postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries))).unwrap()
+    let suspensions = metadata::wire::suspension::Suspensions([(1, Some(2)), (3, None)].into());
+    let of_failover = (
+        PolicyChange::Suspend(suspensions.clone()),
+        ReadOp::Suspensions,
+        ReadAnswer::Suspensions(suspensions),
+        Operation::Discard { group: GroupId(1), members: members() },
+    );
+    postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -254,7 +254,7 @@ impl<'a> Trees<'a> {
 
     /// Files in a group that a region does not follow could never be synced there, so the program has to copy them.
     async fn check_replicas(self, group: GroupId, policy: &InodePolicy) -> Result<()> {
-        for number in &policy.regions {
+        for number in &self.fs.writes().in_effect(policy.clone(), group).await?.regions {
             if let Some(region) = self.fs.blobs.as_ref().and_then(|blobs| blobs.store.region_name(Region(*number)))
                 && self.fs.volume.lacks_replica(region, group).await?
             {

@@ -18,9 +18,10 @@ use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, P
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::suspension::Suspensions;
 use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::COPIES_LEVEL;
+use multicast::levels::{COPIES_LEVEL, SUSPENSION_LEVEL};
 
 use super::Writes;
 use super::early_copies::{EarlyCopies, Holders, need, with_buckets};
@@ -61,6 +62,23 @@ impl Writes<'_> {
         match value {
             Err(Errno::ENODATA) => Ok(InodePolicy::default()),
             value => InodePolicy::decode(&value?).map_err(|_| Errno::EIO),
+        }
+    }
+
+    /// Tells the mount which regions the topology has suspended.
+    pub fn set_suspensions(self, suspensions: Suspensions) {
+        *self.state.suspensions.write() = suspensions;
+    }
+
+    /// What writers in a group wait for under a policy. The mount's topology may be old, so it only says whether to ask
+    /// the group, whose answer includes all of this mount's updates.
+    pub(in crate::fs) async fn in_effect(self, policy: InodePolicy, home: GroupId) -> FsResult<InodePolicy> {
+        if !self.state.suspensions.read().affect(&policy.regions) || self.fs.volume.level(home) < SUSPENSION_LEVEL {
+            return Ok(policy);
+        }
+        match self.fs.volume.read(home, ReadOp::Suspensions).await.map_err(|error| log_errno(&error))? {
+            Ok(ReadAnswer::Suspensions(suspensions)) => Ok(suspensions.apply(&policy)),
+            _ => Err(Errno::EIO),
         }
     }
 
@@ -106,7 +124,8 @@ impl Writes<'_> {
                 if let Ok(Ok(ReadAnswer::Copies(status))) = fs.volume.read(node.home, ReadOp::Copies).await {
                     regions.extend(status.policy.unwrap_or_default().regions);
                 }
-                regions.into_iter().map(Region).collect()
+                let suspensions = fs.writes().state.suspensions.read().clone();
+                regions.into_iter().filter_map(|region| suspensions.stand_in(region)).map(Region).collect()
             })
         })
     }
@@ -194,7 +213,7 @@ impl Writes<'_> {
                 Err(errno) => return Err(errno),
             };
             node.home = attr.home;
-            let policy = self.inode_policy(node).await?;
+            let policy = self.in_effect(self.inode_policy(node).await?, node.home).await?;
             let further = with_buckets(store, |buckets| buckets.further(&policy));
             let late = self.late_copies(store, &policy, blobs);
             let own = policy.regions.iter().find(|region| store.share_bucket(Region(**region), store.local()));

@@ -85,13 +85,14 @@ impl<'a> Writes<'a> {
         file.draft().map_or_else(|| self.fs.node(file.ino), |draft| draft.parent())
     }
 
-    /// An inode's policy, if that has `sync`. Needs no request for an inode that is known to have none.
+    /// An inode's policy in effect, if that has `sync`. Needs no request for an inode that is known to have none.
     pub async fn sync_policy(self, node: NodeRef) -> FsResult<Option<InodePolicy>> {
         if self.may_wait_for_copies(node.ino) == Some(false) {
             return Ok(None);
         }
         match self.inode_policy(node).await {
-            Ok(policy) => Ok((policy.sync > 0).then_some(policy)),
+            Ok(policy) if policy.sync == 0 => Ok(None),
+            Ok(policy) => self.in_effect(policy, node.home).await.map(Some),
             // The group will refuse the update.
             Err(Errno::ESTALE | Errno::ENOENT) => Ok(None),
             Err(errno) => Err(errno),

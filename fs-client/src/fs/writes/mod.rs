@@ -21,6 +21,7 @@ mod unpublished;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize};
 
+use metadata::wire::suspension::Suspensions;
 use tokio::sync::{RwLock, Semaphore, watch};
 
 use super::Fs;
@@ -56,6 +57,8 @@ pub(super) struct State {
     small_files: Arc<Semaphore>,
     /// The bytes that the head starts of [`early_copies`] may still keep in memory.
     head_starts: Arc<Semaphore>,
+    /// The suspended regions, according to the mount's topology.
+    suspensions: parking_lot::RwLock<Suspensions>,
 }
 
 impl State {
@@ -70,6 +73,7 @@ impl State {
             drafts,
             folds: RwLock::new(()),
             small_files: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 4).min(Semaphore::MAX_PERMITS))),
+            suspensions: parking_lot::RwLock::default(),
             head_starts: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 2).min(Semaphore::MAX_PERMITS))),
         }
     }

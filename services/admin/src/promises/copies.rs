@@ -100,7 +100,7 @@ impl Enforcer<'_> {
     /// Names and small files from before a promise of `sync` are only in the logs, and nobody has waited for those. Returns
     /// whether all that these groups have committed reaches enough regions within the deadline.
     pub(super) async fn have_logs_spread(&self, intent: &Intent, groups: &BTreeSet<GroupId>) -> bool {
-        let policy = &intent.policy.filtered(|region| self.is_in_use(region));
+        let policy = &self.cluster.suspensions().apply(&intent.policy).filtered(|region| self.is_in_use(region));
         if policy.sync == 0 {
             return true;
         }
@@ -120,6 +120,7 @@ impl Enforcer<'_> {
 
     /// Waits until this command's updates of a group are in the regions for which `fsync` would wait.
     pub(crate) async fn await_replicas(&self, group: GroupId, policy: &InodePolicy) -> Result {
+        let policy = self.cluster.suspensions().apply(policy);
         let losses = usize::from(policy.sync).min(policy.regions.len().saturating_sub(1));
         if losses == 0 {
             return Ok(());

@@ -5,6 +5,7 @@ pub(crate) mod derive;
 mod guests;
 mod proof;
 mod succession;
+mod suspension;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -370,7 +370,10 @@ async fn rejoin<'a>(
         Ok(())
     };
     let cluster = &file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
-    Ok(follow::complete(&Operator { cluster, ..*operator }, false).await.problem)
+    let operator = &Operator { cluster, ..*operator };
+    let completion = follow::complete(operator, false).await;
+    super::suspension::tell_groups(operator).await;
+    Ok(completion.problem)
 }
 
 #[cfg(test)]

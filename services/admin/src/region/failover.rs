@@ -3,13 +3,12 @@
 //! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
 //! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use cluster::config::topology::{KnownLog, Topology};
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use cluster::text::plain;
+
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::succession;
@@ -21,9 +20,20 @@ use serde_json::{Value, json};
 
 use super::rescue::rescue;
 use super::risk::{self, Risk, Standing};
+use super::suspension::Suspension;
 use crate::fsck::tree::{self, Reconciled};
 use crate::group::recover;
 use crate::operator::Operator;
+
+/// What the operator has decided. Regions and nodes are given by name.
+pub struct Choices<'a> {
+    /// The region whose bucket gets the blobs that can still be read; by default the substitute, or the first other one.
+    pub refuge: Option<&'a str>,
+    /// The region that gets the lost one's copies until that returns.
+    pub substitute: Option<&'a str>,
+    /// The silent nodes elsewhere whose updates may be lost.
+    pub given_up: &'a [String],
+}
 
 /// A failover that was checked and not carried out yet.
 pub struct Plan<'a> {
@@ -33,6 +43,8 @@ pub struct Plan<'a> {
     pub refuge: &'a Region,
     /// The data that exist only in the lost region.
     pub risk: Risk<'a>,
+    /// What becomes of the policies that name it.
+    pub suspension: Suspension<'a>,
 }
 
 /// The result of a failover.
@@ -64,29 +76,34 @@ impl<'a> Plan<'a> {
 
     /// The document that `region failover --json` prints.
     pub fn as_json(&self) -> Value {
-        json!({ "schema": 1, "done": false, "forced": self.forced_names(), "risk": self.risk.as_json(self.region) })
+        json!({
+            "schema": 1, "done": false, "forced": self.forced_names(), "risk": self.risk.as_json(self.region),
+            "promises": self.suspension.outlooks,
+        })
     }
 }
 
-/// Assesses the loss of a region, and fails if a failover is not safe now. `to` names the refuge, and `given_up`
-/// the nodes elsewhere whose updates may be lost. Changes nothing.
+/// Assesses the loss of a region, and fails if a failover is not safe now. Changes nothing.
 pub async fn plan<'a>(
     operator: &Operator<'a>,
     client_options: &ClientOptions,
     region: &'a Region,
-    to: Option<&str>,
-    given_up: &[String],
+    choices: &Choices<'_>,
 ) -> Result<Plan<'a>> {
-    given_up.iter().try_for_each(|name| operator.cluster.node(name).map(drop))?;
-    let refuge = refuge(operator.cluster, region, to)?;
+    choices.given_up.iter().try_for_each(|name| operator.cluster.node(name).map(drop))?;
+    choices.refuge.iter().try_for_each(|name| refuge(operator.cluster, region, Some(name)).map(drop))?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
         tokio::time::sleep(std::time::Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
     }
-    let risk = risk::assess(operator, client_options, region).await?;
+    let (risk, assessment) = tokio::join!(risk::assess(operator, client_options, region), operator.assess());
+    let risk = risk?;
     check(&risk.standings, region)?;
-    super::silent::check(operator, &risk.standings, region, given_up).await?;
-    Ok(Plan { region, refuge, risk })
+    super::silent::check(operator.cluster, &assessment, &risk.standings, region, choices.given_up)?;
+
+    let suspension = Suspension::plan(operator.cluster, &assessment, &risk.standings, region, choices.substitute)?;
+    let refuge = refuge(operator.cluster, region, choices.refuge.or(choices.substitute))?;
+    Ok(Plan { region, refuge, risk, suspension })
 }
 
 /// Carries out the plan. Writes the plan to the file `list` before the first change, and the outcome after the last.
@@ -103,6 +120,10 @@ pub async fn run<'a>(
             .or_kind_with(ErrorKind::Other, || format!("--list {}", list.display()))
     };
     keep(&plan.as_json())?;
+    if let Some(substitute) = plan.suspension.substitute.filter(|substitute| substitute.is_in_use()) {
+        // This stamps a new bucket; replicators write to no other.
+        connect::open_bucket(cluster, substitute).await?;
+    }
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let epoch = cluster.epoch + u64::from(region.lost.is_none());
     let unfenced = fence(cluster, &store, epoch).await?;
@@ -114,6 +135,8 @@ pub async fn run<'a>(
         next.epoch = next.epoch.max(epoch);
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             let lost = entry.lost.get_or_insert_default();
+            lost.is_suspended = plan.suspension.is_possible;
+            lost.substitute = plan.suspension.substitute.map(|substitute| substitute.number);
             for one in plan.forced() {
                 let (group, survivor) = (&one.group.name, &one.outside[0].1);
                 let known = KnownLog { committed: survivor.committed_index, end: recover::log_end(survivor) };
@@ -131,6 +154,7 @@ pub async fn run<'a>(
         for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
             force(operator, one).await?;
         }
+        plan.suspension.carry_out(&Operator { cluster: &marked, ..*operator }).await?;
         let tree = tree::reconcile(operator, client_options).await;
         // A forced replica has applied the rest of its log.
         let mut after = risk::assess(operator, client_options, region).await?;
@@ -149,35 +173,11 @@ pub async fn run<'a>(
 
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
-        "risk": after.as_json(region), "tree": tree,
+        "risk": after.as_json(region), "tree": tree, "promises": plan.suspension.outlooks,
     });
     keep(&report)?;
 
-    warn_of_blocked_trees(&Operator { cluster: &marked, ..*operator }, region).await;
     Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
-}
-
-/// Names the trees with `sync` whose policy is left with too few buckets for the writers in its own regions.
-async fn warn_of_blocked_trees(operator: &Operator<'_>, lost: &Region) {
-    let cluster = operator.cluster;
-    let Ok(registry) = operator.client.registry().await else {
-        return operator.progress.warn("the data policies cannot be read: check them with `globalfs doctor`");
-    };
-
-    let synced = registry.intents().filter(|intent| intent.policy.sync > 0);
-    for intent in synced.filter(|intent| intent.policy.regions.contains(&lost.number)) {
-        let regions = intent.policy.regions.iter().filter_map(|number| cluster.numbered_region(*number));
-        let remaining = regions.filter(|region| region.is_in_use());
-        let buckets = BTreeSet::from_iter(remaining.map(|region| cluster.sharing_bucket(region)));
-        if buckets.len() <= usize::from(intent.policy.sync) {
-            operator.progress.warn(format!(
-                "`fsync` and `close` in {} can fail, because they still wait for {}: `globalfs doctor` shows how to \
-                 change that policy",
-                plain(&intent.path),
-                lost.name
-            ));
-        }
-    }
 }
 
 fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {

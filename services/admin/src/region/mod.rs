@@ -10,6 +10,7 @@ pub mod risk;
 mod saving;
 pub mod set;
 mod silent;
+pub mod suspension;
 
 use std::path::Path;
 use std::time::Duration;

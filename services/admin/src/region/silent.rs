@@ -5,35 +5,31 @@ use std::collections::BTreeSet;
 
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
-use health::promises::Judged;
-use maintenance_core::promise::may_rest_on_unheard;
+use health::promises::{Assessment, Judged};
+use maintenance_core::promise::{Promise, may_rest_on_unheard};
 
 use super::risk::Standing;
-use crate::operator::Operator;
 
 /// Fails if a force could discard promised updates that a silent node outside `lost` still has.
-pub(super) async fn check(
-    operator: &Operator<'_>,
+pub(super) fn check(
+    cluster: &Cluster,
+    assessment: &Assessment<'_>,
     standings: &[Standing<'_>],
     lost: &Region,
     given_up: &[String],
 ) -> Result {
-    let cluster = operator.cluster;
     let may_return = |node: &&Node| {
         !given_up.contains(&node.name) && cluster.region(&node.region).is_ok_and(|region| region.lost.is_none())
     };
     let stopped = standings.iter().filter(|standing| !standing.has_quorum);
     let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, unheard_members(standing, lost))));
     doubtful.retain(|(_, unheard)| unheard.iter().any(may_return));
-    if doubtful.is_empty() {
-        return Ok(());
-    }
 
-    let assessment = operator.assess().await;
     for (standing, unheard) in doubtful {
         let regions = BTreeSet::from_iter(unheard.iter().map(|node| &node.region)).len();
         let is_at_risk = |Judged { promise, .. }: &&Judged| {
-            may_rest_on_unheard(promise, standing.group.id, regions)
+            let in_effect = Promise { policy: assessment.facts.suspensions.apply(&promise.policy), ..promise.clone() };
+            may_rest_on_unheard(&in_effect, standing.group.id, regions)
                 && (promise.policy.sync > 0 || is_stale(cluster, standing))
         };
         let subject = match assessment.promises.iter().find(is_at_risk) {

@@ -38,6 +38,7 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
             .iter()
             .map(|view| (view.group.id, of_group(cluster, nodes, view)))
             .collect(),
+        suspensions: cluster.suspensions(),
         has_older_writers: !status::older_clients(cluster, nodes).is_empty(),
     }
 }

@@ -157,7 +157,7 @@ impl<'a> Assessment<'a> {
         let Judged { holder, promise, findings } = judged;
         Report {
             subject: wording::subject(self.cluster, holder),
-            promise: describe(self.cluster, promise),
+            promise: describe(self.cluster, promise) + &wording::suspensions(self.cluster, promise),
             verdict: Verdict::of(findings).name(),
             reasons: findings.iter().map(|finding| wording::reason(self.cluster, finding)).collect(),
             remedy: wording::remedy(self.cluster, holder, findings),

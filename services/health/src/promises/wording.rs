@@ -92,6 +92,18 @@ pub fn describe(cluster: &Cluster, promise: &Promise) -> String {
     }
 }
 
+/// A clause for each of a promise's regions that is suspended.
+pub(super) fn suspensions(cluster: &Cluster, promise: &Promise) -> String {
+    let suspensions = cluster.suspensions();
+    let clause = |&lost: &u16| match suspensions.stand_in(lost) {
+        Some(other) => {
+            format!(", for now with {} in place of {}", region_name(cluster, other), region_name(cluster, lost))
+        }
+        None => format!(", for now without {}", region_name(cluster, lost)),
+    };
+    promise.policy.regions.iter().filter(|region| suspensions.0.contains_key(region)).map(clause).collect()
+}
+
 pub(super) fn subject(cluster: &Cluster, holder: &Holder) -> String {
     match holder {
         Holder::Tree(intent) => plain(&intent.path),
@@ -139,6 +151,15 @@ pub(super) fn remedy(cluster: &Cluster, holder: &Holder, findings: &[Finding]) -
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
     match (finding, holder) {
+        // No command is run for the operator here: one names a region, and the other gives a part of the promise up.
+        (Finding::RegionGone(lost), _) if cluster.suspensions().affect(&[*lost]) => {
+            let lost = region(lost);
+            let for_good = without_regions(cluster, holder, findings, Remedy::default()).commands.concat();
+            Remedy::advice(format!(
+                "`globalfs region return {lost}` restores the promise. Until then, `globalfs region failover {lost} --substitute \
+         REGION --yes` makes its copies elsewhere. If it is permanently lost, run `{for_good}`."
+            ))
+        }
         (Finding::RegionGone(_), _) => {
             let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
             without_regions(cluster, holder, findings, remedy)

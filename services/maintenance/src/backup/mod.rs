@@ -165,8 +165,9 @@ async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup, registry: &Feed) ->
         group.read(|store| metadata::rows::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
     let named = registry.borrow().clone().unwrap_or_default().regions_needing(group.id);
-    let numbers: BTreeSet<u16> =
-        voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).chain(named).collect();
+    let suspensions = cluster.suspensions();
+    let of_policies = policy.regions.into_iter().chain(named).filter_map(|region| suspensions.stand_in(region));
+    let numbers = BTreeSet::from_iter(voters.map(|node| cluster.region_number(&node.region)).chain(of_policies));
     let mut places = BTreeSet::new();
     let wanted = cluster.regions.iter().filter(|region| numbers.contains(&region.number) && region.is_in_use());
     wanted.filter(|region| places.insert(config::place_of(&region.bucket))).collect()

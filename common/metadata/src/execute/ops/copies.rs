@@ -20,6 +20,7 @@ use crate::wire::copies::{
 };
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::Done;
+use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{ExtentRow, Source};
 
@@ -54,6 +55,22 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    /// A substitute that comes or goes changes where blobs are wanted, as a new policy does.
+    pub(super) fn suspend(&mut self, regions: &Suspensions) -> OpResult<Done> {
+        let before = copies::suspensions(self.store)?.regions;
+        if before == *regions {
+            return Ok(Done::Nothing);
+        }
+        self.put(keys::suspensions(), rows::encode(&GroupSuspensions { regions: regions.clone(), since: self.now }))?;
+
+        if before.0.values().chain(regions.0.values()).any(Option::is_some) {
+            let policy = copies::policy(self.store)?.unwrap_or_default();
+            self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
+            self.apply_policy_to_history()?;
+        }
+        Ok(Done::Nothing)
+    }
+
     /// Applies a changed policy to some more extents. Those that are written meanwhile follow it by themselves.
     pub(crate) fn scan_for_copies(&mut self) -> Result<(), Error> {
         let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(self.store)? else { return Ok(()) };
@@ -64,9 +81,14 @@ impl Namespace<'_> {
             let next = keys::number_at(&key, 1).map(InodeId).zip(keys::end_of_extent(&key));
             unscanned = Some(next.ok_or(Error::CorruptRow { key })?);
         }
+        let has_substitutes = copies::suspensions(self.store)?.regions.0.values().any(Option::is_some);
         for (key, value) in page {
             if let ExtentRow { source: Source::Blob(range), .. } = rows::decode(&key, &value)? {
-                self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
+                // A substitute also stands in where a file's own policy names the lost region.
+                let ino = keys::number_at(&key, 1).map(InodeId).filter(|_| has_substitutes);
+                let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
+                let own = file.map(|file| self.inode_policy(&file.attr)).transpose()?.unwrap_or_default();
+                self.want_copies(range.into(), &own, Reference::Scanned)?;
             }
         }
         self.put(keys::policy(), rows::encode(&Policy { regions, unscanned }))
@@ -133,7 +155,9 @@ impl Namespace<'_> {
             return Ok(());
         }
         let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
-        let wanted: BTreeSet<u16> = group.iter().chain(&own.regions).copied().collect();
+        let suspensions = copies::suspensions(self.store)?.regions;
+        let named = group.iter().chain(&own.regions).copied();
+        let wanted = BTreeSet::from_iter(named.clone().chain(named.filter_map(|region| suspensions.stand_in(region))));
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
             if how == Reference::Arrived && self.level >= ENFORCEMENT_LEVEL {
                 self.take_over_debt(blob, target)?;
@@ -152,7 +176,12 @@ impl Namespace<'_> {
         }
         self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
         // Nothing watches a copy that is not wanted, so it must not count if its region is named again.
-        self.want_no_copies(blob.id, |copy| !copy.is_pinned && copy.region != origin && !group.contains(&copy.region))
+        self.want_no_copies(blob.id, |copy| {
+            !copy.is_pinned
+                && copy.region != origin
+                && !group.contains(&copy.region)
+                && !suspensions.has_substitute(copy.region)
+        })
     }
 
     /// Forgets the copies of a blob that has lost its last reference here. Its collector deletes it from every bucket.

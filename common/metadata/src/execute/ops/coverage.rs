@@ -52,6 +52,7 @@ impl Namespace<'_> {
                 }
                 self.set_data(regions)
             }
+            PolicyChange::Suspend(regions) => self.suspend(regions),
             PolicyChange::Covered(entries) => {
                 entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
                 Ok(Done::Nothing)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::wire::copies::Obligations;
+use metadata::wire::suspension::Suspensions;
 use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, ReplicaId};
 
@@ -21,6 +22,8 @@ pub struct Facts {
     pub groups: BTreeMap<GroupId, GroupFacts>,
     /// A connected client is too old to copy before it commits.
     pub has_older_writers: bool,
+    /// According to the topology.
+    pub suspensions: Suspensions,
 }
 
 /// A region.
@@ -93,6 +96,13 @@ impl GroupFacts {
 }
 
 impl Facts {
+    /// The groups whose suspensions are not those of the topology, each with its own.
+    pub fn outdated_suspensions(&self) -> impl Iterator<Item = (GroupId, &Suspensions)> {
+        let reported =
+            self.groups.iter().filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions.regions)));
+        reported.filter(|(_, own)| **own != self.suspensions)
+    }
+
     /// The groups into whose directories inodes have come without their policies.
     pub fn groups_with_uncovered(&self) -> impl Iterator<Item = GroupId> {
         let has_any = |group: &GroupFacts| group.obligations.as_ref().is_some_and(|owed| owed.has_uncovered);

@@ -162,7 +162,8 @@ impl Finding {
 
 /// All that keeps a promise from being kept, the worst first.
 #[must_use]
-pub fn judge(promise: &Promise, facts: &Facts) -> Vec<Finding> {
+pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
+    let promise = &Promise { policy: facts.suspensions.apply(&asked.policy), ..asked.clone() };
     let mut findings = BTreeSet::from_iter(match &promise.state {
         Some(IntentState::Applied) => None,
         Some(IntentState::Applying) => Some(Finding::Applying),
@@ -173,6 +174,7 @@ pub fn judge(promise: &Promise, facts: &Facts) -> Vec<Finding> {
         findings.insert(Finding::OlderWriters);
     }
 
+    findings.extend(of_suspensions(asked, &promise.policy, facts));
     findings.extend(of_buckets(promise, facts));
     for id in promise.groups.union(&promise.groups_above) {
         match facts.groups.get(id) {
@@ -208,8 +210,22 @@ pub fn may_rest_on_unheard(promise: &Promise, group: GroupId, unheard: usize) ->
     (promise.groups.contains(&group) || promise.groups_above.contains(&group)) && unheard >= confirmations.max(1)
 }
 
+/// A promise holds without its suspended regions if it is left as many as it needs. A substitute gets no votes.
+fn of_suspensions(asked: &Promise, in_effect: &InodePolicy, facts: &Facts) -> Vec<Finding> {
+    let is_weakened = in_effect.regions.len() < buckets_needed(asked) || facts.suspensions.affect(&asked.survives);
+    let gone = asked.policy.regions.iter().filter(|region| is_weakened && facts.suspensions.0.contains_key(region));
+    let is_outdated = facts
+        .outdated_suspensions()
+        .any(|(id, own)| asked.groups.contains(&id) && own.apply(&asked.policy) != *in_effect);
+    gone.map(|region| Finding::RegionGone(*region)).chain(is_outdated.then_some(Finding::Applying)).collect()
+}
+
+fn buckets_needed(Promise { policy, survives, .. }: &Promise) -> usize {
+    (usize::from(policy.sync) + 1).max(2).max(survives.len()).min(policy.regions.len())
+}
+
 fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
-    let InodePolicy { regions, sync } = &promise.policy;
+    let regions = &promise.policy.regions;
     let finding = |&number: &u16| match facts.regions.get(&number).map(|region| region.bucket) {
         None => Some(Finding::RegionGone(number)),
         Some(BucketHealth::Sound) => None,
@@ -222,7 +238,7 @@ fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     let hosts = BTreeSet::from_iter(
         regions.iter().map(|number| facts.regions.get(number).map_or(*number, |region| region.bucket_host)),
     );
-    let needed = (usize::from(*sync) + 1).max(2).max(promise.survives.len()).min(regions.len());
+    let needed = buckets_needed(promise);
     regions.iter().filter_map(finding).chain((hosts.len() < needed).then_some(Finding::BucketsShared)).collect()
 }
 
@@ -269,7 +285,8 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
         && (facts.regions.values().any(has_lost)
             || obligations.debts.iter().any(|debt| debt.is_backfill || debt.has_failed));
 
-    let due = promise.since.max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
+    let due =
+        promise.since.max(obligations.suspensions.since).max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
     let mut findings =
         Vec::from_iter((obligations.is_scanning || obligations.has_uncovered).then_some(Finding::Applying));
     for debt in obligations.debts.iter().filter(|debt| promise.policy.regions.contains(&debt.target)) {

@@ -29,7 +29,7 @@ fn sound() -> (Promise, Facts) {
     let regions =
         (0..3).map(|number| (number, RegionFacts { bucket_host: number, bucket: BucketHealth::Sound })).collect();
     let groups = [GroupId::GLOBAL, HOME].map(|id| (id, voting_in(&[0, 1, 2]))).into();
-    (promise, Facts { now: TimeNs(100), lag_max_ns: 10, regions, groups, has_older_writers: false })
+    (promise, Facts { now: TimeNs(100), lag_max_ns: 10, regions, groups, ..Facts::default() })
 }
 
 fn home(facts: &mut Facts) -> &mut GroupFacts {
@@ -145,4 +145,24 @@ fn force_needs_one_of_the_regions_that_have_confirmed() {
     assert_eq!(risks(&promise, GroupId(9)), [false; 3]);
     promise.policy.sync = 2;
     assert_eq!(risks(&promise, GroupId::GLOBAL), [false, false, true]);
+}
+
+#[test]
+fn suspended_region_breaks_only_the_promises_that_are_left_too_few() {
+    let findings = |regions: &[u16], substitute, has_reached_group: bool| {
+        after(|promise, facts| {
+            promise.survives.clear();
+            promise.policy.regions = regions.to_vec();
+            facts.regions.remove(&0);
+            facts.suspensions.0.insert(0, substitute);
+            if has_reached_group {
+                home(facts).obligations.as_mut().unwrap().suspensions.regions.0.insert(0, substitute);
+            }
+        })
+    };
+    assert_eq!(findings(&[0, 1, 2], None, true), []);
+    assert_eq!(findings(&[0, 1], None, true), [Finding::RegionGone(0)]);
+    assert_eq!(findings(&[0, 1], Some(1), true), [Finding::RegionGone(0)]);
+    assert_eq!(findings(&[0, 1], Some(2), true), []);
+    assert_eq!(findings(&[0, 1], Some(2), false), [Finding::Applying]);
 }

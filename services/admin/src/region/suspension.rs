@@ -1,0 +1,150 @@
+//! What a failover does to the promises that name the lost region.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::counted;
+use health::promises::{Assessment, Judged};
+use multicast::ids::GroupId;
+use multicast::levels::SUSPENSION_LEVEL;
+use serde::Serialize;
+
+use super::risk::Standing;
+use crate::follow;
+use crate::operator::Operator;
+use crate::promises::Enforcer;
+
+/// The part of a failover's plan that concerns policies.
+pub struct Suspension<'a> {
+    /// False below the level at which groups can suspend a region.
+    pub is_possible: bool,
+    /// The region that gets the lost one's copies.
+    pub substitute: Option<&'a Region>,
+    /// One for each promise that names the lost region.
+    pub outlooks: Vec<Outlook>,
+}
+
+/// A promise after the failover.
+#[derive(Serialize)]
+pub struct Outlook {
+    /// A path, or `group NAME`.
+    subject: String,
+    /// The regions that get its contents.
+    regions: Vec<String>,
+    /// The buckets that have a file when `fsync` returns in one of those regions. `None` without `sync`.
+    synced_copies: Option<usize>,
+    takes_writes: bool,
+}
+
+impl fmt::Display for Outlook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let subject = &self.subject;
+        if !self.takes_writes {
+            return write!(f, "writes in {subject} can fail, because they need the lost region: see `globalfs doctor`");
+        }
+        match &self.regions[..] {
+            [] => write!(f, "{subject} takes writes, which get no copy")?,
+            [only] => write!(f, "{subject} takes writes, with a copy only in {only}")?,
+            regions => write!(f, "{subject} takes writes, with copies in {}", regions.join(", "))?,
+        }
+        self.synced_copies.map_or(Ok(()), |count| write!(f, "; `fsync` waits for {}", counted(count, "bucket")))
+    }
+}
+
+impl<'a> Suspension<'a> {
+    /// Without a `named` substitute, that of an earlier run stays.
+    pub(super) fn plan(
+        cluster: &'a Cluster,
+        assessment: &Assessment<'_>,
+        standings: &[Standing<'_>],
+        lost: &Region,
+        named: Option<&str>,
+    ) -> Result<Suspension<'a>> {
+        let is_possible =
+            standings.iter().filter_map(|one| one.outside.first()).all(|(_, best)| best.level >= SUSPENSION_LEVEL.0);
+        let before = cluster.suspensions();
+        let earlier = before.0.get(&lost.number).and_then(|number| cluster.numbered_region((*number)?));
+        let named = named.map(|name| cluster.region(name)).transpose()?;
+        let substitute = named.or(earlier);
+        let mut after = before.clone();
+        after.0.insert(lost.number, substitute.map(|region| region.number));
+
+        let is_left = |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
+        let outlook = |judged: &Judged| {
+            let policy = &judged.promise.policy;
+            let regions = after.apply(policy).regions.into_iter().filter_map(|number| cluster.numbered_region(number));
+            let regions = Vec::from_iter(regions.filter(|region| region.is_in_use()));
+            let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
+            let sync = usize::from(policy.sync);
+            Outlook {
+                subject: assessment.report(judged).subject,
+                regions: regions.iter().map(|region| region.name.clone()).collect(),
+                synced_copies: (sync > 0).then(|| buckets.clamp(1, sync + 1)),
+                takes_writes: judged.promise.groups.iter().all(is_left) && (is_possible || sync == 0 || buckets > sync),
+            }
+        };
+        let is_concerned = |judged: &&Judged| {
+            let mut regions = judged.promise.policy.regions.iter();
+            regions.any(|region| *region == lost.number || before.stand_in(*region) == Some(lost.number))
+        };
+
+        let outlooks = assessment.promises.iter().filter(is_concerned).map(outlook).collect();
+        let plan = Suspension { is_possible, substitute, outlooks };
+        named.map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named)).map(|()| plan)
+    }
+
+    fn check_substitute(&self, cluster: &Cluster, lost: &Region, substitute: &Region) -> Result {
+        let name = &substitute.name;
+        let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
+        if !self.is_possible {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("--substitute needs level {SUSPENSION_LEVEL}: fail over without it"),
+            );
+        }
+        if !substitute.is_in_use() || cluster.sharing_bucket(lost).contains(&substitute.number) {
+            return refuse(
+                ErrorKind::InvalidInput,
+                format!("--substitute must name a region in use, with another bucket than {}", lost.name),
+            );
+        }
+        let can_follow = substitute.gets_learners() && cluster.nodes.iter().any(|node| node.region == *name);
+        if self.has_synced_trees() && !can_follow {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "with --sync, names and small files must reach {name} too: fail over without --substitute, run `globalfs \
+                 region follow {name}`, and repeat this command"
+                ),
+            );
+        }
+        Ok(())
+    }
+
+    fn has_synced_trees(&self) -> bool {
+        self.outlooks.iter().any(|outlook| outlook.synced_copies.is_some())
+    }
+
+    /// Tells the groups, once they all have their primaries. The operator's topology must have the suspension.
+    pub(super) async fn carry_out(&self, operator: &Operator<'_>) -> Result {
+        if let Some(substitute) = self.substitute.filter(|_| self.has_synced_trees()) {
+            follow::prepare_promise(operator, &[substitute], &[]).await?;
+        }
+        tell_groups(operator).await;
+        Ok(())
+    }
+}
+
+/// The steward does the same, a little later.
+pub(super) async fn tell_groups(operator: &Operator<'_>) {
+    let Operator { client, cluster, progress, .. } = *operator;
+    let facts = operator.assess().await.facts;
+    if let Err(failure) = (Enforcer { client, cluster, progress }).spread_suspensions(&facts).await {
+        progress.warn(format!(
+            "the data policies have not changed in all groups yet, and the nodes keep trying: {}",
+            failure.message()
+        ));
+    }
+}
