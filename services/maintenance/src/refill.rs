@@ -40,6 +40,14 @@ impl Owed {
     }
 }
 
+/// Has the warden scrub a bucket. Its copies do not count until then.
+pub async fn request_scrub(client: &Client, region: &Region) -> Result {
+    let registry = client.registry().await.map_err(client_failure)?;
+    let Some(known) = registry.bucket(region.number) else { return Ok(()) };
+    let record = Record::Bucket(BucketRecord { needs_scrub: true, ..known.clone() });
+    client.fs().trees().record(record, None).await.map(drop).map_err(client_failure)
+}
+
 /// Runs a whole scrub of a region's bucket, and records that the copies in that bucket count.
 pub async fn certifying(
     client: &Client,

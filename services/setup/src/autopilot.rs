@@ -117,7 +117,7 @@ impl Autopilot {
             term.demand.complete(&mut view, client, cluster, now).await;
         }
         let steps = plan(&view);
-        let due = Vec::from_iter(roster.chores.iter().filter(|chore| chores::is_due(chore, cluster, &view)));
+        let due = Vec::from_iter(roster.all_chores().filter(|chore| chores::is_due(chore, cluster, &view)));
         self.report.send_modify(|report| {
             let report = report.get_or_insert_default();
             report.servers = cluster

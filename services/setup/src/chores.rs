@@ -1,4 +1,4 @@
-//! The defaults of `setup`, and the welcome of a new region. Each chore can be repeated.
+//! The defaults of `setup`, and the welcome of a new or returned region. Each chore can be repeated.
 
 use admin::group::{founding, relocate};
 use admin::operator::Operator;
@@ -13,6 +13,8 @@ use fs_client::connect::{client_failure, topology};
 use maintenance_core::layout::{Presence, View};
 use metadata::wire::types::InodeId;
 use net::Role;
+
+const REDUNDANT_VOTERS: usize = 3;
 
 /// Gives a new or restored cluster its roster, with this server on it.
 pub async fn begin(client: &Client, file: &Cluster) -> Result {
@@ -58,6 +60,13 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
         }
         // The new region's first server stamps its bucket.
         Chore::Copy(regions) => regions.iter().all(|region| !ready_in(cluster, view, region).is_empty()),
+        Chore::MoveBack { region, .. } => {
+            let may_vote = |node: &&Node| {
+                node.region == *region && view.servers.get(&node.id).is_some_and(|server| server.may_vote)
+            };
+            // So that the group does not depend on the first server that is up.
+            ready_in(cluster, view, region).len() >= cluster.nodes.iter().filter(may_vote).count().min(REDUNDANT_VOTERS)
+        }
         Chore::Found | Chore::Recount => true,
     }
 }
@@ -85,9 +94,25 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
             };
             data::set::run(client, cluster, &plan, progress).await?;
         }
+        Chore::MoveBack { group, region } => move_back(operator, group, region, view).await?,
         Chore::Recount => quota::repair(client, cluster, progress).await?,
     }
-    roster::note(client, cluster, |roster| roster.chores.retain(|other| other != chore)).await
+    roster::note(client, cluster, |roster| roster.finish(chore)).await
+}
+
+/// Does nothing if the region is gone again, or an operator has since deleted, spread or pinned the group.
+async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &View) -> Result {
+    let cluster = operator.cluster;
+    match cluster.group(group) {
+        Ok(group)
+            if group.survives.is_empty()
+                && !view.pinned.contains(&group.id)
+                && !ready_in(cluster, view, region).is_empty() =>
+        {
+            relocate::run(operator, &Cluster::load(&cluster.file)?, group, region, false).await.map(drop)
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn open(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View) -> Result {

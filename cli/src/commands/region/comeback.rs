@@ -79,9 +79,11 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
         return tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return");
     }
 
-    tell!("{name} is back: start its mounts, and run `globalfs data scrub {name}`");
-    tell!("if you have taken {name} out of data policies or ended a --survive, set them again: see `globalfs doctor`");
+    tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
     for group in comeback::displaced_groups(cluster, region) {
-        tell!("`globalfs group move {group} --to {name}` moves group {group} back");
+        match cluster.roster.as_ref().is_some_and(|roster| !roster.pinned.contains(group)) {
+            true => tell!("the servers move group {group} back"),
+            false => tell!("`globalfs group move {group} --to {name}` moves group {group} back"),
+        }
     }
 }

@@ -31,6 +31,9 @@ pub struct Roster {
     pub secrets: Versions,
     /// What the servers have yet to do for `setup` and `join`, in order.
     pub chores: Vec<Chore>,
+    /// The groups that are to move back, each with its returned region. Older programs would reject these as chores.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub displaced: BTreeMap<String, String>,
     /// The groups whose members an operator has chosen.
     pub pinned: BTreeSet<String>,
     /// The servers that are to get no replicas.
@@ -146,6 +149,14 @@ pub enum Chore {
     Copy(Vec<String>),
     /// Repair the quotas after a restore.
     Recount,
+    /// Move a group back after a failover. It is stored in [`Roster::displaced`].
+    #[serde(skip)]
+    MoveBack {
+        /// The group's name.
+        group: String,
+        /// The region that has returned.
+        region: String,
+    },
 }
 
 impl fmt::Display for Chore {
@@ -154,6 +165,7 @@ impl fmt::Display for Chore {
             Chore::Found => write!(f, "switching history and the backup on"),
             Chore::Open(region) => write!(f, "preparing region {region}"),
             Chore::Copy(regions) => write!(f, "starting the copies between {}", regions.join(" and ")),
+            Chore::MoveBack { group, region } => write!(f, "moving group {group} back to {region}"),
             Chore::Recount => write!(f, "repairing the quotas"),
         }
     }
@@ -165,6 +177,20 @@ pub fn short(id: &str) -> &str {
 }
 
 impl Roster {
+    /// All that the servers have yet to do, in order.
+    pub fn all_chores(&self) -> impl Iterator<Item = Chore> {
+        let moves = self.displaced.clone().into_iter().map(|(group, region)| Chore::MoveBack { group, region });
+        self.chores.iter().cloned().chain(moves)
+    }
+
+    /// Takes a chore off the roster.
+    pub fn finish(&mut self, chore: &Chore) {
+        match chore {
+            Chore::MoveBack { group, .. } => _ = self.displaced.remove(group),
+            _ => self.chores.retain(|other| other != chore),
+        }
+    }
+
     /// Whether a node is a full server.
     pub fn is_server(&self, name: &str) -> bool {
         self.machines.values().any(|machine| machine.kind == Kind::Server && machine.name == name)

@@ -13,7 +13,7 @@ use cluster::text::escaped;
 use fs_client::Errno;
 use fs_client::connect::{self, ClientOptions, client_failure, topology};
 use maintenance::spill::Spill;
-use maintenance::survey;
+use maintenance::{refill, survey};
 use metadata::check::survey::Survey;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::wire::outcome::OpError;
@@ -33,6 +33,7 @@ use crate::operator::Operator;
 
 /// An old replica's entries that are not applied after this time never will be.
 const APPLY_TIME: Duration = Duration::from_secs(1);
+const RECONNECTION_TIME: Duration = Duration::from_secs(15);
 
 /// A file or directory with an update that only the old replicas have.
 #[derive(Serialize)]
@@ -85,7 +86,7 @@ pub async fn run(
         .lost
         .as_ref()
         .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
-    let (mut standings, mut members) = replicas(operator, region).await?;
+    let (mut standings, mut members) = await_replicas(operator, region).await?;
     // An old primary that has just heard of the failover may still be applying what it has committed.
     let deadline = Instant::now() + APPLY_TIME;
     while standings.iter().any(|one| unread(one, lost).is_some()) && Instant::now() < deadline {
@@ -226,6 +227,19 @@ fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&Kno
     }
 }
 
+/// As [`replicas`], with time for nodes that have just started to reconnect and hear of the failover.
+async fn await_replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
+    let deadline = Instant::now() + RECONNECTION_TIME;
+    loop {
+        match replicas(operator, region).await {
+            Err(failure) if failure.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                sleep(APPLY_TIME / 2).await
+            }
+            result => return result,
+        }
+    }
+}
+
 /// The groups with their present members. Only replicas that are no longer members are left as `inside`.
 async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
     let statuses = operator.statuses().await;
@@ -363,7 +377,13 @@ async fn rejoin<'a>(
             }
         }
     }
+    refill::request_scrub(operator.client, region).await?;
+
     let mark = |next: &mut Topology, _| {
+        if let Some(roster) = &mut next.roster {
+            let displaced = displaced_groups(operator.cluster, region).into_iter();
+            roster.displaced.extend(displaced.map(|group| (group.to_owned(), region.name.clone())));
+        }
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             entry.lost = None;
         }

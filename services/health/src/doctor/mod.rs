@@ -273,7 +273,7 @@ fn of_machines(
     );
     let layouts = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.layout);
     let obstacle = some_of(layouts.filter_map(|layout| layout.problem.clone()));
-    let chores = some_of(cluster.roster.iter().flat_map(|roster| &roster.chores).map(ToString::to_string));
+    let chores = some_of(cluster.roster.iter().flat_map(|roster| roster.all_chores()).map(|chore| chore.to_string()));
     let pinned = some_of(
         cluster.roster.iter().flat_map(|roster| &roster.pinned).filter(|name| cluster.group(name).is_ok()).cloned(),
     );
