@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fs_client::{Client, Durability, Errno, Error};
 use futures::FutureExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 use sim_engine::rng::Rnd;
 use sim_machine::kernel;
 
@@ -73,6 +73,35 @@ pub fn follow_doctor(world: &mut World) -> Checked {
         }
         sleep(Duration::from_secs(1) + (kernel::now() - began) / 2);
     }
+}
+
+/// Runs what `doctor` advises for regions that are permanently lost.
+pub fn drop_lost_regions(world: &World) -> Checked {
+    for point in items(&doctor(world)?["points"]) {
+        let Some((_, line)) = advice(point).split_once("permanently lost, run `") else { continue };
+        apply_remedy(
+            world,
+            &json!({ "what": point["what"], "remedy": { "commands": [line.trim_end_matches("`.")] } }),
+        )?;
+    }
+    Ok(())
+}
+
+/// After a region's return, the servers of `setup` restore every promise and finish their moves without a command.
+pub fn heals_alone(world: &World) -> Checked {
+    eventually(REPAIR_TIME, || {
+        let report = doctor(world)?;
+        let is_open =
+            |point: &&Value| point["severity"] == "problem" || point["what"].to_string().contains("moving group");
+        let open = Vec::from_iter(items(&report["points"]).filter(is_open).map(|point| &point["what"]));
+        require(
+            report["verdict"] == "kept" && open.is_empty(),
+            "a cluster does not heal after a return",
+            format!("{open:?} {}", report["promises"]),
+        )
+    })?;
+    report::count("clusters that heal after a return");
+    Ok(())
 }
 
 /// What a person must do or decide. If it ends with "and run", the commands work only afterwards.

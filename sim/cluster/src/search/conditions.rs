@@ -8,6 +8,7 @@ use sim_engine::rng::Rnd;
 use sim_machine::kernel::{self, MachineState};
 use sim_machine::network::{self, Line};
 
+use super::model::LAG;
 use super::world::World;
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::Host;
@@ -145,7 +146,12 @@ pub fn fail_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     let bucket = world.fleet.buckets[region].clone();
     impose(world, random, None, &format!("the bucket of {} is down", REGIONS[region]), move |is_on| {
         bucket.count_outage(is_on)
-    })
+    })?;
+
+    // Mounts divert their blobs until they try the bucket again.
+    let until = world.conditions.iter().map(|condition| condition.until).max().unwrap_or_default() + LAG;
+    world.model.lock().unavailable_until.insert(region, until);
+    Ok(())
 }
 
 pub fn expire_keys(world: &mut World, random: &mut Rnd) -> Checked {

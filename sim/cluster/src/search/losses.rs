@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sim_engine::rng::Rnd;
 use sim_machine::cloud::Contents;
+use sim_machine::kernel;
 
 use super::world::World;
 use super::{checks, conditions, operator, work};
@@ -26,9 +27,8 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
     if world.fleet.servers.iter().all(|host| doomed.contains(&host.region)) {
         return Ok(());
     }
-    if random.chance(700) {
-        checks::doctor(world)?;
-    }
+    let was_kept = random.chance(700) && checks::doctor(world)?["verdict"] == "kept";
+    let is_first_loss = world.model.lock().losses.is_empty();
 
     let servers = Vec::from_iter(doomed.iter().map(|region| destroy_region(world, *region)));
     // Trouble does not wait for the operator.
@@ -47,12 +47,19 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         return Ok(());
     }
     checks::read_through_old_mounts(world)?;
+    work::write_promised_trees(world)?;
 
     if random.chance(700) {
+        if world.drops_lost_regions {
+            checks::drop_lost_regions(world)?;
+        }
         checks::follow_doctor(world)?;
     }
     if random.chance(400) {
         doomed.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
+        if was_kept && is_first_loss && world.fleet.authority.is_none() {
+            checks::heals_alone(world)?;
+        }
     }
     Ok(())
 }
@@ -64,6 +71,7 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
     world.fleet.buckets[region].count_outage(true);
     world.mounts.extract_if(.., |mount| mount.host.region == region).for_each(|mount| mount.host.machine.halt());
     world.model.lock().begin_loss("a failover");
+    world.model.lock().unavailable_until.insert(region, Duration::MAX);
 
     if let Some(authority) = &world.fleet.authority {
         authority.machine.state(|machine| machine.region = world.regions[0]);
@@ -73,9 +81,11 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
 
 /// It may be refused while other things are wrong, but not afterwards.
 fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Host]) -> Checked {
+    let substitute = world.fleet.servers.last().map(|host| host.region).filter(|_| world.names_substitute);
+    let option = substitute.map(|region| format!("--substitute {}", REGIONS[region])).unwrap_or_default();
     let mut refused = Vec::new();
     for region in regions {
-        let line = format!("region failover {} --yes --list ~/failover.json", REGIONS[*region]);
+        let line = format!("region failover {} --yes --list ~/failover.json {option}", REGIONS[*region]);
         if !FAILED_OVER.contains(&operator::attempt(&world.operator(), random, &line)?.code) {
             refused.push(line);
         }
@@ -98,6 +108,7 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
             done.expect(&FAILED_OVER)
         })?;
     }
+    world.model.lock().substitutes.extend(regions.iter().filter_map(|lost| Some((*lost, substitute?))));
     Ok(())
 }
 
@@ -121,9 +132,11 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
 
     world.fleet.servers.splice(0..0, servers);
     world.regions.push(region);
+    world.model.lock().substitutes.remove(&region);
+    world.model.lock().unavailable_until.insert(region, kernel::now());
     let host = world.fleet.add_client(region)?;
     world.mounts.push(eventually(PATIENCE, || Mount::start(&host, world.mounts[0].durability))?);
-    world.operator().run(&format!("data scrub {name}")).map(drop)
+    Ok(())
 }
 
 /// A bucket loses contents, and nobody is told. Whatever `doctor` still calls kept must outlive another.

@@ -4,7 +4,7 @@
 //! further losses that it must outlive. A loss takes one from each margin, and a file without any is no longer expected.
 //! Where the manual leaves room, the model expects less.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ pub struct Promise {
     pub subject: String,
     /// The regions whose loss an acknowledged file outlives. With 0 it gets a copy later.
     pub sync: usize,
+    pub regions: Vec<usize>,
     pub since: Duration,
 }
 
@@ -77,16 +78,30 @@ pub struct Model {
     pub losses: Vec<&'static str>,
     /// How many of those are over. A region's lasts until its failover.
     settled: usize,
+    /// The regions that are lost, or whose buckets are down, each with the end of that. Writers may do without them.
+    pub unavailable_until: BTreeMap<usize, Duration>,
+    /// The region that stands in for each lost one.
+    pub substitutes: BTreeMap<usize, usize>,
 }
 
 impl Model {
+    /// The losses that a promise can cover with the regions that it has had ever since this time.
+    fn margin_max(&self, promise: &Promise, since: Duration) -> usize {
+        let in_effect = promise.regions.iter().map(|region| self.substitutes.get(region).unwrap_or(region));
+        let is_available = |region: &&usize| self.unavailable_until.get(region).is_none_or(|until| *until < since);
+        BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
+    }
+
     pub fn begin_call(&self) -> Call {
         Call { began: kernel::now(), losses: self.settled }
     }
 
     /// The new content may or may not arrive, and has only the protection of a new file.
     pub fn begin_overwrite(&mut self, path: &str, content: Bytes) {
-        let sync = self.promises.get(split(path).0).map_or(0, |promise| promise.sync);
+        let sync = self
+            .promises
+            .get(split(path).0)
+            .map_or(0, |promise| promise.sync.min(self.margin_max(promise, kernel::now())));
         if let Some(file) = self.files.get_mut(path) {
             file.contents.push(content);
             file.margin = file.margin.min(sync);
@@ -103,7 +118,8 @@ impl Model {
             Some(_) => Ground::Promise,
         };
 
-        match promise.map_or(0, |promise| promise.sync).checked_sub(suffered) {
+        let margin_max = promise.map_or(0, |promise| self.margin_max(promise, call.began));
+        match promise.map_or(0, |promise| promise.sync).checked_sub(suffered).map(|margin| margin.min(margin_max)) {
             Some(margin) => self.files.insert(
                 path.into(),
                 File {

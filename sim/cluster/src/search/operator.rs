@@ -73,7 +73,11 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     let done = attempt(&world.operator(), random, &line)?;
     if done.code == 0 && !done.said().contains("does not reach") {
         let subject = if is_for_group { format!("group {group}") } else { tree.clone() };
-        world.model.lock().promises.insert(tree, Promise { subject, sync, since: kernel::now() });
+        world
+            .model
+            .lock()
+            .promises
+            .insert(tree, Promise { subject, sync, regions: regions[..count].to_vec(), since: kernel::now() });
     }
     Ok(())
 }

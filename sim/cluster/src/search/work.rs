@@ -8,11 +8,13 @@ use bytes::Bytes;
 use fs_client::{Condition, OpenOptions};
 use parking_lot::Mutex;
 use sim_engine::rng::Rnd;
+use sim_machine::kernel;
 
 use super::model::{Call, Model};
 use super::world::World;
+use crate::host::eventually;
 use crate::mount::{Mount, content, split};
-use crate::report::{self, Checked, note};
+use crate::report::{self, Checked, note, require};
 
 const INLINE_BYTES: usize = 200;
 const BLOB_BYTES: usize = 6000;
@@ -104,6 +106,26 @@ pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
     for tree in [world.trees.clone(), world.trees.clone()].concat() {
         Change::of_new_file(world, random, "created", &tree)
             .start(world, |change| change.mount.create(&change.path, change.content.clone()))?;
+    }
+    Ok(())
+}
+
+/// After a failover, every tree with a promise must take writes without a further command.
+pub fn write_promised_trees(world: &World) -> Checked {
+    let trees = Vec::from_iter(world.model.lock().promises.keys().cloned());
+    let Some(mount) = world.mounts.iter().find(|mount| mount.process.ending().is_none()) else { return Ok(()) };
+    for tree in trees.iter().filter(|tree| mount.walk(tree).is_ok()) {
+        eventually(Duration::from_secs(45), || {
+            let path = format!("{tree}/{:010}", kernel::now().as_millis());
+            let call = world.model.lock().begin_call();
+            let content = content(&path, BLOB_BYTES);
+            let created = mount.create(&path, content.clone());
+            require(created.is_ok(), "a tree takes no writes after a failover", format!("{path}: {created:?}"))?;
+
+            world.model.lock().acknowledge(call, &path, "created", content);
+            report::count("writes after a failover");
+            Ok(())
+        })?;
     }
     Ok(())
 }

@@ -42,6 +42,10 @@ pub struct World {
     pub earlier_contents: Vec<Contents>,
     /// A loss that nothing was promised to outlive has left no cluster to go on with.
     pub is_over: bool,
+    /// The operator names a substitute at a failover.
+    pub names_substitute: bool,
+    /// The operator takes lost regions out of the policies, as for a permanent loss.
+    pub drops_lost_regions: bool,
 }
 
 impl World {
@@ -110,6 +114,8 @@ impl World {
             conditions: Vec::new(),
             earlier_contents,
             is_over: false,
+            names_substitute: random.chance(500),
+            drops_lost_regions: random.chance(250),
         })
     }
 
