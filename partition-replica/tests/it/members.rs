@@ -287,3 +287,21 @@ fn change_that_was_planned_for_other_members_is_refused() {
         matches!(fitting, Operated::Logged(_))
     });
 }
+
+#[test]
+fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
+    let cluster = cluster(steady_timeouts(), 1);
+    let mut operator = Operator::new(&cluster);
+    let old = operator.members(&cluster);
+    let members = old.forced(*old.member(ReplicaId(1)).unwrap(), &[]);
+    wait_until("the replica has its level", || status(&cluster, 2).is_some_and(|replica| replica.applied_index > 0));
+    cluster.node(2).note_lost_regions(vec!["region-2".into()]);
+
+    let refused = operator.ask(&cluster, 2, Operation::Unhost { group: GROUP, members: members.clone() });
+    assert!(
+        matches!(&refused, Operated::Refused(Refusal::Failed(why)) if why.contains("region return")),
+        "{refused:?}"
+    );
+    assert!(status(&cluster, 2).is_some());
+    assert_eq!(operator.ask(&cluster, 2, Operation::Discard { group: GROUP, members }), Operated::Unhosted);
+}

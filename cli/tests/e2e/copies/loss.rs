@@ -215,3 +215,56 @@ fn commands_avoid_a_region_that_was_given_up() {
     let (code, drained) = json(&cluster, "node drain ap-1 --shrink");
     assert!(code == Some(0) && drained.to_string().contains("ap: eu-1 votes in place of ap-1"), "{drained}");
 }
+
+#[test]
+fn failover_waits_for_the_only_node_with_synced_updates_and_then_copies_to_the_substitute() {
+    let cluster = Cluster::up(Options::wan("ec2-9").separate().regions(&["us", "eu", "ap", "sa"]));
+    fs::create_dir(cluster.path("us", "us/safe")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/safe", "--regions", "us,sa", "--sync", "1"]);
+    cluster.sync_all();
+    cluster.cut("us", "eu");
+    cluster.cut("us", "ap");
+    let content = write(&cluster, "us/safe/late", BLOB);
+    cluster.kill_for_good(&["us-1", "sa-1"]);
+
+    let failover =
+        format!("region failover us --substitute ap --list {}", cluster.folder().join("lost.json").display());
+    eventually("the silent node to be named", || {
+        let (code, said) = refusal(&cluster, &format!("{failover} --yes"));
+        (code == 4 && said.contains("--give-up sa-1")).then_some(())
+    });
+    let (code, plan) = json(&cluster, &format!("{failover} --give-up sa-1"));
+    let outlook = json!({ "subject": "/us/safe", "regions": ["ap", "sa"], "synced_copies": 2, "takes_writes": true });
+    assert_eq!((code, &plan["promises"]), (Some(0), &json!([outlook])));
+
+    cluster.start_node("sa-1");
+    eventually("the plan to be accepted", || {
+        cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(())
+    });
+    assert_eq!(json(&cluster, &format!("{failover} --yes")).0, Some(0));
+    let mount = cluster.second_mount("sa", &[]);
+    assert_eq!(fs::read(mount.join("us/safe/late")).unwrap(), content);
+    create(&mount.join("us/safe/after"), &content).unwrap();
+    eventually("the promise to be kept", || (json(&cluster, "doctor").1["verdict"] == "kept").then_some(()));
+    assert_eq!(["eu", "ap"].map(|region| blobs(&cluster, region).len()), [0, 2]);
+}
+
+#[test]
+fn region_behind_a_cut_learns_of_its_failover_from_its_bucket() {
+    let cluster = Cluster::up(Options::default().separate());
+    let mount = cluster.second_mount("eu", &["-o", "deadline=3s"]);
+    cluster.sync_all();
+    cluster.cut("eu", "us");
+    cluster.cut("eu", "ap");
+    create(&mount.join("eu/before"), b"x").unwrap();
+    eventually("the silence to be long enough", || {
+        cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
+    });
+    json(&cluster, &format!("region failover eu --yes --list {}", cluster.folder().join("lost.json").display()));
+
+    eventually("the node to say why it refuses", || {
+        String::from_utf8_lossy(&cluster.globalfs(&["status"]).stdout).contains("eu-1 refuses updates").then_some(())
+    });
+    assert!(fs::create_dir(mount.join("eu/after")).is_err());
+    assert!(cluster.node_data("eu-1").join("superseded").exists());
+}
