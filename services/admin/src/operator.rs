@@ -18,7 +18,7 @@ use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use metadata::wire::registry::CommandKind;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
-use multicast::levels::GENERATION_LEVEL;
+use multicast::levels::{GENERATION_LEVEL, REGISTRY_LEVEL};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
@@ -180,10 +180,25 @@ impl Operator<'_> {
         change: MemberChange,
         is_done: impl Fn(&Membership) -> bool,
     ) -> Result<Membership> {
+        self.change_from(group, None, change, is_done).await
+    }
+
+    /// As [`Operator::change`]. If the members are newer than `checked_version`, it only returns them.
+    async fn change_from(
+        &self,
+        group: &Group,
+        checked_version: Option<u64>,
+        change: MemberChange,
+        is_done: impl Fn(&Membership) -> bool,
+    ) -> Result<Membership> {
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let primary = self.primary(group).await?;
-            let answer = self.client.operate(primary.node, Operation::Change { group: group.id, change }).await;
+            let request = match checked_version.filter(|_| primary.status.level >= REGISTRY_LEVEL.0) {
+                Some(version) => Operation::ChangeFrom { group: group.id, version, change },
+                None => Operation::Change { group: group.id, change },
+            };
+            let answer = self.client.operate(primary.node, request).await;
             let problem = match answer {
                 Ok(Reply::Operated(Operated::Logged(_))) => {
                     if let Some(members) = self.await_members(group, &is_done).await? {
@@ -192,6 +207,10 @@ impl Operator<'_> {
                     "a new primary has discarded the change".to_owned()
                 }
                 Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
+                    let members = self.members(group).await?;
+                    if checked_version.is_some_and(|version| members.version > version) {
+                        return Ok(members);
+                    }
                     refused.to_string()
                 }
                 // The change may be in effect already, usually from an earlier attempt whose reply was lost.
@@ -452,15 +471,20 @@ impl Operator<'_> {
     /// remains.
     pub async fn remove(&self, group: &Group, node: ReplicaId) -> Result<bool> {
         let mut members = self.members(group).await?;
-        if members.member(node).is_some() {
+        if members.member(node).is_none() && !self.check_old_replica(group, node).await? {
+            return Ok(false);
+        }
+
+        // The judge is asked again if another change comes first, which may have removed the region's other replica.
+        while members.member(node).is_some() {
             self.progress
                 .confirm(self.breaches(group, |members| members.retain(|member| member.node != node)).await)
                 .await?;
             let change = MemberChange::Remove { replica: node };
             // Do not query the membership again: a newly elected primary may still report an older one.
-            members = self.change(group, change, |members| members.member(node).is_none()).await?;
-        } else if !self.check_old_replica(group, node).await? {
-            return Ok(false);
+            members = self
+                .change_from(group, Some(members.version), change, |members| members.member(node).is_none())
+                .await?;
         }
         self.unhost(group, node, members).await
     }
