@@ -27,6 +27,7 @@ pub mod output;
 pub mod planted;
 mod random;
 pub mod record;
+pub mod safeguard;
 mod sequencer;
 mod subscribers;
 pub mod time;

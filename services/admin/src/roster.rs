@@ -11,6 +11,7 @@ use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::topology;
 use health::status;
+use multicast::safeguard::Safeguard;
 use net::{Role, Trust};
 use tokio::time::timeout;
 
@@ -146,7 +147,9 @@ struct Quorum {
 impl Quorums {
     /// Fails if this topology has locked out too many of their voters. Another removal may have come first.
     pub fn check(&self, topology: &Topology) -> Result {
-        let is_left = |name: &&String| !topology.nodes.iter().any(|node| node.removed && node.name == **name);
+        let is_left = |name: &&String| {
+            !topology.nodes.iter().any(|node| node.removed && node.name == **name) || !Safeguard::RemovalQuorums.is_on()
+        };
         let is_lost = |quorum: &&Quorum| 2 * quorum.others.iter().filter(is_left).count() <= quorum.seats;
         let Some(Quorum { group, .. }) = self.groups.iter().find(is_lost) else { return Ok(()) };
 

@@ -11,6 +11,7 @@ use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
 use datastore::{Bucket, BucketConfig};
 use futures::future::join_all;
+use multicast::safeguard::Safeguard;
 use rand::seq::IndexedRandom;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -54,7 +55,7 @@ impl Succession {
     /// Why the node must refuse updates, if it must.
     pub fn refusal(&self, cluster: &Cluster) -> Option<String> {
         let Node { name, region, .. } = &self.node;
-        match self.known? {
+        match self.known.filter(|_| Safeguard::Successors.is_on())? {
             // It has heard from the others by then, whose ballots depose its primaries.
             Successor::Failover { epoch } if cluster.epoch >= epoch => None,
             Successor::Failover { .. } => Some(format!(

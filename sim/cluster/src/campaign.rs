@@ -7,6 +7,7 @@ use std::{io, thread};
 
 use anyhow::{Context, Result, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
+use multicast::safeguard::Safeguard;
 use parking_lot::Mutex;
 
 use crate::job::Job;
@@ -78,9 +79,9 @@ fn sum_up(played: &[(Job, Report)], seconds: u64) {
 }
 
 /// The steps of a seed that its first failure needs.
-pub fn shrink(seed: u64, steps: Option<Vec<usize>>) -> Result<Vec<usize>> {
+pub fn shrink(seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard>) -> Result<Vec<usize>> {
     let failure = |steps: &[usize]| -> Result<Option<String>> {
-        let report = Job::Seed { seed, steps: Some(steps.into()) }.run(Stdio::null(), None)?;
+        let report = Job::Seed { seed, steps: Some(steps.into()), without }.run(Stdio::null(), None)?;
         Ok(report.failures.into_iter().next().map(|failure| failure.kind))
     };
     let mut steps = steps.unwrap_or_else(|| (0..search::step_count(seed)).collect());

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::fmt;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use cluster::text::shell_word;
+use multicast::safeguard::Safeguard;
 use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ const SCRATCH: &str = "/dev/shm";
 #[derive(Clone, Serialize, Deserialize)]
 pub enum Job {
     /// Without `steps`, all are played.
-    Seed { seed: u64, steps: Option<Vec<usize>> },
+    Seed { seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard> },
     /// In a sample, each command is killed at only one of its steps.
     Table { part: table::Part, is_sample: bool },
 }
@@ -47,9 +48,12 @@ impl Job {
         let filter = log.map(str::parse).transpose().context("--log")?;
         let seed = if let Job::Seed { seed, .. } = self { seed } else { 0 };
 
+        if let Job::Seed { without: Some(safeguard), .. } = self {
+            ensure!(safeguard.disable(), "--without needs a build with all features: use ./x sim cluster");
+        }
         sim_machine::simulate(seed, move || {
             report::record(filter, || match &self {
-                Job::Seed { seed, steps } => search::play(*seed, steps.as_deref()),
+                Job::Seed { seed, steps, .. } => search::play(*seed, steps.as_deref()),
                 Job::Table { part, is_sample } => table::play(part, *is_sample),
             });
             0
@@ -62,9 +66,12 @@ impl fmt::Display for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("./x sim cluster ")?;
         match self {
-            Job::Seed { seed, steps: None } => write!(f, "--seed {seed}"),
-            Job::Seed { seed, steps: Some(steps) } => {
-                write!(f, "--seed {seed} --steps {}", Vec::from_iter(steps.iter().map(usize::to_string)).join(","))
+            Job::Seed { seed, steps, without } => {
+                write!(f, "--seed {seed}")?;
+                if let Some(steps) = steps {
+                    write!(f, " --steps {}", Vec::from_iter(steps.iter().map(usize::to_string)).join(","))?;
+                }
+                without.map_or(Ok(()), |safeguard| write!(f, " --without {safeguard:?}"))
             }
             Job::Table { part, is_sample } => {
                 write!(f, "--table {}{}", shell_word(&part.to_string()), if *is_sample { " --sample" } else { "" })

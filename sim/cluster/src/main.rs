@@ -21,6 +21,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use clap::{ArgGroup, Parser};
+use multicast::safeguard::Safeguard;
 
 use crate::job::Job;
 
@@ -48,6 +49,9 @@ struct Args {
     /// First leave out each step without which the seed still fails in the same way
     #[arg(long, requires = "seed")]
     shrink: bool,
+    /// Switch a safeguard off, to see whether the search finds its fault; a wrong name lists all
+    #[arg(long, value_name = "SAFEGUARD", conflicts_with = "table", value_parser = safeguard_named)]
+    without: Option<Safeguard>,
     /// Play this many seeds
     #[arg(long, value_name = "COUNT")]
     seeds: Option<NonZero<usize>>,
@@ -77,6 +81,10 @@ struct Args {
     job: Option<String>,
 }
 
+fn safeguard_named(name: &str) -> serde_json::Result<Safeguard> {
+    serde_json::from_value(name.into())
+}
+
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
@@ -95,8 +103,12 @@ fn run(args: &Args) -> Result<bool> {
     }
 
     if let Some(seed) = args.seed {
-        let steps = if args.shrink { Some(campaign::shrink(seed, args.steps.clone())?) } else { args.steps.clone() };
-        return campaign::replay(&Job::Seed { seed, steps }, args.log.as_deref(), args.json);
+        let steps = if args.shrink {
+            Some(campaign::shrink(seed, args.steps.clone(), args.without)?)
+        } else {
+            args.steps.clone()
+        };
+        return campaign::replay(&Job::Seed { seed, steps, without: args.without }, args.log.as_deref(), args.json);
     }
 
     if let Some(name) = &args.table {
@@ -117,5 +129,5 @@ fn run(args: &Args) -> Result<bool> {
     let began = Instant::now();
     let seeds =
         (first..u64::MAX).take(args.seeds.map_or(usize::MAX, NonZero::get)).take_while(|_| began.elapsed() < time);
-    campaign::run(seeds.map(|seed| Job::Seed { seed, steps: None }), args.json)
+    campaign::run(seeds.map(|seed| Job::Seed { seed, steps: None, without: args.without }), args.json)
 }

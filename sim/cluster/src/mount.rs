@@ -9,6 +9,7 @@ use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{ClientOptions, client_failure};
 use fs_client::{Client, Durability, Errno, Error, FileKind, OpenOptions, Result};
+use metadata::wire::op::FsOp;
 use sim_machine::kernel::{self, Process};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -126,6 +127,18 @@ impl Mount {
             client.fs().names().check_link_border(node, directory).await?;
             client.fs().names().link(node, directory, &name.to_owned().into()).await?;
             Ok(())
+        })
+    }
+
+    /// Links as an older release does, which leaves the directory's policy to the cluster.
+    pub fn link_without_policy(&self, from: &str, to: &str) -> Result<()> {
+        let to = to.to_owned();
+        self.at(from, |client, from| async move {
+            let (directory, name) = split(&to);
+            let parent = client.stat(directory).await?.node();
+            let node = client.stat(&from).await?.node();
+            let outcome = client.update(FsOp::Link { node, parent, name: name.to_owned().into() }).await?;
+            outcome.map(drop).map_err(|_| Errno::EAGAIN.into())
         })
     }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use multicast::safeguard::Safeguard;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
@@ -50,7 +51,7 @@ pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSamp
         let page = rows.from(rows.start_of(0), COMPLETE_BELOW)?;
         let is_complete = page.len() < COMPLETE_BELOW;
         sample.is_complete &= is_complete;
-        drawn.extend(if is_complete { page } else { rows.draw(seed)? });
+        drawn.extend(if is_complete || !Safeguard::WideSamples.is_on() { page } else { rows.draw(seed)? });
     }
 
     for blob in drawn {

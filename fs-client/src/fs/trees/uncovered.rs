@@ -13,6 +13,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL};
+use multicast::safeguard::Safeguard;
 
 use super::arrival::REGISTRY_PATIENCE;
 use super::{Trees, Walk};
@@ -44,7 +45,7 @@ impl<'a> Trees<'a> {
                 return Ok(());
             }
             let mending = async {
-                if may_wait && self.lacks_policy(&entry).await? {
+                if may_wait && Safeguard::LatePolicies.is_on() && self.lacks_policy(&entry).await? {
                     return self.mend(entry).await;
                 }
                 // Nothing waits for a group's policy, so the call need not fail for that.

@@ -22,6 +22,7 @@ use metadata::wire::suspension::Suspensions;
 use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::{COPIES_LEVEL, SUSPENSION_LEVEL};
+use multicast::safeguard::Safeguard;
 
 use super::Writes;
 use super::early_copies::{EarlyCopies, Holders, need, with_buckets};
@@ -194,7 +195,9 @@ impl Writes<'_> {
         let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
         self.await_buckets_and_logs(node, blobs).await?;
 
-        if wait.is_some_and(|(positions, start)| positions.report_loss(node.ino, start)) {
+        if wait.is_some_and(|(positions, start)| positions.report_loss(node.ino, start))
+            && Safeguard::Generations.is_on()
+        {
             tracing::error!(
                 ino = node.ino.0,
                 "a failover has discarded a change of this file or directory; write it again"
@@ -244,7 +247,7 @@ impl Writes<'_> {
     ) -> BTreeMap<Need<u16>, Vec<StoredBlob>> {
         let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (blob, holders) in blobs {
-            let is_own = blob.id.writer == self.fs.session().0;
+            let is_own = blob.id.writer == self.fs.session().0 || !Safeguard::ForeignBlobs.is_on();
             late.entry(need(store, policy, blob.id, holders, is_own)).or_default().push(*blob);
         }
         late.retain(|need, _| need.count > 0);

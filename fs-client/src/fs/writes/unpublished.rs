@@ -10,6 +10,7 @@ use bytes::Bytes;
 use metadata::wire::op::{Change, SetAttr, XattrCondition};
 use metadata::wire::publish::{FinalAttributes, NewContent, Published};
 use metadata::wire::types::{Attr, BlobRange, FILE_BYTES_MAX, FileKind, NodeRef};
+use multicast::safeguard::Safeguard;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -312,7 +313,7 @@ impl Unpublished {
         // The file has gone with its session, which must not look like a failed condition.
         finished.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
         // The directory may have got a policy during the upload. The file must not replace a protected one without it.
-        if self.fs.tenancy.is_none() {
+        if self.fs.tenancy.is_none() && Safeguard::LatePolicies.is_on() {
             self.fs.trees().admit(node, None, self.near, None).await?;
         }
         let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::Nameless(node))).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster::error::Result;
 use futures::future::join_all;
+use multicast::safeguard::Safeguard;
 use net::{ClusterCa, Endpoint, EndpointConfig, Role};
 use tokio::time::timeout;
 
@@ -17,7 +18,7 @@ const CLOCK_ERROR_MAX: Duration = Duration::from_mins(20);
 /// The nodes of the backup's topology at whose addresses a handshake is answered, if only by a refusal.
 pub(super) async fn answering_nodes(Rebuilt { old, lost, sources, .. }: &Rebuilt) -> Result<Vec<String>> {
     // A rehearsal on copies of the buckets takes nothing from anybody.
-    if sources.are_all_copies(lost) {
+    if sources.are_all_copies(lost) || !Safeguard::Predecessors.is_on() {
         return Ok(Vec::new());
     }
 
@@ -44,7 +45,8 @@ pub(super) async fn idle_pause(Rebuilt { cluster, sources, pause, last_written, 
     }
     for (_, source) in rebuild::buckets(cluster, sources) {
         if let Ok(error) = source.archive.bucket().clock_error().await {
-            return if age.saturating_sub(error) < CLOCK_ERROR_MAX { *pause } else { Duration::ZERO };
+            let is_recent = age.saturating_sub(error) < CLOCK_ERROR_MAX && Safeguard::Predecessors.is_on();
+            return if is_recent { *pause } else { Duration::ZERO };
         }
     }
     *pause

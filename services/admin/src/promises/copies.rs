@@ -17,6 +17,7 @@ use health::status;
 use metadata::wire::copies::{Places, Queue};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::InodeId;
+use multicast::safeguard::Safeguard;
 use tokio::time::{Instant, sleep};
 
 use super::{Enforcer, shown};
@@ -101,7 +102,7 @@ impl Enforcer<'_> {
     /// whether all that these groups have committed reaches enough regions within the deadline.
     pub(super) async fn have_logs_spread(&self, intent: &Intent, groups: &BTreeSet<GroupId>) -> bool {
         let policy = &self.cluster.suspensions().apply(&intent.policy).filtered(|region| self.is_in_use(region));
-        if policy.sync == 0 {
+        if policy.sync == 0 || !Safeguard::SpreadLogs.is_on() {
             return true;
         }
 

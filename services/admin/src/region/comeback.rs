@@ -21,6 +21,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
 use multicast::ids::{GroupId, Level};
+use multicast::safeguard::Safeguard;
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -323,7 +324,9 @@ async fn changed(
 
 /// Whether the cluster got an inode's last update before the fork, whatever it has done with the inode since.
 fn had_reached_cluster(old: &Attr, present: Option<&Attr>, fork_ns: Option<u64>) -> bool {
-    let Some(present) = present else { return false };
+    let Some(present) = present.filter(|present| present.ctime == old.ctime || Safeguard::KnownUpdates.is_on()) else {
+        return false;
+    };
     let state = |attr: &Attr| (attr.data_version, attr.mtime, attr.size, attr.mode, attr.uid, attr.gid);
     if present.ctime >= old.ctime && state(present) == state(old) {
         return true;

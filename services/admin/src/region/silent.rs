@@ -7,6 +7,7 @@ use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use health::promises::{Assessment, Judged};
 use maintenance_core::promise::{Promise, may_rest_on_unheard};
+use multicast::safeguard::Safeguard;
 
 use super::risk::Standing;
 
@@ -21,7 +22,7 @@ pub(super) fn check(
     let may_return = |node: &&Node| {
         !given_up.contains(&node.name) && cluster.region(&node.region).is_ok_and(|region| region.lost.is_none())
     };
-    let stopped = standings.iter().filter(|standing| !standing.has_quorum);
+    let stopped = standings.iter().filter(|standing| !standing.has_quorum && Safeguard::SilentMembers.is_on());
     let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, unheard_members(standing, lost))));
     doubtful.retain(|(_, unheard)| unheard.iter().any(may_return));
 

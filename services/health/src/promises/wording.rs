@@ -8,6 +8,7 @@ use maintenance_core::promise::{Finding, Promise};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
+use multicast::safeguard::Safeguard;
 use serde::Serialize;
 
 use super::{Holder, Report, UnfinishedCommand};
@@ -232,7 +233,10 @@ fn has_nodes(cluster: &Cluster, region: u16) -> bool {
 fn without_regions(cluster: &Cluster, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
     let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
-    let gone = Vec::from_iter(findings.iter().filter_map(gone));
+    let mut gone = Vec::from_iter(findings.iter().filter_map(gone));
+    if !Safeguard::WholeRemedies.is_on() {
+        gone.truncate(1);
+    }
     let Holder::Tree(Intent { path, policy, .. }) = holder else {
         return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };

@@ -34,6 +34,8 @@ pub struct File {
     /// Why it is expected.
     pub ground: Ground,
     pub has_outlived_loss: bool,
+    /// It may lack its policy, so that no write to it waits for copies.
+    pub may_lack_policy: bool,
     acknowledged: Duration,
     margin: usize,
 }
@@ -66,6 +68,8 @@ impl Ground {
 pub struct Call {
     began: Duration,
     losses: usize,
+    /// The caller gives its file the tree's policy.
+    pub obeys_policy: bool,
 }
 
 #[derive(Default)]
@@ -93,7 +97,7 @@ impl Model {
     }
 
     pub fn begin_call(&self) -> Call {
-        Call { began: kernel::now(), losses: self.settled }
+        Call { began: kernel::now(), losses: self.settled, obeys_policy: true }
     }
 
     /// The new content may or may not arrive, and has only the protection of a new file.
@@ -109,7 +113,7 @@ impl Model {
     }
 
     pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
-        let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0);
+        let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0 && call.obeys_policy);
         let suffered = self.losses.len() - call.losses;
         let ground = match promise {
             None => Ground::NoLossSince,
@@ -127,6 +131,7 @@ impl Model {
                     origin,
                     ground,
                     has_outlived_loss: suffered > 0,
+                    may_lack_policy: !call.obeys_policy,
                     acknowledged: kernel::now(),
                     margin,
                 },

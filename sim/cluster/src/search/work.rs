@@ -86,8 +86,12 @@ fn new_path(random: &mut Rnd, tree: &str) -> String {
 /// An expected file on which no call works.
 fn settled_file(world: &World, random: &mut Rnd, is_in: impl Fn(&str) -> bool) -> Option<(String, Bytes)> {
     let model = world.model.lock();
-    let (path, file) =
-        random.choose(model.files.iter().filter(|(path, file)| file.contents.len() == 1 && is_in(split(path).0)))?;
+    let (path, file) = random.choose(
+        model
+            .files
+            .iter()
+            .filter(|(path, file)| file.contents.len() == 1 && !file.may_lack_policy && is_in(split(path).0)),
+    )?;
     Some((path.clone(), file.contents[0].clone()))
 }
 
@@ -98,7 +102,22 @@ pub fn carry_on(world: &mut World, random: &mut Rnd) -> Checked {
             work(world, random)?;
         }
     }
-    Ok(())
+    if random.chance(200) { link_as_older_release(world, random) } else { Ok(()) }
+}
+
+/// Such a file has its tree's promise only once `doctor` has called that kept.
+fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { return Ok(()) };
+    world.model.lock().files.remove(&old);
+
+    let path = new_path(random, &tree);
+    let mut change = Change::new(world, random, "linked by an older release", path, content);
+    change.call.obeys_policy = false;
+    change.start(world, move |Change { mount, path, .. }| {
+        mount.link_without_policy(&old, path)?;
+        mount.sync(path)
+    })
 }
 
 /// Two files in each tree.

@@ -6,6 +6,7 @@
 //! the inode its policy.
 
 use multicast::levels::ENFORCEMENT_LEVEL;
+use multicast::safeguard::Safeguard;
 use smallvec::{SmallVec, smallvec};
 
 use super::bundle::blob_counts;
@@ -47,7 +48,9 @@ impl Namespace<'_> {
     pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
         match change {
             PolicyChange::Replace { expected, regions } => {
-                if copies::policy(self.store)?.map(|policy| policy.regions) != *expected {
+                if copies::policy(self.store)?.map(|policy| policy.regions) != *expected
+                    && Safeguard::PolicyCondition.is_on()
+                {
                     return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
                 }
                 self.set_data(regions)
@@ -94,7 +97,7 @@ impl Namespace<'_> {
             // A guest that only moves between this group's directories may be placed apart on purpose.
             let is_guest = attr.home != group && from.is_none_or(|from| from.home != group);
             let entry = Uncovered { node: attr.node(), parent: to, is_guest };
-            if !self.is_covered(attr, &entry)? {
+            if !self.is_covered(attr, &entry)? && Safeguard::Uncovered.is_on() {
                 self.put(keys::uncovered(&entry), rows::encode(&entry))?;
             }
         }
