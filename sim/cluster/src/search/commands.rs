@@ -3,7 +3,7 @@
 //! `{home}` is a region and its group, `{tree}` a directory with files, `{region}` and `{node}` are any, `{local}` is a
 //! node of `{home}`, and `{name}` is new. Two operators at once share the first two.
 
-use self::Effect::{Copies, Lacks, LosesUpdates, RemovesNode, Shows, Weakens};
+use self::Effect::{Copies, Lacks, LosesUpdates, RemovesNode, Shows, ShrinksGlobal, Weakens};
 
 /// One command, after those that give it something to work on.
 pub struct Command {
@@ -27,6 +27,8 @@ pub enum Effect {
     RemovesNode,
     /// The operator has accepted that updates are lost.
     LosesUpdates,
+    /// `global` may lose a replica, as soon as the command starts.
+    ShrinksGlobal,
     /// The promises at and below this path may end, as soon as the command starts.
     Weakens(&'static str),
 }
@@ -58,7 +60,7 @@ pub const ON_MEMBERS: &[Command] = &[
     command(&["group remove-learner {home} {node}"], &[Lacks("group list", "{home} {node} learner")]),
     command(&["group promote {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
     command(&["group add-voter {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
-    command(&["group remove-voter global {node}"], &[Lacks("group list", "global {node} voter")]),
+    command(&["group remove-voter global {node}"], &[ShrinksGlobal, Lacks("group list", "global {node} voter")]),
     contested(
         &["group replace {home} {local} {node}"],
         &[Shows("group list", "{home} {node} voter"), Lacks("group list", "{home} {local} voter")],

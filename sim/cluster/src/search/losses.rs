@@ -36,7 +36,14 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         conditions::silence_server(world, random)?;
     }
     sleep(Duration::from_secs(random.range(2, 8)));
-    fail_over(world, random, &doomed, &servers.concat())?;
+    match fail_over(world, random, &doomed, &servers.concat()) {
+        // Only the backup has the root directory then.
+        Err(failure) if world.has_shrunk_global && failure.detail.contains("replica of group global answers") => {
+            world.is_over = true;
+            return Ok(());
+        }
+        result => result?,
+    }
 
     world.heal();
     checks::quorums(world, "region failover")?;

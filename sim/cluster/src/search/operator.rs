@@ -226,6 +226,7 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
                 Effect::Copies(copy) if done.code == 0 && was_calm => {
                     check_copy(world, &name, &originals, &arguments.fill(copy)).unwrap_or_else(report::fail)
                 }
+                Effect::ShrinksGlobal => world.has_shrunk_global = true,
                 Effect::RemovesNode if done.code == 0 => {
                     drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
                 }
