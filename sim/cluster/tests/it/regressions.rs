@@ -2,61 +2,70 @@
 
 use crate::{failures, play};
 
-fn expect_no_failure(line: &str) {
+/// The seed passes, and has a failure with these words without the safeguard.
+fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
     assert_eq!(failures(&play(line)[0]), [""; 0], "./x sim cluster {line}");
+
+    let line = format!("{line} --without {safeguard}");
+    let played = play(&line);
+    let found = failures(&played[0]);
+    assert!(
+        found.iter().any(|kind| kind.contains(words)),
+        "`./x sim cluster {line}` shows {found:?}: search for another seed, and shrink it"
+    );
 }
 
 #[test]
 fn fsync_fails_for_a_write_that_a_failover_discards() {
-    expect_no_failure("--seed 203 --steps 4,5,6,7");
+    expect_safeguard("--seed 1798841376069027 --steps 3,4,5,7,8", "Generations", "under a promise during the loss");
 }
 
 #[test]
 fn replaced_servers_acknowledge_no_write() {
-    expect_no_failure("--seed 65 --steps 6");
+    expect_safeguard("--seed 65 --steps 6", "Successors", "after a restore, a file is gone");
 }
 
 #[test]
 fn restore_leaves_a_running_cluster_its_buckets() {
-    expect_no_failure("--seed 0 --steps 2,11,12");
+    expect_safeguard("--seed 0 --steps 2,11,12", "Predecessors", "takes the buckets");
 }
 
 #[test]
-fn file_that_another_region_moves_in_gets_a_second_copy() {
-    expect_no_failure("--seed 73 --steps 0,1,2,3,7");
+fn promise_is_not_kept_while_a_linked_file_lacks_its_policy() {
+    expect_safeguard("--seed 3017 --steps 0,1,3,4,5,9", "Uncovered", "linked by an older release");
 }
 
 #[test]
 fn upload_across_a_new_promise_gets_its_policy() {
-    expect_no_failure("--seed 97 --steps 0,1,3,5,6");
+    expect_safeguard("--seed 97 --steps 0,1,3,5,6", "LatePolicies", "uploaded while its promise was made");
 }
 
 #[test]
 fn two_removals_at_once_leave_a_quorum() {
-    expect_no_failure("--seed 53 --steps 2");
+    expect_safeguard("--seed 53 --steps 2", "RemovalQuorums", "without a primary");
 }
 
 #[test]
 fn two_additions_to_a_policy_both_hold() {
-    expect_no_failure("--seed 36 --steps 2");
+    expect_safeguard("--seed 36 --steps 2", "PolicyCondition", "has not done what it said");
 }
 
 #[test]
 fn new_promise_is_not_kept_while_learners_trail() {
-    expect_no_failure("--seed 1798841376068923 --steps 0,2,3,4");
+    expect_safeguard("--seed 1798841376068923 --steps 0,2,3,4", "SpreadLogs", "before `doctor` said kept");
 }
 
 #[test]
 fn doctor_notices_a_bucket_that_was_rolled_back() {
-    expect_no_failure("--seed 40 --steps 1,5");
+    expect_safeguard("--seed 40 --steps 1,5", "WideSamples", "rollback");
 }
 
 #[test]
 fn remedies_work_with_two_regions_lost() {
-    expect_no_failure("--seed 169 --steps 7,8,12");
+    expect_safeguard("--seed 169 --steps 7,8,12", "WholeRemedies", "a remedy fails");
 }
 
 #[test]
 fn return_of_a_region_lists_no_intact_file() {
-    expect_no_failure("--seed 32 --steps 3,9");
+    expect_safeguard("--seed 1798841376068900 --steps 0,2,6,7,8", "KnownUpdates", "has intact");
 }
