@@ -101,6 +101,13 @@ pub async fn plan<'a>(
     check(&risk.standings, region)?;
     super::silent::check(operator.cluster, &assessment, &risk.standings, region, choices.given_up)?;
 
+    if assessment.registry.is_none() {
+        operator.progress.warn(
+            "the data policies cannot be read, so the plan may omit trees that are left with one copy: run \
+             `globalfs doctor` after the failover",
+        );
+    }
+
     let suspension = Suspension::plan(operator.cluster, &assessment, &risk.standings, region, choices.substitute)?;
     let refuge = refuge(operator.cluster, region, choices.refuge.or(choices.substitute))?;
     Ok(Plan { region, refuge, risk, suspension })
