@@ -2,11 +2,12 @@
 //!
 //! Rows bypass RocksDB's own log, because the node's write-ahead log has them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use metadata::rows::store::Row;
+use parking_lot::RwLock;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, BoundColumnFamily, Cache as BlockCache, ColumnFamilyDescriptor,
     CompactOptions, DBCompressionType, DBWithThreadMode, Direction, FlushOptions, IteratorMode, LruCacheOptions,
@@ -72,8 +73,20 @@ fn known_families(options: &Options, folder: &Path) -> Vec<String> {
     Db::list_cf(options, folder).unwrap_or_default()
 }
 
+type Families<'db> = RwLock<BTreeMap<String, Arc<RocksFamily<'db>>>>;
+
+self_cell::self_cell!(
+    /// The library locks its own table of handles while it creates or drops a family, which syncs several files. A
+    /// lookup there would stop the reads of all groups for that long, and with them the node's network threads.
+    struct DbWithFamilies {
+        owner: Db,
+        #[not_covariant]
+        dependent: Families,
+    }
+);
+
 pub(super) struct Rocks {
-    db: Db,
+    opened: DbWithFamilies,
     cache: BlockCache,
     buffers: WriteBufferManager,
     memory_bytes: usize,
@@ -108,10 +121,9 @@ impl Rocks {
         options.set_stats_dump_period_sec(0);
 
         let names = BTreeSet::from_iter(known_families(&options, folder).into_iter().chain(wanted));
-        let families =
-            names.into_iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
         let db = Db::open_cf_descriptors(&options, folder, families).map_err(failed)?;
-        Ok(Rocks { db, cache, buffers, memory_bytes })
+        Ok(Rocks::new(db, &names, cache, buffers, memory_bytes))
     }
 
     pub(super) fn open_read_only(folder: &Path, memory_bytes: usize) -> Result<Rocks> {
@@ -119,74 +131,106 @@ impl Rocks {
         let buffers = WriteBufferManager::new_write_buffer_manager_with_cache(1 << 20, false, cache.clone());
         let mut options = Options::default();
         options.set_max_open_files(OPEN_FILES_MAX);
-        let families = known_families(&options, folder).into_iter();
-        let families = families.map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let names = BTreeSet::from_iter(known_families(&options, folder));
+        let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
         let db = Db::open_cf_descriptors_read_only(&options, folder, families, false).map_err(failed)?;
-        Ok(Rocks { db, cache, buffers, memory_bytes })
+        Ok(Rocks::new(db, &names, cache, buffers, memory_bytes))
+    }
+
+    fn new(
+        db: Db,
+        families: &BTreeSet<String>,
+        cache: BlockCache,
+        buffers: WriteBufferManager,
+        memory_bytes: usize,
+    ) -> Rocks {
+        let opened = DbWithFamilies::new(db, |_| Families::default());
+        let rocks = Rocks { opened, cache, buffers, memory_bytes };
+        families.iter().for_each(|name| rocks.keep_handle(name));
+        rocks
+    }
+
+    fn db(&self) -> &Db {
+        self.opened.borrow_owner()
+    }
+
+    fn keep_handle(&self, name: &str) {
+        self.opened.with_dependent(|db, families| {
+            if let Some(handle) = db.cf_handle(name) {
+                families.write().insert(name.into(), Arc::new(RocksFamily { db, handle }));
+            }
+        });
     }
 }
 
 impl RowStore for Rocks {
     fn path(&self) -> &Path {
-        self.db.path()
+        self.db().path()
     }
 
     fn families(&self) -> Vec<String> {
-        known_families(&Options::default(), self.db.path())
+        known_families(&Options::default(), self.db().path())
     }
 
-    fn family(&self, name: &str) -> Option<Box<dyn Family<'_> + '_>> {
-        Some(Box::new(RocksFamily { db: &self.db, handle: self.db.cf_handle(name)? }))
+    fn family(&self, name: &str) -> Option<Arc<dyn Family<'_> + '_>> {
+        let family = self
+            .opened
+            .with_dependent::<Option<Arc<RocksFamily<'_>>>>(|_, families| families.read().get(name).cloned())?;
+        Some(family)
     }
 
     fn create_family(&self, name: &str) -> Result<()> {
-        self.db.create_cf(name, &family_options(&self.cache, self.memory_bytes)).map_err(failed)
+        self.db().create_cf(name, &family_options(&self.cache, self.memory_bytes)).map_err(failed)?;
+        self.keep_handle(name);
+        Ok(())
     }
 
     fn drop_family(&self, name: &str) -> Result<()> {
-        self.db.drop_cf(name).map_err(failed)
+        self.opened.with_dependent(|_, families| _ = families.write().remove(name));
+        self.db().drop_cf(name).map_err(failed)
     }
 
     fn setting(&self, key: &str) -> Result<Option<String>> {
-        Ok(self.db.get(key).map_err(failed)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
+        Ok(self.db().get(key).map_err(failed)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
     }
 
     fn set(&self, key: &str, value: Option<&str>) -> Result<()> {
         let mut options = WriteOptions::default();
         options.set_sync(true);
         match value {
-            Some(value) => self.db.put_opt(key, value, &options).map_err(failed),
-            None => self.db.delete_opt(key, &options).map_err(failed),
+            Some(value) => self.db().put_opt(key, value, &options).map_err(failed),
+            None => self.db().delete_opt(key, &options).map_err(failed),
         }
     }
 
     fn rewrite(&self, name: &str) -> Result<Vec<PathBuf>> {
-        let family = self.db.cf_handle(name).ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
-        let files = self.db.live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
-        let old = files.map(|file| self.db.path().join(file.name.trim_start_matches('/'))).collect();
+        let family =
+            self.db().cf_handle(name).ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
+        let files = self.db().live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
+        let old = files.map(|file| self.db().path().join(file.name.trim_start_matches('/'))).collect();
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
+        self.db().compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
         Ok(old)
     }
 
     fn stats(&self) -> StateStats {
-        let live = self.db.live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
+        let live = self.db().live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
         StateStats {
             cache_bytes: self.cache.get_usage() as u64,
             buffer_bytes: self.buffers.get_usage() as u64,
             disk_bytes: live.unwrap_or_default(),
-            is_stalled: self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten() == Some(1),
+            is_stalled: self.db().property_int_value("rocksdb.is-write-stopped").ok().flatten() == Some(1),
         }
     }
 
     fn has_snapshots(&self) -> bool {
-        self.db.property_int_value("rocksdb.num-snapshots").ok().flatten() != Some(0)
+        self.db().property_int_value("rocksdb.num-snapshots").ok().flatten() != Some(0)
     }
 
     fn stop_background_work(&self) {
-        self.db.cancel_all_background_work(false);
+        self.db().cancel_all_background_work(false);
     }
 }
 

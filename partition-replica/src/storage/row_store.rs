@@ -40,8 +40,8 @@ pub trait RowStore: Send + Sync {
     fn path(&self) -> &Path;
     /// The names of all column families.
     fn families(&self) -> Vec<String>;
-    /// A column family, if it exists. It stays readable through this handle after it is dropped.
-    fn family(&self, name: &str) -> Option<Box<dyn Family<'_> + '_>>;
+    /// A column family, if it exists. It stays readable through this handle after it is dropped. Never waits for the disk.
+    fn family(&self, name: &str) -> Option<Arc<dyn Family<'_> + '_>>;
     /// Creates an empty column family. Durable on return.
     fn create_family(&self, name: &str) -> Result<()>;
     /// Deletes a column family. Durable on return.

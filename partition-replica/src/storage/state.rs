@@ -383,7 +383,7 @@ impl GroupState {
         Error::DamagedState { group: self.group, problem: problem.into() }
     }
 
-    fn family(&self) -> Result<Box<dyn Family<'_> + '_>> {
+    fn family(&self) -> Result<Arc<dyn Family<'_> + '_>> {
         self.db.family(&self.family.read()).ok_or_else(|| self.damaged("the group's column family is missing"))
     }
 }

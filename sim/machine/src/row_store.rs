@@ -66,8 +66,8 @@ impl RowStore for Database {
         self.families.lock().keys().cloned().collect()
     }
 
-    fn family(&self, name: &str) -> Option<Box<dyn Family<'_> + '_>> {
-        Some(Box::new(Handle { database: self, table: self.families.lock().get(name)?.clone() }))
+    fn family(&self, name: &str) -> Option<Arc<dyn Family<'_> + '_>> {
+        Some(Arc::new(Handle { database: self, table: self.families.lock().get(name)?.clone() }))
     }
 
     fn create_family(&self, name: &str) -> Result<()> {
