@@ -87,6 +87,8 @@ struct Live {
 struct PendingReply {
     expect: Expect,
     reply: oneshot::Sender<Reply>,
+    /// The caller can ask another node instead.
+    is_redirectable: bool,
 }
 
 impl Link {
@@ -211,6 +213,7 @@ impl Link {
             let request = self.next_request.fetch_add(1, Ordering::Relaxed);
             let (op, group) = about(&body);
             let span = tracing::debug_span!("call", peer = self.node.name, request, op, group);
+            let is_redirectable = !matches!(body, Request::Operate(_) | Request::Status);
             let frame = encode_to_node(&ToNode { request, body });
             let (reply, answered) = oneshot::channel();
             let sender = {
@@ -220,7 +223,7 @@ impl Link {
                     return Err(self.not_connected());
                 };
                 let sender = live.sender.clone();
-                state.calls.insert(request, PendingReply { expect, reply });
+                state.calls.insert(request, PendingReply { expect, reply, is_redirectable });
                 self.called.notify_one();
                 sender
             };
@@ -244,7 +247,7 @@ impl Link {
         let Some(live) = &state.live else { return false };
         let is_sent = live.sender.try_send(frame).is_ok();
         if is_sent {
-            state.calls.insert(request, PendingReply { expect, reply: oneshot::channel().0 });
+            state.calls.insert(request, PendingReply { expect, reply: oneshot::channel().0, is_redirectable: false });
             self.called.notify_one();
         }
         is_sent
@@ -499,13 +502,13 @@ impl Link {
     }
 
     /// When the node falls silent, its callers are woken to try other nodes. Posted requests stay, because nothing
-    /// would repeat them on this connection.
+    /// would repeat them on this connection, and so do those that only this node can answer.
     fn note_silence(&self, is_silent: bool) {
         let mut state = self.state.lock();
         let mut calls = BTreeMap::new();
         if is_silent {
             (state.calls, calls) =
-                std::mem::take(&mut state.calls).into_iter().partition(|(_, call)| call.reply.is_closed());
+                std::mem::take(&mut state.calls).into_iter().partition(|(_, call)| !call.is_redirectable);
         }
         let is_news = std::mem::replace(&mut state.is_silent, is_silent) != is_silent;
         drop(state);
@@ -549,7 +552,7 @@ impl Link {
     fn complete(&self, dispatcher: &Arc<Dispatcher>, id: ConnectionId, request: u64, reply: Reply) {
         let call = self.state.lock().calls.remove(&request);
         // A reply to a call that has been given up teaches nothing that is needed.
-        if let Some(PendingReply { expect, reply: caller }) = call {
+        if let Some(PendingReply { expect, reply: caller, .. }) = call {
             let _ = caller.send(dispatcher.handle_reply(id, expect, reply));
         }
     }

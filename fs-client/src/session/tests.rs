@@ -919,6 +919,37 @@ async fn session_is_registered_again_when_a_voter_comes_back_after_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operators_request_outlasts_a_silence_of_its_node() {
+    let mut world = World::new();
+    let (go, may_go) = std::sync::mpsc::channel::<()>();
+    let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    {
+        let _inside = frozen.enter();
+        let freeze = move |message: ToNode| match &message.body {
+            Request::Operate(_) => {
+                let _ = may_go.recv();
+                Some(vec![reply(message.request, Reply::Alive)])
+            }
+            _ => otherwise(&message),
+        };
+        world.node(1, "here", Box::new(freeze));
+    }
+    let engine = world.client(HANG);
+    let link = engine.link(ReplicaId(1)).unwrap();
+    while link.connected(Instant::now() + HANG).await.is_err() {}
+
+    let thaw = async {
+        while link.may_be_up() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        drop(go);
+    };
+    let (answer, ()) = tokio::join!(engine.operate(ReplicaId(1), Operation::Host { group: G }), thaw);
+    frozen.shutdown_background();
+    assert_eq!(answer.unwrap(), Reply::Alive);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
     let mut world = World::new();
     let (go, may_go) = std::sync::mpsc::channel::<()>();
