@@ -135,8 +135,8 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::SetPlacement { placement: to, .. } | FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => {
             ("place", json!({ "group": to }))
         }
-        FsOp::Policy { change: PolicyChange::Suspend(suspensions), .. } => {
-            ("policy", json!({ "suspended": suspensions }))
+        FsOp::Policy { change: PolicyChange::Suspend { regions, .. }, .. } => {
+            ("policy", json!({ "suspended": regions }))
         }
         FsOp::Policy { change: PolicyChange::Covered(_), .. } => return None,
         FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {

@@ -1,5 +1,5 @@
-//! The loop on the primary of `global` that closes the difference between intents and trees. It only ever adds
-//! protection, and gives way to commands.
+//! The loop on the primary of `global` that closes the difference between intents and trees. It gives way to
+//! commands, and weakens a policy only by passing on what a failover has suspended.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -115,7 +115,7 @@ impl Steward {
 
     async fn mend_groups(&self, facts: Facts) {
         let cluster = &self.present.borrow().clone();
-        if facts.outdated_suspensions().next().is_some() && facts.suspensions == cluster.suspensions() {
+        if facts.outdated_suspensions().next().is_some() {
             self.attempt(cluster, async |enforcer, _| enforcer.spread_suspensions(&facts).await).await;
         }
         for group in facts.groups_with_uncovered() {

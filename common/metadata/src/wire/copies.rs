@@ -283,8 +283,13 @@ pub enum PolicyChange {
     },
     /// These inodes have their policies now, or are gone. At most [`TASKS_MAX`].
     Covered(Vec<Uncovered>),
-    /// Replaces the group's suspensions.
-    Suspend(Suspensions),
+    /// Replaces the group's suspensions, or fails with `EEXIST` if they have changed since the sender read them.
+    Suspend {
+        /// What the sender has read, before it read the topology.
+        expected: Box<GroupSuspensions>,
+        /// The suspensions in that topology.
+        regions: Suspensions,
+    },
 }
 
 /// The pending copies of one direction.

@@ -117,8 +117,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
             policy_regions(regions)
         }
-        FsOp::Policy { change: PolicyChange::Suspend(suspensions), .. } => {
-            policy_regions(&Vec::from_iter(suspensions.0.keys().copied()))
+        FsOp::Policy { change: PolicyChange::Suspend { regions, .. }, .. } => {
+            policy_regions(&Vec::from_iter(regions.0.keys().copied()))
         }
         FsOp::Policy { change: PolicyChange::Covered(entries), .. } => {
             (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed)

@@ -10,6 +10,7 @@ use metadata::wire::copies::{
 use metadata::wire::op::{Change, FsOp, RenameMode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::suspension::{GroupSuspensions, Suspensions};
 use metadata::wire::types::{BlobId, BlobRange, Content, NodeRef};
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
@@ -49,6 +50,18 @@ impl World {
 
     fn set(&mut self, home: GroupId, regions: &[u16]) {
         self.cluster.submit(S, &FsOp::SetData { home, regions: regions.to_vec() }).unwrap();
+    }
+
+    fn suspensions(&self) -> GroupSuspensions {
+        metadata::rows::copies::obligations(&self.cluster.stores[&HERE]).unwrap().suspensions
+    }
+
+    fn suspend(&mut self, expected: GroupSuspensions, regions: &[(u16, Option<u16>)]) -> Result<Done, OpError> {
+        let regions = Suspensions(regions.iter().copied().collect());
+        let change = PolicyChange::Suspend { expected: Box::new(expected), regions };
+        let outcome = self.cluster.submit(S, &FsOp::Policy { home: HERE, change });
+        (0..8).for_each(|_| self.tick(HERE));
+        outcome
     }
 
     fn set_inode(&mut self, node: NodeRef, regions: &[u16]) {
@@ -543,20 +556,34 @@ fn sample_spreads_over_a_writers_blobs_and_has_its_newest() {
 #[test]
 fn substitute_gets_the_copies_of_a_suspended_region_until_that_returns() {
     let mut world = World::new();
-    let suspend = |world: &mut World, regions: &[(u16, Option<u16>)]| {
-        let change = PolicyChange::Suspend(metadata::wire::suspension::Suspensions(regions.iter().copied().collect()));
-        world.cluster.submit(S, &FsOp::Policy { home: HERE, change }).unwrap();
-        (0..8).for_each(|_| world.cluster.on(HERE, |namespace| namespace.tick()));
-    };
+
     world.set_file(0, &[0, 1]);
     let old = world.write(0, 0, (0, 1000));
     let unprotected = world.write(1, 0, (0, 1000));
-    suspend(&mut world, &[(0, Some(2))]);
+    world.suspend(world.suspensions(), &[(0, Some(2))]).unwrap();
     let new = world.write(0, 1, (1000, 1000));
 
     let wanted = |world: &World| [old, unprotected, new].map(|blob| Vec::from_iter(world.places(HERE, blob).wanted()));
     assert_eq!(wanted(&world), [vec![0, 1, 2], vec![0], vec![1, 0, 2]]);
     world.cluster.check();
-    suspend(&mut world, &[]);
+    world.suspend(world.suspensions(), &[]).unwrap();
     assert_eq!(wanted(&world), [vec![0, 1], vec![0], vec![1, 0]]);
+}
+
+#[test]
+fn suspension_from_before_a_return_is_refused() {
+    let mut world = World::new();
+    let old_view = world.suspensions();
+    world.suspend(world.suspensions(), &[(0, None)]).unwrap();
+    world.suspend(world.suspensions(), &[]).unwrap();
+
+    assert_eq!(world.suspend(old_view, &[(0, None)]), Err(OpError::Errno(Errno::Exists)));
+    assert_eq!(world.suspensions().regions, Suspensions::default());
+}
+
+#[test]
+fn suspension_gives_a_new_group_no_policy() {
+    let mut world = World::new();
+    world.suspend(world.suspensions(), &[(0, Some(2))]).unwrap();
+    assert_eq!(world.status(HERE).policy, None);
 }

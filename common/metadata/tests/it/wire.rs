@@ -766,7 +766,7 @@ fn enforcement_formats() -> Vec<u8> {
     let ops = changes.map(|change| FsOp::Policy { home: GroupId(1), change });
     let suspensions = metadata::wire::suspension::Suspensions([(1, Some(2)), (3, None)].into());
     let of_failover = (
-        PolicyChange::Suspend(suspensions.clone()),
+        PolicyChange::Suspend { expected: Box::default(), regions: suspensions.clone() },
         ReadOp::Suspensions,
         ReadAnswer::Suspensions(suspensions),
         Operation::Discard { group: GroupId(1), members: members() },

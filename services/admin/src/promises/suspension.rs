@@ -2,12 +2,13 @@
 
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::GroupId;
-use fs_client::connect::client_failure;
+use fs_client::connect::{client_failure, topology};
 use futures::future::join_all;
 use maintenance_core::promise::Facts;
 use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::registry::{Intent, IntentState};
+use metadata::wire::suspension::GroupSuspensions;
 use multicast::levels::SUSPENSION_LEVEL;
 
 use super::Enforcer;
@@ -19,10 +20,17 @@ impl Enforcer<'_> {
             return Ok(());
         }
 
+        // The topology is read after the groups' states, and a group refuses the change if its state is newer. So an older
+        // topology never replaces a newer one.
+        let newest = self.cluster.clone().with_topology(&topology::fetch(self.client).await?);
+        if newest.suspensions() != facts.suspensions {
+            return Ok(());
+        }
+
         // Nobody has waited for the logs to reach a region that now counts, so its trees must settle again.
         let gains_region = |intent: &&Intent| {
             let next = facts.suspensions.apply(&intent.policy);
-            facts.outdated_suspensions().any(|(_, old)| !old.apply(&intent.policy).covers(&next))
+            facts.outdated_suspensions().any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))
         };
         let registry = self.client.registry().await.map_err(client_failure)?;
         let synced = registry.intents().filter(|intent| intent.policy.sync > 0 && intent.state == IntentState::Applied);
@@ -30,15 +38,15 @@ impl Enforcer<'_> {
             self.revise(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await?;
         }
 
-        let updates = facts.outdated_suspensions().map(|(group, _)| self.suspend_in(group, facts));
+        let updates = facts.outdated_suspensions().map(|(group, old)| self.suspend_in(group, old, facts));
         join_all(updates).await.into_iter().collect()
     }
 
-    async fn suspend_in(&self, home: GroupId, facts: &Facts) -> Result {
+    async fn suspend_in(&self, home: GroupId, old: &GroupSuspensions, facts: &Facts) -> Result {
         if self.client.level(home).await.map_err(client_failure)? < SUSPENSION_LEVEL {
             return Ok(());
         }
-        let change = PolicyChange::Suspend(facts.suspensions.clone());
+        let change = PolicyChange::Suspend { expected: Box::new(old.clone()), regions: facts.suspensions.clone() };
         let outcome = self.client.update(FsOp::Policy { home, change }).await.map_err(client_failure)?;
         outcome.map(drop).map_err(|error| {
             Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", self.cluster.group_name(home)))

@@ -56,14 +56,12 @@ impl Namespace<'_> {
     }
 
     /// A substitute that comes or goes changes where blobs are wanted, as a new policy does.
-    pub(super) fn suspend(&mut self, regions: &Suspensions) -> OpResult<Done> {
-        let before = copies::suspensions(self.store)?.regions;
-        if before == *regions {
-            return Ok(Done::Nothing);
-        }
+    pub(super) fn suspend(&mut self, before: &Suspensions, regions: &Suspensions) -> OpResult<Done> {
         self.put(keys::suspensions(), rows::encode(&GroupSuspensions { regions: regions.clone(), since: self.now }))?;
 
-        if before.0.values().chain(regions.0.values()).any(Option::is_some) {
+        // A new group must stay without a policy row, or it would not inherit the root's policy.
+        let has_blobs = !self.store.scan(&[keys::BLOB], &[keys::BLOB], 1)?.is_empty();
+        if has_blobs && before.0.values().chain(regions.0.values()).any(Option::is_some) {
             let policy = copies::policy(self.store)?.unwrap_or_default();
             self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
             self.apply_policy_to_history()?;

@@ -55,7 +55,11 @@ impl Namespace<'_> {
                 }
                 self.set_data(regions)
             }
-            PolicyChange::Suspend(regions) => self.suspend(regions),
+            PolicyChange::Suspend { expected, regions } => match copies::suspensions(self.store)? {
+                present if present.regions == *regions => Ok(Done::Nothing),
+                present if present == **expected => self.suspend(&present.regions, regions),
+                _ => Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)),
+            },
             PolicyChange::Covered(entries) => {
                 entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
                 Ok(Done::Nothing)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::wire::copies::Obligations;
-use metadata::wire::suspension::Suspensions;
+use metadata::wire::suspension::{GroupSuspensions, Suspensions};
 use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, ReplicaId};
 
@@ -97,10 +97,10 @@ impl GroupFacts {
 
 impl Facts {
     /// The groups whose suspensions are not those of the topology, each with its own.
-    pub fn outdated_suspensions(&self) -> impl Iterator<Item = (GroupId, &Suspensions)> {
+    pub fn outdated_suspensions(&self) -> impl Iterator<Item = (GroupId, &GroupSuspensions)> {
         let reported =
-            self.groups.iter().filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions.regions)));
-        reported.filter(|(_, own)| **own != self.suspensions)
+            self.groups.iter().filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions)));
+        reported.filter(|(_, own)| own.regions != self.suspensions)
     }
 
     /// The groups into whose directories inodes have come without their policies.

@@ -216,7 +216,7 @@ fn of_suspensions(asked: &Promise, in_effect: &InodePolicy, facts: &Facts) -> Ve
     let gone = asked.policy.regions.iter().filter(|region| is_weakened && facts.suspensions.0.contains_key(region));
     let is_outdated = facts
         .outdated_suspensions()
-        .any(|(id, own)| asked.groups.contains(&id) && own.apply(&asked.policy) != *in_effect);
+        .any(|(id, own)| asked.groups.contains(&id) && own.regions.apply(&asked.policy) != *in_effect);
     gone.map(|region| Finding::RegionGone(*region)).chain(is_outdated.then_some(Finding::Applying)).collect()
 }
 
