@@ -69,8 +69,8 @@ impl<'a> Trees<'a> {
 
     async fn mend(self, entry: Uncovered) -> Result<()> {
         if self.fs.tenancy.is_none() {
-            self.cover(&entry).await?;
-            return self.clear(entry.parent.home, vec![entry]).await;
+            let is_complete = self.cover(&entry).await?;
+            return if is_complete { self.clear(entry.parent.home, vec![entry]).await } else { Ok(()) };
         }
 
         // A tenant may set no policy, so it waits for the steward.
@@ -91,15 +91,21 @@ impl<'a> Trees<'a> {
         if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.mend(entry).await }
     }
 
-    /// Gives an inode, with all below it, the policies that its directory has now.
-    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<()> {
+    /// Gives an inode, with all below it, the policies that its directory has now. Returns false if the
+    /// registry has not learned of its groups: the entry must then stay, because the judge would not look at those.
+    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<bool> {
         let wanted = self.fs.writes().inode_policy(parent).await?;
+        let mut is_registered = true;
         if !wanted.regions.is_empty() {
             let groups = self.extend_policies(node, &wanted).await?;
-            // The next audit makes up for a failure.
-            let _ = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(parent, &groups)).await;
+            let noted = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(parent, &groups)).await;
+            is_registered = matches!(noted, Ok(Ok(())));
         }
-        if is_guest { self.adopt_group_policy(node, parent.home).await } else { Ok(()) }
+
+        if is_guest {
+            self.adopt_group_policy(node, parent.home).await?;
+        }
+        Ok(is_registered)
     }
 
     async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
@@ -122,7 +128,12 @@ impl<'a> Trees<'a> {
                     return Ok(());
                 }
 
-                let cover = |entry| async move { unless_gone(self.cover(&entry).await).map(|()| entry) };
+                let cover = |entry| async move {
+                    match self.cover(&entry).await {
+                        Ok(false) => Err(Errno::EAGAIN.into()),
+                        covered => unless_gone(covered.map(drop)).map(|()| entry),
+                    }
+                };
                 let results = join_all(page.into_iter().map(cover)).await;
                 self.clear(group, results.iter().flatten().copied().collect()).await?;
                 results.into_iter().try_for_each(|result| result.map(drop))?;
