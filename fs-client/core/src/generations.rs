@@ -8,6 +8,7 @@
 //! 3. It accepts no further reply from beyond the fork in an older generation.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
@@ -15,7 +16,7 @@ use metadata::wire::types::{Attr, InodeId};
 use multicast::ids::{Generation, GroupId, LogIndex, ReplicaId};
 use parking_lot::Mutex;
 
-/// An update is remembered until at least this many later ones have changed inodes with `sync`.
+/// An update is remembered exactly until at least this many later ones have changed inodes with `sync`.
 const REMEMBERED_UPDATES: u64 = 1 << 15;
 
 /// What the nodes have announced.
@@ -36,6 +37,18 @@ impl Generations {
 
     pub(crate) fn knows_current_members(&self, group: GroupId) -> bool {
         self.newest.get(&group).is_none_or(|newest| newest.number <= self.of_members.get(&group).copied().unwrap_or(0))
+    }
+
+    pub(crate) fn newest(&self) -> impl Iterator<Item = (GroupId, Generation)> {
+        self.newest.iter().map(|(group, generation)| (*group, *generation))
+    }
+
+    /// Of two inherited generations the older counts, because the clock may still be in that.
+    pub(crate) fn inherit(&mut self, group: GroupId, generation: Generation) {
+        let known = self.newest.entry(group).or_insert(generation);
+        if generation.number < known.number {
+            *known = generation;
+        }
     }
 
     /// Returns the first index that is no longer valid, if this is a new generation.
@@ -65,8 +78,34 @@ struct Positions {
     last_batches: BTreeMap<GroupId, LogIndex>,
     /// The inodes that have lost an update, each with the time of its first report.
     discarded: BTreeMap<InodeId, Option<u64>>,
+    /// What is left of each group's older updates: the range of their inodes, and their highest index.
+    summaries: BTreeMap<GroupId, (RangeInclusive<InodeId>, LogIndex)>,
+    /// Any inode in these ranges may have lost an update.
+    doubtful: Vec<RangeInclusive<InodeId>>,
     /// A logical time, which advances with each update and report.
     now: u64,
+}
+
+impl Positions {
+    fn summarise_old_updates(&mut self) {
+        let Positions { last_updates, last_batches, summaries, now, .. } = self;
+        for ((ino, group), last) in last_updates.extract_if(.., |_, last| *now - last.at > REMEMBERED_UPDATES) {
+            // A journal holds far fewer entries, so this one is in a batch by now.
+            let batch = last_batches.get(&group).filter(|_| last.is_journaled).copied().unwrap_or_default();
+            let (inodes, index) = summaries.entry(group).or_insert((ino..=ino, LogIndex::ZERO));
+            *inodes = ino.min(*inodes.start())..=ino.max(*inodes.end());
+            *index = last.index.max(batch).max(*index);
+        }
+    }
+
+    fn mark_discarded(&mut self, inodes: RangeInclusive<InodeId>) {
+        if inodes.start() == inodes.end() {
+            self.discarded.insert(*inodes.start(), None);
+        } else {
+            self.discarded.retain(|ino, _| !inodes.contains(ino));
+            self.doubtful.push(inodes);
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -99,12 +138,13 @@ impl UpdatePositions {
         if !done.inodes().chain(done.directories()).any(Attr::waits_for_copies) {
             return;
         }
-        let Positions { last_updates, now, .. } = &mut *self.0.lock();
-        *now += 1;
-        if now.is_multiple_of(REMEMBERED_UPDATES) {
-            last_updates.retain(|_, last| *now - last.at <= REMEMBERED_UPDATES);
+        let mut positions = self.0.lock();
+        positions.now += 1;
+        if positions.now.is_multiple_of(REMEMBERED_UPDATES) {
+            positions.summarise_old_updates();
         }
 
+        let Positions { last_updates, now, .. } = &mut *positions;
         let directories = op.outline().names.into_iter().map(|name| name.parent.ino);
         for ino in done.inodes().map(|attr| attr.ino).chain(directories) {
             let last = last_updates.entry((ino, group)).or_default();
@@ -115,12 +155,37 @@ impl UpdatePositions {
 
     /// The group has lost its entries from `fork` on.
     pub(crate) fn discard_from(&self, group: GroupId, fork: LogIndex) {
-        let Positions { last_updates, last_batches, discarded, .. } = &mut *self.0.lock();
+        let mut positions = self.0.lock();
+        if let Some((inodes, index)) = positions.summaries.get(&group).cloned()
+            && index >= fork
+        {
+            positions.summaries.remove(&group);
+            positions.mark_discarded(inodes);
+        }
+
+        let Positions { last_updates, last_batches, discarded, .. } = &mut *positions;
         let has_lost_batch = last_batches.remove(&group).is_some_and(|index| index >= fork);
         let lost = last_updates.extract_if(.., |(_, home), last| {
             *home == group && (last.index >= fork || (last.is_journaled && has_lost_batch))
         });
         discarded.extend(lost.map(|((ino, _), _)| (ino, None)));
+    }
+
+    /// The mount's previous process may have updated this inode, at this index or before.
+    pub fn inherit_update(&self, ino: InodeId, group: GroupId, index: LogIndex) {
+        self.0.lock().last_updates.insert((ino, group), LastUpdate { index, ..LastUpdate::default() });
+    }
+
+    /// Takes over one of the previous process's [`UpdatePositions::unreported`].
+    pub fn inherit_loss(&self, inodes: RangeInclusive<InodeId>) {
+        self.0.lock().mark_discarded(inodes);
+    }
+
+    /// The inodes whose next wait may have to fail.
+    pub fn unreported(&self) -> Vec<RangeInclusive<InodeId>> {
+        let positions = self.0.lock();
+        let single = positions.discarded.iter().filter(|(_, reported)| reported.is_none());
+        single.map(|(ino, _)| *ino..=*ino).chain(positions.doubtful.iter().cloned()).collect()
     }
 
     /// Call this before a wait, and [`UpdatePositions::report_loss`] after it.
@@ -129,10 +194,18 @@ impl UpdatePositions {
     }
 
     /// Whether the wait must fail. As with a failed write-back, each loss is reported to the first wait that ends
-    /// after it, and to all that were under way by then.
-    pub fn report_loss(&self, ino: InodeId, start: WaitStart) -> bool {
-        let Positions { discarded, now, .. } = &mut *self.0.lock();
+    /// after it, and to all that were under way by then. `on_first` runs before any later wait can start.
+    pub fn report_loss(&self, ino: InodeId, start: WaitStart, on_first: impl FnOnce()) -> bool {
+        let Positions { discarded, doubtful, now, .. } = &mut *self.0.lock();
+        if doubtful.iter().any(|inodes| inodes.contains(&ino)) {
+            discarded.entry(ino).or_default();
+        }
+
         let Some(reported) = discarded.get_mut(&ino) else { return false };
+        if reported.is_none() {
+            on_first();
+        }
+
         let first_report = *reported.get_or_insert(*now + 1);
         *now = first_report.max(*now);
         start.0 < first_report
@@ -167,7 +240,7 @@ mod tests {
             positions.0.lock().last_updates.insert((InodeId(ino), GROUP), last);
         }
         positions.0.lock().last_batches.insert(GROUP, LogIndex(51));
-        let fails = |start| [1, 2, 3].map(|ino| positions.report_loss(InodeId(ino), start));
+        let fails = |start| [1, 2, 3].map(|ino| positions.report_loss(InodeId(ino), start, || ()));
 
         let early = positions.start_wait();
         positions.discard_from(GroupId(2), LogIndex(1));
@@ -177,5 +250,23 @@ mod tests {
         assert_eq!(fails(positions.start_wait()), [false, true, true]);
         assert_eq!(fails(early), [false, true, true]);
         assert_eq!(fails(positions.start_wait()), [false; 3]);
+    }
+
+    #[test]
+    fn loss_of_an_update_that_is_only_summarised_is_reported() {
+        let positions = UpdatePositions::default();
+        positions.inherit_update(InodeId(2), GROUP, LogIndex(50));
+        positions.inherit_update(InodeId(3), GROUP, LogIndex(51));
+        positions.0.lock().now = 2 * REMEMBERED_UPDATES;
+        positions.0.lock().summarise_old_updates();
+        assert!(positions.0.lock().last_updates.is_empty());
+        let fails = || [1, 2, 3, 4].map(|ino| positions.report_loss(InodeId(ino), positions.start_wait(), || ()));
+
+        positions.discard_from(GROUP, LogIndex(52));
+        assert_eq!(fails(), [false; 4]);
+
+        positions.discard_from(GROUP, LogIndex(50));
+        assert_eq!(fails(), [false, true, true, false]);
+        assert_eq!(fails(), [false; 4]);
     }
 }

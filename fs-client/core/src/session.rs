@@ -311,8 +311,14 @@ impl Session {
         }
     }
 
-    /// A node has announced the [generations](crate::generations) of its replicas.
-    pub fn handle_generations(&self, node: ReplicaId, announced: &[(GroupId, Generation)]) -> Vec<Fork> {
+    /// A node has announced the [generations](crate::generations) of its replicas. `on_change` gets the forks
+    /// and the newest generations before any further reply is accepted.
+    pub fn handle_generations(
+        &self,
+        node: ReplicaId,
+        announced: &[(GroupId, Generation)],
+        on_change: impl FnOnce(&[Fork], &[(GroupId, Generation)]),
+    ) {
         let mut generations = self.generations.write();
         let mut forks = Vec::new();
         for &(group, generation) in announced {
@@ -323,7 +329,12 @@ impl Session {
             self.replace_stream(group, Stream::None, |_| true);
             self.progress.rewind(group, fork);
         }
-        forks
+        on_change(&forks, &Vec::from_iter(generations.newest()));
+    }
+
+    /// Says to which generation the clock of the mount's previous process belongs.
+    pub fn inherit_generation(&self, group: GroupId, generation: Generation) {
+        self.generations.write().inherit(group, generation);
     }
 
     /// Applies a reply, and returns what its caller gets: a refusal, if the reply is from a discarded part of a log.

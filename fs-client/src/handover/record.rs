@@ -3,11 +3,11 @@
 use metadata::wire::subvolume::Label;
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
-use multicast::ids::{GroupId, LogIndex};
+use multicast::ids::{Generation, GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 
 /// One fact. Add variants only at the end, and change none.
 ///
@@ -77,6 +77,10 @@ pub enum Record {
     JournalOwes(bool),
     /// A lock of this handle has expired, when the handles below that number had been opened.
     LostLock { ino: InodeId, handle: u64, opened_below: u64 },
+    /// The generation to which a group's part of the clock belongs.
+    Generation(GroupId, Generation),
+    /// A failover may have discarded updates of these inodes, and no wait has reported that.
+    Discarded { first: InodeId, last: InodeId },
 }
 
 /// Numbers that a mount must never issue twice.

@@ -71,13 +71,26 @@ impl Dispatcher {
     }
 
     pub(super) fn handle_generations(&self, connection: ConnectionId, generations: &[(GroupId, Generation)]) {
-        for Fork { group, has_seen_discarded } in self.session.handle_generations(connection.node, generations) {
+        self.session.handle_generations(connection.node, generations, |forks, newest| {
+            if !forks.is_empty() {
+                self.handle_forks(forks);
+            }
+            // Last, so that a successor either finds the results of a fork or discovers it again.
+            self.records.note_generations(newest);
+        });
+    }
+
+    fn handle_forks(&self, forks: &[Fork]) {
+        for &Fork { group, has_seen_discarded } in forks {
             if has_seen_discarded {
                 tracing::error!(%group, "a failover has discarded updates that this client has made or seen; `globalfs region return` lists them");
             }
-            self.confirmed.send_replace(Arc::default());
-            self.refresh_members.notify_one();
         }
+
+        self.records.note_discarded(&self.session);
+        self.records.note_clock(&self.session);
+        self.confirmed.send_replace(Arc::default());
+        self.refresh_members.notify_one();
     }
 
     pub(super) fn handle_event(&self, link: &Link, connection: ConnectionId, event: &Event) {

@@ -434,6 +434,10 @@ impl Volume for Journaling {
         self.inner.is_read_only()
     }
 
+    fn note_discard_reported(&self, ino: InodeId) {
+        self.inner.note_discard_reported(ino);
+    }
+
     fn update_positions(&self) -> Option<&UpdatePositions> {
         self.inner.update_positions()
     }

@@ -361,6 +361,10 @@ impl Volume for Engine {
         (!self.config.ignores_lost_locks).then(|| self.core().fences())
     }
 
+    fn note_discard_reported(&self, ino: InodeId) {
+        self.dispatcher.records.note_reported(ino);
+    }
+
     fn update_positions(&self) -> Option<&UpdatePositions> {
         Some(self.core().update_positions())
     }

@@ -85,7 +85,9 @@ impl Engine {
     }
 
     async fn await_groups(&self, confirmed: &Confirmed, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
-        let (clock, present) = (self.clock(), self.groups());
+        self.await_current_members(home).await?;
+        let clock = self.clock();
+        let present = self.groups();
         let writer = &Writer { local: &self.config.region, policy, losses, home: &self.voter_regions(home)? };
         let seen = clock.iter().map(|(group, _)| group).filter(|group| present.contains(group));
         let groups: BTreeSet<GroupId> = seen.chain([home]).collect();

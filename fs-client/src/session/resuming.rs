@@ -1,12 +1,15 @@
-//! The session's part of a [handover](crate::handover): its clock, and the groups in which it is registered.
+//! The session's part of a [handover](crate::handover): its clock, the groups in which it is registered, and what
+//! tells whether a failover has discarded its updates.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use client_core::journal::Journals;
 use client_core::session::Session;
 use metadata::wire::op::FsOp;
-use multicast::ids::{GroupId, SessionId, VectorClock};
+use metadata::wire::types::InodeId;
+use multicast::ids::{Generation, GroupId, SessionId, VectorClock};
 use multicast::levels::JOURNAL_LEVEL;
 use parking_lot::Mutex;
 
@@ -14,24 +17,39 @@ use super::Engine;
 use super::volume::Volume;
 use crate::config::Durability;
 use crate::error::{ErrorClass, Result};
-use crate::handover::{Handover, Record, RecordList};
+use crate::handover::{Handover, Record, RecordList, Recorded};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct SessionRecords {
     clock: Option<Mutex<RecordList>>,
     groups: Mutex<RecordList>,
+    generations: Mutex<RecordList>,
+    /// By the first and the last inode of each record.
+    discarded: Mutex<BTreeMap<(InodeId, InodeId), Recorded>>,
+    handover: Handover,
 }
 
 impl SessionRecords {
     /// Also makes the session depend on all that the previous process has seen.
     pub fn restore(handover: Handover, session: &Session) -> SessionRecords {
         let list = || Mutex::new(RecordList::new(handover));
-        let records = SessionRecords { clock: handover.is_enabled().then(list), groups: list() };
+        let records = SessionRecords {
+            clock: handover.is_enabled().then(list),
+            groups: list(),
+            generations: list(),
+            discarded: Mutex::default(),
+            handover,
+        };
         let mut clock = VectorClock::new();
         for record in handover.inherited() {
             match record {
                 Record::Registered(group) => records.note_group(group),
+                Record::Generation(group, generation) => {
+                    session.inherit_generation(group, generation);
+                    records.generations.lock().push(record);
+                }
+                Record::Discarded { first, last } => session.update_positions().inherit_loss(first..=last),
                 Record::Moment(moment) => clock.advance_moment(moment),
                 Record::Clock { group, index, effects } => {
                     clock.advance(group, index);
@@ -44,8 +62,25 @@ impl SessionRecords {
             }
         }
         session.depend(&clock);
+        inherit_updates(handover, session, &clock);
+        records.note_discarded(session);
         records.note_clock(session);
         records
+    }
+
+    pub fn note_generations(&self, newest: &[(GroupId, Generation)]) {
+        self.generations.lock().set(newest.iter().map(|&(group, generation)| Record::Generation(group, generation)));
+    }
+
+    pub fn note_discarded(&self, session: &Session) {
+        for inodes in session.update_positions().unreported() {
+            let (first, last) = inodes.into_inner();
+            self.discarded.lock().insert((first, last), self.handover.record(Record::Discarded { first, last }));
+        }
+    }
+
+    pub fn note_reported(&self, ino: InodeId) {
+        self.discarded.lock().remove(&(ino, ino));
     }
 
     pub fn note_clock(&self, session: &Session) {
@@ -60,6 +95,22 @@ impl SessionRecords {
         let mut groups = self.groups.lock();
         if !groups.contains(Record::Registered(group)) {
             groups.push(Record::Registered(group));
+        }
+    }
+}
+
+/// The positions of single updates are not recorded, so each inode with `sync` counts as updated at the inherited clock.
+fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
+    let unsynced = BTreeSet::from_iter(handover.inherited().filter_map(|record| match record {
+        Record::Unsynced(ino) => Some(ino),
+        _ => None,
+    }));
+
+    for record in handover.inherited() {
+        if let Record::Inode { node, waits_for_copies, .. } = record
+            && (waits_for_copies || unsynced.contains(&node.ino))
+        {
+            session.update_positions().inherit_update(node.ino, node.home, clock.index(node.home));
         }
     }
 }

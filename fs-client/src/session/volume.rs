@@ -144,6 +144,9 @@ pub trait Volume: Send + Sync + 'static {
         None
     }
 
+    /// A wait has failed for a discarded update of this inode, so the mount's next process need not report it.
+    fn note_discard_reported(&self, _ino: InodeId) {}
+
     /// True if a region has no replica of a group. Asks nobody if one is known there.
     fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>>;
 

@@ -5,6 +5,7 @@ mod backup;
 mod buckets;
 mod caches;
 mod clouds;
+mod discarded;
 mod loss;
 mod mirrors;
 mod moves;

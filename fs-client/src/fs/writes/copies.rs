@@ -195,8 +195,14 @@ impl Writes<'_> {
         let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
         self.await_buckets_and_logs(node, blobs).await?;
 
-        if wait.is_some_and(|(positions, start)| positions.report_loss(node.ino, start))
-            && Safeguard::Generations.is_on()
+        let tell_other_handles = || {
+            if self.fs.table.is_open(node.ino) && node.kind == FileKind::File {
+                self.fs.losses().note(node.ino, Errno::EIO);
+            }
+            self.fs.volume.note_discard_reported(node.ino);
+        };
+        if Safeguard::Generations.is_on()
+            && wait.is_some_and(|(positions, start)| positions.report_loss(node.ino, start, tell_other_handles))
         {
             tracing::error!(
                 ino = node.ino.0,

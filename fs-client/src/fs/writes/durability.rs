@@ -81,7 +81,9 @@ impl<'a> Writes<'a> {
         let committed = self.sync_journals(Some(file.ino)).await;
         self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(flushed).and(committed)?;
         let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
-        if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) }
+        let copied = if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) };
+        // This wait, or another handle's, may have found that a failover has discarded an update.
+        self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(copied)
     }
 
     /// Commits the changes of a directory's names and attributes.

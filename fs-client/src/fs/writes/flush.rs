@@ -69,16 +69,22 @@ impl<'a> Writes<'a> {
     /// As [`Writes::flush`], for close(2) of one of several handles. A loss stays owed to its `fsync`.
     pub async fn flush_for(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back_for(file, known_asker()).await;
-        if recipient.handle != ErrorRecipient::mount().handle {
-            if flushed.is_err() {
-                self.with_state(file, FileState::note_failed_close);
-            }
-            self.reported(file, self.fs.losses().check_close(file.ino, recipient.handle))?;
+        let is_close = recipient.handle != ErrorRecipient::mount().handle;
+        if is_close && flushed.is_err() {
+            self.with_state(file, FileState::note_failed_close);
         }
-        flushed?;
+
+        let check_losses = || match is_close {
+            true => self.reported(file, self.fs.losses().check_close(file.ino, recipient.handle)),
+            false => Ok(()),
+        };
+        check_losses().and(flushed)?;
+
         // With a journal, `close` promises nothing.
         let waits = self.state.journaling.is_none() && file.unsynced.lock().is_any();
-        if waits { self.sync_copies(file).await } else { Ok(()) }
+        let copied = if waits { self.sync_copies(file).await } else { Ok(()) };
+        // This wait, or another handle's, may have found that a failover has discarded an update.
+        check_losses().and(copied)
     }
 
     /// After a flush at a handle's release has failed with `errno`: if the bucket is full and no close(2) has said so,
