@@ -1,6 +1,7 @@
 //! A restore takes the buckets from the cluster that wrote the backup, so that one must be dead. Its certificates may be
 //! lost, and this machine's clock wrong: the signs of life here need neither.
 
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use cluster::error::Result;
@@ -23,16 +24,22 @@ pub(super) async fn answering_nodes(Rebuilt { old, lost, sources, .. }: &Rebuilt
     }
 
     let stranger = &ClusterCa::create(&lost.name)?.issue(Role::Client, "restore")?;
-    let dial = async |name: &str, address: &str| {
-        let target = tokio::net::lookup_host(address).await.ok()?.next()?;
+    let dial_one = async |name: &str, target: SocketAddr| {
         let mut config = EndpointConfig::client(stranger.clone());
         if target.is_ipv6() {
-            config.bind = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
+            config.bind = (Ipv6Addr::UNSPECIFIED, 0).into();
         }
         let endpoint = Endpoint::bind(config).ok()?;
         let _refused = timeout(STATUS_TIMEOUT, endpoint.connect(target, name)).await;
-        endpoint.has_heard().then(|| format!("{name} at {address}"))
+        endpoint.has_heard().then_some(())
     };
+    // A name often has an address of each family, and the node listens on one.
+    let dial = async |name: &str, address: &str| {
+        let targets = tokio::net::lookup_host(address).await.ok()?;
+        let answers = join_all(targets.map(|target| dial_one(name, target))).await;
+        answers.iter().any(Option::is_some).then(|| format!("{name} at {address}"))
+    };
+
     let nodes = old.nodes.iter().filter(|node| !node.removed);
     Ok(join_all(nodes.map(|node| dial(&node.name, &node.address))).await.into_iter().flatten().collect())
 }
