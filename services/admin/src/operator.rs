@@ -207,9 +207,11 @@ impl Operator<'_> {
                     "a new primary has discarded the change".to_owned()
                 }
                 Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
-                    let members = self.members(group).await?;
-                    if checked_version.is_some_and(|version| members.version > version) {
-                        return Ok(members);
+                    if let Some(version) = checked_version {
+                        let members = self.members(group).await?;
+                        if members.version > version {
+                            return Ok(members);
+                        }
                     }
                     refused.to_string()
                 }
@@ -327,6 +329,17 @@ impl Operator<'_> {
 
     /// Adds the node in the given role, without waiting for it to catch up.
     pub async fn add(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
+        self.add_from(group, None, node, wanted).await.map(drop)
+    }
+
+    /// As [`Operator::add`]. Returns false, and adds nobody, if the members are newer than `checked_version`.
+    pub(crate) async fn add_from(
+        &self,
+        group: &Group,
+        checked_version: Option<u64>,
+        node: &Node,
+        wanted: TargetRole,
+    ) -> Result<bool> {
         if !self.check_old_replica(group, node.id).await? {
             let problem = format!("node {} does not answer: see `globalfs status`", node.name);
             return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -342,7 +355,7 @@ impl Operator<'_> {
                 let problem = format!("{} is already a {role} of group {}", node.name, group.name);
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
-            (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(()),
+            (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(true),
             (Some((_, false)), _) => MemberChange::Replace { replica, incarnation },
             (_, TargetRole::Learner) => MemberChange::AddLearner { replica, incarnation },
             (_, TargetRole::Voter) => MemberChange::AddVoter { replica, incarnation },
@@ -353,21 +366,25 @@ impl Operator<'_> {
                     && (wanted == TargetRole::Learner || member.role != MemberRole::Learner)
             })
         };
-        let changed = self.change(group, change, is_in).await;
-        if changed.is_err() && known.is_none() {
+        let changed = self.change_from(group, checked_version, change, is_in).await;
+        if !changed.as_ref().is_ok_and(is_in) && known.is_none() {
             // Remove the new replica again; the node refuses if the change took effect after all.
             if let Ok(members) = self.members(group).await {
                 let _ = self.unhost(group, node.id, members).await;
             }
         }
         let members = changed?;
+        if !is_in(&members) {
+            return Ok(false);
+        }
+
         let is_learner = members.member(replica).is_some_and(|member| member.role == MemberRole::Learner);
         if is_learner && wanted == TargetRole::Voter {
             let is_in =
                 |members: &Membership| members.member(replica).is_some_and(|member| member.role != MemberRole::Learner);
             self.change(group, MemberChange::AddVoter { replica, incarnation }, is_in).await?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Waits until the new member has caught up and has its role.

@@ -13,24 +13,33 @@ pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: Ta
     // Before the group is taken from the planner.
     operator.check_old_replica(group, node.id).await?;
 
-    if wanted == TargetRole::Voter {
-        let voter =
-            Member { node: node.id, region: operator.cluster.region_number(&node.region), is_voter: true, is_up: true };
-        let join = |members: &mut Vec<Member>| {
-            members.retain(|member| member.node != node.id);
-            members.push(voter);
-        };
-        operator.progress.confirm(operator.breaches(group, join).await).await?;
+    match wanted {
+        TargetRole::Voter => add_voter(operator, group, node).await?,
+        // The planner leaves further learners alone.
+        TargetRole::Learner => operator.add(group, node, wanted).await?,
     }
-    // The planner leaves further learners alone.
-    if wanted == TargetRole::Voter {
-        operator.pin(group).await;
-    }
-    operator.add(group, node, wanted).await?;
     if waits {
         operator.await_member(group, node, wanted).await?;
     }
     Ok(())
+}
+
+/// The judge is asked again if another change comes first: two new voters together may give one region the majority.
+async fn add_voter(operator: &Operator<'_>, group: &Group, node: &Node) -> Result {
+    let region = operator.cluster.region_number(&node.region);
+    let join = |members: &mut Vec<Member>| {
+        members.retain(|member| member.node != node.id);
+        members.push(Member { node: node.id, region, is_voter: true, is_up: true });
+    };
+
+    loop {
+        let version = operator.members(group).await?.version;
+        operator.progress.confirm(operator.breaches(group, join).await).await?;
+        operator.pin(group).await;
+        if operator.add_from(group, Some(version), node, TargetRole::Voter).await? {
+            return Ok(());
+        }
+    }
 }
 
 /// Makes a learner a voter.

@@ -52,7 +52,13 @@ impl<'a> Operator<'a> {
         let region = |id: ReplicaId| self.cluster.nodes.iter().find(|node| node.id == id).map(|node| &node.region);
         if members.members.iter().any(|other| other.replica != old && region(other.replica) == region(old)) {
             let is_gone = |members: &Membership| members.member(old).is_none();
-            let members = self.change(group, MemberChange::Remove { replica: old }, is_gone).await?;
+            let members =
+                self.change_from(group, Some(members.version), MemberChange::Remove { replica: old }, is_gone).await?;
+            if !is_gone(&members) {
+                // Another change came first, and may have removed that other member.
+                return Box::pin(self.retire(group, &members, old)).await;
+            }
+
             self.unhost(group, old, members.clone()).await?;
             return Ok(members);
         }
