@@ -98,26 +98,36 @@ pub async fn run<'a>(
     };
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut Topology, _| {
+            if let Some(node) = next.nodes.iter().find(|node| removed && !node.removed && node.region == name) {
+                let problem = format!("{} has joined region {name} meanwhile: drain and remove it first", node.name);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+
             for known in next.regions.iter_mut().filter(|known| known.name == name) {
-                (known.closing, known.removed) = (closing, removed);
+                known.closing = closing;
+                known.removed |= removed;
             }
             next.caches.retain(|cache| !removed || cache.region != name);
             Ok(())
         };
         topology::change(operator.client, file, mark).await
     };
-    let emptied = async || {
+    let remove_if_empty = async || {
         is_needed().await?;
         mark(true, false).await?;
         operator
             .progress
             .step(format!("waiting {} s for the region's mounts to flush their writes and unmount", GRACE.as_secs()));
         tokio::time::sleep(GRACE).await;
-        is_needed().await
+        is_needed().await?;
+        mark(false, true).await.map(drop)
     };
     let removing = async {
-        let emptied = emptied().await;
-        mark(false, emptied.is_ok()).await.and(emptied)
+        let removed = remove_if_empty().await;
+        if removed.is_err() {
+            mark(false, false).await?;
+        }
+        removed
     };
     let command = operator
         .unfinished(CommandKind::Membership, &format!("region {}", region.number), &["region", "remove", name])
