@@ -80,6 +80,7 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     }
 
     tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
+    tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
     for group in comeback::displaced_groups(cluster, region) {
         match cluster.roster.as_ref().is_some_and(|roster| !roster.pinned.contains(group)) {
             true => tell!("the servers move group {group} back"),
