@@ -1,12 +1,13 @@
 //! A node's configuration and its validation. The caller parses the files.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 pub use multicast::Founded;
-use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
+use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 
 use crate::error::{Error, Result};
 
@@ -49,6 +50,8 @@ pub struct NodeConfig {
     pub seed: Option<crate::backup::Seed>,
     /// The first value of [`Node::set_superseded`](crate::Node::set_superseded).
     pub superseded: Option<String>,
+    /// See [`crate::Node::set_forced_away`].
+    pub forced_away: BTreeMap<GroupId, LogIndex>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
     /// support it.
     pub founding_level: Level,

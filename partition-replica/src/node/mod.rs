@@ -102,6 +102,8 @@ pub(crate) struct NodeContext {
     pub clients: Clients,
     /// See [`Node::set_superseded`].
     pub superseded: RwLock<Option<String>>,
+    /// See [`Node::set_forced_away`].
+    pub forced_away: RwLock<BTreeMap<GroupId, LogIndex>>,
     pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
@@ -208,6 +210,7 @@ impl Node {
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
             superseded: RwLock::new(config.superseded.clone()),
+            forced_away: RwLock::new(config.forced_away.clone()),
             config,
             name: me.name,
             replicas: Replicas::default(),
@@ -362,6 +365,12 @@ impl Node {
     pub fn set_superseded(&self, reason: Option<String>) {
         self.shared.superseded.write().clone_from(&reason);
         self.observe(|seen| seen.superseded = reason);
+    }
+
+    /// Names the groups that a failover has taken from this node's region, each with an index before its fork. The node
+    /// may learn of that before any peer has deposed its old primaries, which must acknowledge nothing meanwhile.
+    pub fn set_forced_away(&self, groups: BTreeMap<GroupId, LogIndex>) {
+        *self.shared.forced_away.write() = groups;
     }
 
     /// The groups that this node has a replica of.

@@ -225,6 +225,15 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
             }
+            if shared
+                .forced_away
+                .read()
+                .get(&group)
+                .is_some_and(|before_fork| shared.generations.of(group).first <= *before_fork)
+            {
+                return ticket.reply(Reply::NotPrimary { group, primary: None });
+            }
+
             shared.leases.lock().note(command.id.session, shared.clock.now());
             let client = ticket.client();
             if let Some(why) = objection(shared, client, &command) {

@@ -305,3 +305,17 @@ fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
     assert!(status(&cluster, 2).is_some());
     assert_eq!(operator.ask(&cluster, 2, Operation::Discard { group: GROUP, members }), Operated::Unhosted);
 }
+
+#[test]
+fn old_primary_takes_no_update_once_the_topology_has_its_failover() {
+    let cluster = Cluster::start_with_sole_voter(GROUP, 1);
+    let mut client = Client::open(&cluster, 1);
+    let command = client.command(&metadata::wire::op::FsOp::SetData { home: GROUP, regions: vec![1] });
+    let update = Request::Update { group: GROUP, command };
+
+    cluster.node(1).set_forced_away([(GROUP, multicast::ids::LogIndex(1))].into());
+    assert_eq!(client.answer(&cluster, ReplicaId(1), &update), Reply::NotPrimary { group: GROUP, primary: None });
+
+    cluster.node(1).set_forced_away([].into());
+    assert!(matches!(client.answer(&cluster, ReplicaId(1), &update), Reply::Updated { .. }));
+}

@@ -4,13 +4,15 @@
 //! Both commands leave a mark in the buckets. A node looks for it before it starts, and again while it misses a peer
 //! or a bucket fails. Once it has seen the mark it refuses updates, also after a restart without any bucket.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::config::{Cluster, Node, Region};
-use cluster::error::Result;
+use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{Bucket, BucketConfig};
 use futures::future::join_all;
+use multicast::ids::{GroupId, LogIndex};
 use multicast::safeguard::Safeguard;
 use rand::seq::IndexedRandom;
 use serde::{Deserialize, Serialize};
@@ -41,10 +43,13 @@ pub struct Succession {
 
 impl Succession {
     /// Reads what the node has remembered in its data directory.
-    pub fn load(node: &Node, data: &Path) -> Succession {
+    pub fn load(node: &Node, data: &Path) -> Result<Succession> {
         let file = data.join(FILE_NAME);
-        let known = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Succession { node: node.clone(), file, known }
+        let read = || std::io::Result::Ok(serde_json::from_slice(&std::fs::read(&file)?)?);
+        let known = file.exists().then(read).transpose().or_kind_with(ErrorKind::Config, || {
+format!("{} records that the cluster has continued without this node, and cannot be read; delete it only if that no longer holds", file.display())
+})?;
+        Ok(Succession { node: node.clone(), file, known })
     }
 
     /// Whether a restore has replaced the whole cluster.
@@ -56,7 +61,7 @@ impl Succession {
     pub fn refusal(&self, cluster: &Cluster) -> Option<String> {
         let Node { name, region, .. } = &self.node;
         match self.known.filter(|_| Safeguard::Successors.is_on())? {
-            // It has heard from the others by then, whose ballots depose its primaries.
+            // Its topology then says which groups that concerns. It may still be needed as a voter of the others.
             Successor::Failover { epoch } if cluster.epoch >= epoch => None,
             Successor::Failover { .. } => Some(format!(
                 "{name} refuses updates, because its region was given up: reconnect it to the other regions, and run \
@@ -68,6 +73,18 @@ impl Succession {
                 self.file.display()
             )),
         }
+    }
+
+    /// The groups that a failover has taken from the node's region, each with an index before its fork.
+    pub fn forced_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
+        // Below the level of suspensions, replicas do not know where their generation began.
+        let lost = cluster
+            .region(&self.node.region)
+            .ok()
+            .and_then(|region| region.lost.as_ref())
+            .filter(|lost| lost.is_suspended);
+        let logs = lost.into_iter().flat_map(|lost| &lost.known_logs);
+        logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed)))).collect()
     }
 
     /// Looks into all buckets.
@@ -99,14 +116,14 @@ impl Succession {
     }
 }
 
-/// Tells the nodes of a region that was given up, through every bucket that can be written.
-pub async fn mark_given_up(cluster: &Cluster, lost: &Region) {
+/// Tells the nodes of a region that was given up, through every bucket that can be written. False if none can.
+pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
     let mark = async |region: &Region| {
         let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
         Result::Ok(bucket.put_named(&mark_name(&lost.name), format!("{}\n", cluster.epoch).into()).await?)
     };
-    // The failover reports those that cannot, when it raises their epochs.
-    join_all(cluster.regions.iter().map(|region| timeout(BUCKET_TIMEOUT, mark(region)))).await;
+    let marks = join_all(cluster.regions.iter().map(|region| timeout(BUCKET_TIMEOUT, mark(region)))).await;
+    marks.into_iter().any(|mark| matches!(mark, Ok(Ok(()))))
 }
 
 /// The object that has the epoch of a region's last failover.

@@ -48,7 +48,7 @@ pub async fn run(
     let choices =
         Choices { refuge: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
-    for outlook in &plan.suspension.outlooks {
+    for outlook in &plan.suspension.promises {
         tell!("after the failover, {outlook}");
     }
     if !args.yes {

@@ -78,7 +78,7 @@ impl<'a> Plan<'a> {
     pub fn as_json(&self) -> Value {
         json!({
             "schema": 1, "done": false, "forced": self.forced_names(), "risk": self.risk.as_json(self.region),
-            "promises": self.suspension.outlooks,
+            "promises": self.suspension.promises,
         })
     }
 }
@@ -155,13 +155,20 @@ pub async fn run<'a>(
     };
     let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
     let region = marked.region(&region.name)?;
-    succession::mark_given_up(&marked, region).await;
+    if !succession::mark_given_up(&marked, region).await {
+        operator.progress.warn(format!(
+            "no bucket has recorded the failover, so nodes of {} that are only cut off may go on taking updates: stop \
+             them, or repeat the command",
+            region.name
+        ));
+    }
 
     let finishing = async {
         for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
             force(operator, one).await?;
         }
-        plan.suspension.carry_out(&Operator { cluster: &marked, ..*operator }).await?;
+        // The lost bucket may not answer for much longer, so no failure here may put off the rescue.
+        let suspended = plan.suspension.carry_out(&Operator { cluster: &marked, ..*operator }).await;
         let tree = tree::reconcile(operator, client_options).await;
         // A forced replica has applied the rest of its log.
         let mut after = risk::assess(operator, client_options, region).await?;
@@ -169,7 +176,7 @@ pub async fn run<'a>(
         if rescued > 0 {
             after = risk::assess(operator, client_options, region).await?;
         }
-        Ok((tree, rescued, after))
+        suspended.map(|()| (tree, rescued, after))
     };
     let words = ["region", "failover", &region.name, "--yes"];
     let (tree, rescued, after) = operator
@@ -180,7 +187,7 @@ pub async fn run<'a>(
 
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
-        "risk": after.as_json(region), "tree": tree, "promises": plan.suspension.outlooks,
+        "risk": after.as_json(region), "tree": tree, "promises": plan.suspension.promises,
     });
     keep(&report)?;
 

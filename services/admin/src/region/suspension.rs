@@ -23,12 +23,12 @@ pub struct Suspension<'a> {
     /// The region that gets the lost one's copies.
     pub substitute: Option<&'a Region>,
     /// One for each promise that names the lost region.
-    pub outlooks: Vec<Outlook>,
+    pub promises: Vec<PlannedPromise>,
 }
 
 /// A promise after the failover.
 #[derive(Serialize)]
-pub struct Outlook {
+pub struct PlannedPromise {
     /// A path, or `group NAME`.
     subject: String,
     /// The regions that get its contents.
@@ -38,7 +38,7 @@ pub struct Outlook {
     takes_writes: bool,
 }
 
-impl fmt::Display for Outlook {
+impl fmt::Display for PlannedPromise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let subject = &self.subject;
         if !self.takes_writes {
@@ -72,13 +72,13 @@ impl<'a> Suspension<'a> {
         after.0.insert(lost.number, substitute.map(|region| region.number));
 
         let is_left = |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
-        let outlook = |judged: &Judged| {
+        let planned = |judged: &Judged| {
             let policy = &judged.promise.policy;
             let regions = after.apply(policy).regions.into_iter().filter_map(|number| cluster.numbered_region(number));
             let regions = Vec::from_iter(regions.filter(|region| region.is_in_use()));
             let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
             let sync = usize::from(policy.sync);
-            Outlook {
+            PlannedPromise {
                 subject: assessment.report(judged).subject,
                 regions: regions.iter().map(|region| region.name.clone()).collect(),
                 synced_copies: (sync > 0).then(|| buckets.clamp(1, sync + 1)),
@@ -90,8 +90,8 @@ impl<'a> Suspension<'a> {
             regions.any(|region| *region == lost.number || before.stand_in(*region) == Some(lost.number))
         };
 
-        let outlooks = assessment.promises.iter().filter(is_concerned).map(outlook).collect();
-        let plan = Suspension { is_possible, substitute, outlooks };
+        let promises = assessment.promises.iter().filter(is_concerned).map(planned).collect();
+        let plan = Suspension { is_possible, substitute, promises };
         named.map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named)).map(|()| plan)
     }
 
@@ -124,7 +124,7 @@ impl<'a> Suspension<'a> {
     }
 
     fn has_synced_trees(&self) -> bool {
-        self.outlooks.iter().any(|outlook| outlook.synced_copies.is_some())
+        self.promises.iter().any(|planned| planned.synced_copies.is_some())
     }
 
     /// Tells the groups, once they all have their primaries. The operator's topology must have the suspension.

@@ -76,9 +76,10 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let cluster = live.cluster();
     let me = cluster.node(name)?;
     let mut config = NodeConfig { seed, ..node_config(&cluster, plan)? };
-    let mut succession = Succession::load(me, &config.data_dir);
+    let mut succession = Succession::load(me, &config.data_dir)?;
     runtime.block_on(succession.check_all(&cluster));
     config.superseded = succession.refusal(&cluster);
+    config.forced_away = succession.forced_groups(&cluster);
     // Another restore has overtaken the one that this node was to complete.
     if let Some(refusal) =
         config.superseded.as_ref().filter(|_| config.seed.is_some() && succession.is_restored_elsewhere())

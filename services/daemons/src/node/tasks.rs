@@ -120,7 +120,10 @@ pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succe
 
     let present = setup.present.subscribe();
     Ok(Box::new(move |node| {
-        node.set_superseded(known.borrow().refusal(&present.borrow()));
+        let cluster = present.borrow();
+        // In this order, so that no update slips between the two.
+        node.set_forced_away(known.borrow().forced_groups(&cluster));
+        node.set_superseded(known.borrow().refusal(&cluster));
         Ok(())
     }))
 }
