@@ -10,7 +10,6 @@ use metadata::read::viewer::Viewer;
 use metadata::rows::copies;
 use metadata::wire::copies::CopyStatus;
 use metadata::wire::protocol::{Event, Reply, ToClient};
-use metadata::wire::read::ReadOp;
 use metadata::wire::types::BlobId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
@@ -166,13 +165,6 @@ impl View {
             read.ticket.reply(refusal);
             return None;
         }
-        // Writers confirm their updates by this read.
-        if matches!(read.op, ReadOp::Usage) && read.ticket.client().awaits_discarded(self.group, read.index) {
-            let why = "a failover has discarded updates that this mount has seen: mount it again".into();
-            read.ticket.reply(Reply::Unavailable { group: self.group, why });
-            return None;
-        }
-
         let keys = read.op.keys();
         if header.holds_back(&read, &keys) {
             return Some(read);

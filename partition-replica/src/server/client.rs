@@ -12,14 +12,14 @@ use metadata::wire::codec;
 use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
-use multicast::ids::{GroupId, LogIndex};
-use multicast::levels::{ACCESS_LEVEL, GENERATION_LEVEL};
+use multicast::levels::ACCESS_LEVEL;
+use multicast::levels::GENERATION_LEVEL;
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::budget::{Budget, InFlight};
-use super::generations::{Announcer, Generations, OldClientWaits};
+use super::generations::{Announcer, Generations};
 use crate::replicas::Replicas;
 use crate::request_log;
 
@@ -39,8 +39,6 @@ pub struct Client {
     admission: Option<Admission>,
     /// Unset if the client is too old for it.
     announcer: OnceLock<Announcer>,
-    /// Set only for such a client.
-    old_waits: OnceLock<OldClientWaits>,
 }
 
 /// Requests are limited per class: updates may wait as long as another group is unreachable, and must not block other
@@ -100,7 +98,6 @@ impl Client {
             budget: budget.unwrap_or_default(),
             admission,
             announcer: OnceLock::new(),
-            old_waits: OnceLock::new(),
         })
     }
 
@@ -169,14 +166,7 @@ impl Client {
     pub fn follow_generations(&self, generations: &Arc<Generations>) {
         if self.knows(GENERATION_LEVEL) {
             self.announcer.get_or_init(|| Announcer::new(generations.clone()));
-        } else {
-            self.old_waits.get_or_init(|| OldClientWaits::new(generations.clone()));
         }
-    }
-
-    /// Whether a client that knows no generations asks for the confirmation of an entry that a force has discarded.
-    pub fn awaits_discarded(&self, group: GroupId, index: LogIndex) -> bool {
-        self.old_waits.get().is_some_and(|waits| waits.is_discarded(group, index))
     }
 
     /// Queues a message. A client whose queue is full is disconnected, since it could not recover from a gap.

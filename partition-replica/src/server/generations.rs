@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metadata::wire::protocol::ToClient;
-use multicast::ids::{Generation, GroupId, LogIndex};
+use multicast::ids::{Generation, GroupId};
 use parking_lot::Mutex;
 
 /// The generations of a node's replicas.
@@ -56,50 +56,5 @@ impl Announcer {
         let by_group = by_group.lock();
         queue(&ToClient::Generations(by_group.clone().into_iter().collect()));
         self.sent.store(version.load(Ordering::Acquire), Ordering::Release);
-    }
-}
-
-/// A client of an older release takes any answer at an index as proof that the replica has its update. So the node
-/// remembers for which index the connection was waiting before a force, and never confirms that one afterwards.
-pub(super) struct OldClientWaits {
-    generations: Arc<Generations>,
-    /// The highest index that was asked for in each group, with the number of the generation at that time.
-    highest: Mutex<BTreeMap<GroupId, (LogIndex, u64)>>,
-}
-
-impl OldClientWaits {
-    pub(super) fn new(generations: Arc<Generations>) -> OldClientWaits {
-        OldClientWaits { generations, highest: Mutex::default() }
-    }
-
-    /// Notes a wait for this index, and returns whether a force has discarded its entry.
-    pub(super) fn is_discarded(&self, group: GroupId, index: LogIndex) -> bool {
-        let present = self.generations.of(group);
-        let mut highest = self.highest.lock();
-        let (asked, generation) = highest.entry(group).or_insert((index, present.number));
-        match present.fork_from(*generation).filter(|fork| *asked >= *fork) {
-            Some(fork) => (fork..=*asked).contains(&index),
-            None => {
-                *asked = index.max(*asked);
-                *generation = present.number;
-                false
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn old_clients_wait_across_a_force_is_never_confirmed() {
-        let generations = Arc::<Generations>::default();
-        let waits = OldClientWaits::new(generations.clone());
-        assert!(!waits.is_discarded(GroupId(1), LogIndex(60)));
-
-        generations.record(GroupId(1), Generation { number: 1, first: LogIndex(50) });
-        let discarded = [49, 50, 61, 60].map(|index| waits.is_discarded(GroupId(1), LogIndex(index)));
-        assert_eq!(discarded, [false, true, false, true]);
     }
 }

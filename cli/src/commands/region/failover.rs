@@ -48,8 +48,8 @@ pub async fn run(
     let choices =
         Choices { refuge: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
-    for outlook in &plan.suspension.promises {
-        tell!("after the failover, {outlook}");
+    for promise in &plan.suspension.promises {
+        tell!("after the failover, {promise}");
     }
     if !args.yes {
         match args.json {
@@ -95,7 +95,8 @@ pub async fn run(
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
             tell!(
-                "mounts of older releases that have seen lost updates may hang or show files that are gone: remount them"
+                "mounts of older releases that have seen lost updates may hang, show files that are gone, or \
+                 report success for the fsync of a lost write: remount them"
             );
         }
         for why in unfenced {
