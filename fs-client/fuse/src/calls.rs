@@ -343,10 +343,10 @@ impl Filesystem for FuseFilesystem {
         reply.ok();
     }
 
-    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::Fsync, req, ino);
-        self.sync_directory(req, ino, reply);
+        self.sync_directory(req, ino, fh, reply);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {

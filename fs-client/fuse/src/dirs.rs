@@ -102,14 +102,14 @@ impl FuseFilesystem {
         }
     }
 
-    pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
+    pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
         if !self.fs.writes().needs_dir_sync(self.ino(ino)) {
             return reply.ok();
         }
         let (fs, dir, request) = (self.fs.clone(), self.ino(ino), self.begin_locked(ino));
         let work = async move {
             let _request = request;
-            fs.writes().sync_dir(dir).await
+            fs.writes().sync_dir_for(dir, fh.0).await
         };
         let syncing = self.fs.handover().record(Record::Syncing(dir));
         self.answer_to(req, work, move |synced| {

@@ -202,7 +202,11 @@ impl Losses {
 
     /// For a caller without a handle, who counts as one that was opened just now.
     pub(super) fn report_once(&self, ino: InodeId) -> FsResult<()> {
-        self.report(ino, self.next_handle.fetch_add(HANDLE_STEP, Ordering::Relaxed))
+        self.report(ino, self.new_handle())
+    }
+
+    pub(super) fn new_handle(&self) -> u64 {
+        self.next_handle.fetch_add(HANDLE_STEP, Ordering::Relaxed)
     }
 
     /// For close(2).

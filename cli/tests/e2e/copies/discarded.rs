@@ -20,7 +20,9 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
     let mount = cluster.second_mount("eu", &["--durability", "fsync"]);
     let path = mount.join("us/safe/file");
     let handles = [(); 2].map(|()| File::options().write(true).open(&path).unwrap());
+    let directories = [(); 2].map(|()| File::open(mount.join("us/safe")).unwrap());
     cluster.kill_for_good(&["eu-1", "ap-1"]);
+    fs::create_dir(mount.join("us/safe/lost")).unwrap();
     handles[0].write_all_at(b"new", 0).unwrap();
     drop(handles[0].try_clone());
     eventually("the commit", || (text(&cluster.path("us", "us/safe/file")) == "new").then_some(()));
@@ -35,7 +37,7 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
     eventually("the mount to go on", || create(&mount.join("us/after"), b"x").ok());
     after_failover(&mount);
 
-    for handle in &handles {
+    for handle in handles.iter().chain(&directories) {
         assert_eq!(
             handle.sync_all().map_err(|error| error.raw_os_error()),
             Err(Some(rustix::io::Errno::IO.raw_os_error()))

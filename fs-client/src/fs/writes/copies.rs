@@ -196,7 +196,7 @@ impl Writes<'_> {
         self.await_buckets_and_logs(node, blobs).await?;
 
         let tell_other_handles = || {
-            if self.fs.table.is_open(node.ino) && node.kind == FileKind::File {
+            if self.fs.table.is_open(node.ino) {
                 self.fs.losses().note(node.ino, Errno::EIO);
             }
             self.fs.volume.note_discard_reported(node.ino);

@@ -88,13 +88,19 @@ impl<'a> Writes<'a> {
 
     /// Commits the changes of a directory's names and attributes.
     pub async fn sync_dir(self, dir: InodeId) -> FsResult<()> {
+        self.sync_dir_for(dir, self.fs.losses().new_handle()).await
+    }
+
+    /// As [`Writes::sync_dir`], for one of several handles.
+    pub async fn sync_dir_for(self, dir: InodeId, handle: u64) -> FsResult<()> {
         let committed = self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await);
-        self.fs.losses().report_once(dir).and(committed)?;
+        self.fs.losses().report(dir, handle).and(committed)?;
         if self.may_wait_for_copies(dir) == Some(false) {
-            Ok(())
-        } else {
-            self.await_copies(self.fs.table.directory(dir), &BTreeMap::new()).await
+            return Ok(());
         }
+
+        let copied = self.await_copies(self.fs.table.directory(dir), &BTreeMap::new()).await;
+        self.fs.losses().report(dir, handle).and(copied)
     }
 
     /// See [`crate::session::journaling::Journaling::sync`].
