@@ -34,7 +34,7 @@ use std::sync::Arc;
 use crate::command::Command;
 use crate::config::{Config, Regions, StakeOf};
 use crate::error::Error;
-use crate::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId};
+use crate::ids::{Ballot, CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use crate::log::Replicator;
 use crate::machine::Machine;
 use crate::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
@@ -294,6 +294,12 @@ impl Core {
     /// replica still votes and follows, but does not lead. Call it right after [`Core::new`].
     pub fn halt_before(&mut self, index: LogIndex) {
         self.log.halt_before(index);
+    }
+
+    /// The last entry that has a part of a client's command and is not applied yet.
+    #[must_use]
+    pub fn last_unapplied_command(&self) -> Option<(Ballot, LogIndex)> {
+        self.log.last_unapplied_command().map(|position| (position.ballot, position.index))
     }
 
     /// The entry before which this replica is halted.

@@ -537,6 +537,17 @@ impl Replicator {
         self.entries.last()
     }
 
+    pub(crate) fn last_unapplied_command(&self) -> Option<Position> {
+        let has_command = |record: &Record| {
+            matches!(
+                record,
+                Record::Single { .. } | Record::Prepare { .. } | Record::Commit { .. } | Record::Finish { .. }
+            )
+        };
+        let (index, _) = self.entries.unapplied().filter(|(_, record)| has_command(record)).last()?;
+        self.entries.position(index)
+    }
+
     /// The entry at that index, if it is in memory: the last one applied is.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<Entry> {
         self.entries.get(index).cloned()

@@ -589,6 +589,8 @@ impl Driver {
         let lag_ms = |entries: u64| self.history.lag_ms(now, LogIndex(status.last_index - entries));
         status.lag_ms = status.lag.iter().map(|(&node, &entries)| (node, lag_ms(entries))).collect();
         status.has_written_last = self.led == Some(core.ordering().status().last_ballot);
+        let (ballot, index) = core.ordering().last_unapplied_command().unwrap_or_default();
+        status.last_unapplied_command = Some((ballot.round, ballot.owner.map(|owner| owner.0), index.0));
         status.silence_ms = now.ms_since(self.heard);
         status.name.clone_from(&self.parts.info.name);
         status.copies = self.parts.copies.copies.status(self.parts.group.0);

@@ -211,14 +211,15 @@ fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<
 }
 
 /// The end of what the old replicas may have acknowledged. A primary that hears of the failover stops with entries in
-/// flight, which it never commits.
+/// flight, which it never commits. The entries of an election after a reboot change no file.
 fn acknowledged_end<'a>(
     replicas: impl Iterator<Item = &'a GroupStatus>,
     longest: &GroupStatus,
 ) -> (u64, Option<u32>, u64) {
     let (round, owner, last) = log_end(longest);
     let mut authors = replicas.filter(|replica| replica.has_written_last && log_end(replica) == (round, owner, last));
-    (round, owner, authors.next().map_or(last, |primary| primary.committed_index))
+    let end = (round, owner, authors.next().map_or(last, |primary| primary.committed_index));
+    longest.last_unapplied_command.map_or(end, |command| command.min(end))
 }
 
 fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
@@ -381,6 +382,14 @@ async fn rejoin<'a>(
         }
     }
     refill::request_scrub(operator.client, region).await?;
+    // Writers wait for the bucket again from the next step on, and one that is empty needs its stamp first.
+    if let Err(failure) = connect::open_bucket(operator.cluster, region).await {
+        operator.progress.warn(format!(
+            "writes with --sync can fail until the bucket of {} works: {}",
+            region.name,
+            failure.message()
+        ));
+    }
 
     let mark = |next: &mut Topology, _| {
         if let Some(roster) = &mut next.roster {
@@ -420,5 +429,17 @@ mod tests {
         assert_eq!(unread_entries((2, Some(1), 95), 10, Some(&known)), 6);
         assert_eq!(unread_entries((2, Some(1), 95), 95, Some(&known)), 0);
         assert_eq!(unread_entries((2, Some(1), 90), 10, None), 80, "after a failover by an earlier release");
+    }
+
+    #[test]
+    fn election_after_a_reboot_leaves_no_unread_entry() {
+        let known = KnownLog { committed: 89, end: (2, Some(1), 90) };
+        let unread = |command| {
+            let last_unapplied_command = Some((2, Some(1), command));
+            let old =
+                GroupStatus { last_ballot_round: 3, last_index: 92, last_unapplied_command, ..Default::default() };
+            unread_entries(acknowledged_end([&old].into_iter(), &old), 10, Some(&known))
+        };
+        assert_eq!([90, 91].map(unread), [0, 2]);
     }
 }
