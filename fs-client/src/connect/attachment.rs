@@ -16,7 +16,7 @@ use crate::fs::UnitRule;
 use crate::{Client, ClientConfig};
 
 /// How often the client polls for added or removed regions and groups.
-const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
+pub const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client with the parts that change with the topology.
 pub struct Attachment {

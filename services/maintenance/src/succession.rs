@@ -82,7 +82,7 @@ format!("{} records that the cluster has continued without this node, and cannot
             .region(&self.node.region)
             .ok()
             .and_then(|region| region.lost.as_ref())
-            .filter(|lost| lost.is_suspended);
+            .filter(|lost| lost.is_suspended && lost.are_groups_forced);
         let logs = lost.into_iter().flat_map(|lost| &lost.known_logs);
         logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed)))).collect()
     }

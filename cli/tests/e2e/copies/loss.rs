@@ -234,14 +234,15 @@ fn failover_waits_for_the_only_node_with_synced_updates_and_then_copies_to_the_s
         (code == 4 && said.contains("--give-up sa-1")).then_some(())
     });
     let (code, plan) = json(&cluster, &format!("{failover} --give-up sa-1"));
-    let outlook = json!({ "subject": "/us/safe", "regions": ["ap", "sa"], "synced_copies": 2, "takes_writes": true });
+    let outlook = json!({ "subject": "/us/safe", "regions": ["ap", "sa"], "synced_copies": 2, "takes_writes": false });
     assert_eq!((code, &plan["promises"]), (Some(0), &json!([outlook])));
 
     cluster.start_node("sa-1");
     eventually("the plan to be accepted", || {
         cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(())
     });
-    assert_eq!(json(&cluster, &format!("{failover} --yes")).0, Some(0));
+    let (code, done) = json(&cluster, &format!("{failover} --yes"));
+    assert_eq!((code, &done["promises"][0]["takes_writes"]), (Some(0), &json!(true)));
     let mount = cluster.second_mount("sa", &[]);
     assert_eq!(fs::read(mount.join("us/safe/late")).unwrap(), content);
     create(&mount.join("us/safe/after"), &content).unwrap();
@@ -267,4 +268,24 @@ fn region_behind_a_cut_learns_of_its_failover_from_its_bucket() {
     });
     assert!(fs::create_dir(mount.join("eu/after")).is_err());
     assert!(cluster.node_data("eu-1").join("superseded").exists());
+}
+
+#[test]
+fn synced_tree_takes_writes_right_after_a_failover_and_after_a_return_with_an_empty_bucket() {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::create_dir(cluster.path("eu", "eu/safe")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/eu/safe", "--regions", "us,eu", "--sync", "1"]);
+    cluster.sync_all();
+    cluster.kill_for_good(&["us-1"]);
+    fs::remove_dir_all(bucket(&cluster, "us")).unwrap();
+
+    eventually("the plan", || cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(()));
+    let failover = format!("region failover us --yes --list {}", cluster.folder().join("lost.json").display());
+    assert_eq!(json(&cluster, &failover).0, Some(0));
+    create(&cluster.path("eu", "eu/safe/without"), &[1; BLOB]).unwrap();
+
+    fs::create_dir_all(bucket(&cluster, "us")).unwrap();
+    cluster.start_node("us-1");
+    cluster.globalfs_ok(&["region", "return", "us", "--yes"]);
+    create(&cluster.path("eu", "eu/safe/with"), &[2; BLOB]).unwrap();
 }

@@ -100,6 +100,9 @@ pub struct Lost {
     /// Writers do not wait for the region. The failover of an earlier release has not warned of that, and leaves it unset.
     #[serde(default)]
     pub is_suspended: bool,
+    /// All groups of `known_logs` have continued elsewhere. Until then an interrupted failover may have left them here.
+    #[serde(default)]
+    pub are_groups_forced: bool,
     /// The number of the region that gets its copies meanwhile.
     #[serde(default)]
     pub substitute: Option<u16>,

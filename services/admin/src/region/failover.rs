@@ -4,19 +4,22 @@
 //! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
 
 use std::path::Path;
+use std::time::Duration;
 
 use cluster::config::topology::{KnownLog, Topology};
-use cluster::config::{Cluster, Region};
+use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 
 use datastore::BlobStore;
+use fs_client::connect::attachment::TOPOLOGY_INTERVAL;
 use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::succession;
 use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
-use partition_replica::status::ReplicaRole;
+use partition_replica::status::{MembershipRole, ReplicaRole};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::rescue::rescue;
 use super::risk::{self, Risk, Standing};
@@ -24,6 +27,9 @@ use super::suspension::Suspension;
 use crate::fsck::tree::{self, Reconciled};
 use crate::group::recover;
 use crate::operator::Operator;
+
+/// The time that a mount gets for its poll of the topology.
+const TOPOLOGY_READ_TIME: Duration = Duration::from_secs(1);
 
 /// What the operator has decided. Regions and nodes are given by name.
 pub struct Choices<'a> {
@@ -45,6 +51,10 @@ pub struct Plan<'a> {
     pub risk: Risk<'a>,
     /// What becomes of the policies that name it.
     pub suspension: Suspension<'a>,
+    /// The number of the substitute, if this run has named one.
+    named_substitute: Option<u16>,
+    /// The names of the nodes in `--give-up`.
+    given_up: Vec<String>,
 }
 
 /// The result of a failover.
@@ -94,13 +104,15 @@ pub async fn plan<'a>(
     choices.refuge.iter().try_for_each(|name| refuge(operator.cluster, region, Some(name)).map(drop))?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
-        tokio::time::sleep(std::time::Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
+        tokio::time::sleep(Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
     }
     let (risk, assessment) = tokio::join!(risk::assess(operator, client_options, region), operator.assess());
     let risk = risk?;
     check(&risk.standings, region)?;
     super::silent::check(operator.cluster, &assessment, &risk.standings, region, choices.given_up)?;
 
+    super::silent::warnings(operator.cluster, &risk.standings, region)
+        .for_each(|warning| operator.progress.warn(warning));
     if assessment.registry.is_none() {
         operator.progress.warn(
             "the data policies cannot be read, so the plan may omit trees that are left with one copy: run \
@@ -110,7 +122,8 @@ pub async fn plan<'a>(
 
     let suspension = Suspension::plan(operator.cluster, &assessment, &risk.standings, region, choices.substitute)?;
     let refuge = refuge(operator.cluster, region, choices.refuge.or(choices.substitute))?;
-    Ok(Plan { region, refuge, risk, suspension })
+    let named_substitute = choices.substitute.and(suspension.substitute).map(|substitute| substitute.number);
+    Ok(Plan { region, refuge, risk, suspension, named_substitute, given_up: choices.given_up.into() })
 }
 
 /// Carries out the plan. Writes the plan to the file `list` before the first change, and the outcome after the last.
@@ -136,14 +149,15 @@ pub async fn run<'a>(
     let unfenced = fence(cluster, &store, epoch).await?;
     // The topology is in `global`.
     for one in plan.forced().filter(|one| one.group.id == GroupId::GLOBAL) {
-        force(operator, one).await?;
+        force(operator, plan, one).await?;
     }
     let mark = |next: &mut Topology, _| {
         next.epoch = next.epoch.max(epoch);
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             let lost = entry.lost.get_or_insert_default();
             lost.is_suspended = plan.suspension.is_possible;
-            lost.substitute = plan.suspension.substitute.map(|substitute| substitute.number);
+            // Another run may have named one since this plan was made.
+            lost.substitute = plan.named_substitute.or(lost.substitute);
             for one in plan.forced() {
                 let (group, survivor) = (&one.group.name, &one.outside[0].1);
                 let known = KnownLog { committed: survivor.committed_index, end: recover::log_end(survivor) };
@@ -155,6 +169,7 @@ pub async fn run<'a>(
     };
     let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
     let region = marked.region(&region.name)?;
+    let known_to_mounts = Instant::now() + TOPOLOGY_INTERVAL + TOPOLOGY_READ_TIME;
     if !succession::mark_given_up(&marked, region).await {
         operator.progress.warn(format!(
             "no bucket has recorded the failover, so nodes of {} that are only cut off may go on taking updates: stop \
@@ -165,8 +180,15 @@ pub async fn run<'a>(
 
     let finishing = async {
         for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
-            force(operator, one).await?;
+            force(operator, plan, one).await?;
         }
+        let mark_forced = |next: &mut Topology, _| {
+            let entries = next.regions.iter_mut().filter(|entry| entry.name == region.name);
+            entries.flat_map(|entry| &mut entry.lost).for_each(|lost| lost.are_groups_forced = true);
+            Ok(())
+        };
+        topology::change(operator.client, file, mark_forced).await?;
+
         // The lost bucket may not answer for much longer, so no failure here may put off the rescue.
         let suspended = plan.suspension.carry_out(&Operator { cluster: &marked, ..*operator }).await;
         let tree = tree::reconcile(operator, client_options).await;
@@ -190,6 +212,10 @@ pub async fn run<'a>(
         "risk": after.as_json(region), "tree": tree, "promises": plan.suspension.promises,
     });
     keep(&report)?;
+    if plan.suspension.has_synced_trees() {
+        // Until then their writes would still wait for the lost region, and fail.
+        tokio::time::sleep_until(known_to_mounts).await;
+    }
 
     Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
 }
@@ -252,8 +278,12 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
             );
         }
         if hears_lost_primary(standing) {
-            let remedy = "if the region has just failed, try again; otherwise `globalfs node drain` moves its \
-                          replicas without any loss";
+            let remedy = match region.lost {
+                Some(_) => format!("if the region is back, run `globalfs region return {}`", region.name),
+                None => "if the region has just failed, try again; otherwise `globalfs node drain` moves its replicas \
+                         without any loss"
+                    .to_owned(),
+            };
             return refuse(
                 ErrorKind::Conflict,
                 format!("{} still hears the primary of group {name}: {remedy}", node.name),
@@ -280,8 +310,18 @@ async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<S
     Ok(unfenced)
 }
 
-async fn force(operator: &Operator<'_>, one: &Standing<'_>) -> Result {
-    let ((from, survivor), others) = (&one.outside[0], &one.outside[1..]);
-    let keep: Vec<_> = others.iter().map(|(node, _)| *node).collect();
+/// A silent learner stays a member, because writers may wait for its region when it is back. One that was given up
+/// does not: the group would overwrite the updates that only it has.
+async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> Result {
+    let (from, survivor) = &one.outside[0];
+    let stays = |node: &&Node| {
+        let is_learner =
+            survivor.members.iter().any(|member| member.node == node.id.0 && member.role == MembershipRole::Learner);
+        let is_in_use = operator.cluster.region(&node.region).is_ok_and(Region::is_in_use);
+        is_learner && is_in_use && node.region != plan.region.name && !plan.given_up.contains(&node.name)
+    };
+
+    let answering = one.outside[1..].iter().map(|(node, _)| *node);
+    let keep = Vec::from_iter(answering.chain(one.silent.iter().copied().filter(stays)));
     recover::force(operator, one.group, from, survivor, &keep).await
 }

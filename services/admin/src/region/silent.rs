@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use health::promises::{Assessment, Judged};
-use maintenance_core::promise::{Promise, may_rest_on_unheard};
+use maintenance_core::promise::{Promise, may_depend_on_silent};
 use multicast::safeguard::Safeguard;
 
 use super::risk::Standing;
@@ -23,14 +23,14 @@ pub(super) fn check(
         !given_up.contains(&node.name) && cluster.region(&node.region).is_ok_and(|region| region.lost.is_none())
     };
     let stopped = standings.iter().filter(|standing| !standing.has_quorum && Safeguard::SilentMembers.is_on());
-    let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, unheard_members(standing, lost))));
-    doubtful.retain(|(_, unheard)| unheard.iter().any(may_return));
+    let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, silent_members(standing, lost))));
+    doubtful.retain(|(_, silent)| silent.iter().any(may_return));
 
-    for (standing, unheard) in doubtful {
-        let regions = BTreeSet::from_iter(unheard.iter().map(|node| &node.region)).len();
+    for (standing, silent) in doubtful {
+        let regions = BTreeSet::from_iter(silent.iter().map(|node| &node.region)).len();
         let is_at_risk = |Judged { promise, .. }: &&Judged| {
             let in_effect = Promise { policy: assessment.facts.suspensions.apply(&promise.policy), ..promise.clone() };
-            may_rest_on_unheard(&in_effect, standing.group.id, regions)
+            may_depend_on_silent(&in_effect, standing.group.id, regions)
                 && (promise.policy.sync > 0 || is_stale(cluster, standing))
         };
         let subject = match assessment.promises.iter().find(is_at_risk) {
@@ -39,7 +39,7 @@ pub(super) fn check(
             None => continue,
         };
 
-        let names = Vec::from_iter(unheard.into_iter().filter(may_return).map(|node| node.name.as_str())).join(",");
+        let names = Vec::from_iter(silent.into_iter().filter(may_return).map(|node| node.name.as_str())).join(",");
         let problem = format!(
             "nothing was changed, because only {names} may have updates of group {} that were promised for {subject}, and \
              there is no answer. Start those nodes, or accept that loss with `--give-up {names}`",
@@ -50,8 +50,23 @@ pub(super) fn check(
     Ok(())
 }
 
+/// A group of which no replica answers seems lost, but a silent node may still have it.
+pub(super) fn warnings(cluster: &Cluster, standings: &[Standing<'_>], lost: &Region) -> impl Iterator<Item = String> {
+    standings.iter().filter(|standing| standing.outside.is_empty()).filter_map(|standing| {
+        let mut nodes = silent_members(standing, lost);
+        nodes.retain(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+        let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "{names} may have a replica of group {}: start those nodes, and repeat the failover",
+                standing.group.name
+            )
+        })
+    })
+}
+
 /// If no replica answers, any silent node may be a member.
-fn unheard_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
+fn silent_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
     let is_member = |node: &Node| {
         standing.outside.first().is_none_or(|(_, best)| best.members.iter().any(|member| member.node == node.id.0))
     };

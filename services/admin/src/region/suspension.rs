@@ -42,7 +42,10 @@ impl fmt::Display for PlannedPromise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let subject = &self.subject;
         if !self.takes_writes {
-            return write!(f, "writes in {subject} can fail, because they need the lost region: see `globalfs doctor`");
+            return write!(
+                f,
+                "writes in {subject} can fail, because they need a region that is down: see `globalfs doctor`"
+            );
         }
         match &self.regions[..] {
             [] => write!(f, "{subject} takes writes, which get no copy")?,
@@ -72,17 +75,23 @@ impl<'a> Suspension<'a> {
         after.0.insert(lost.number, substitute.map(|region| region.number));
 
         let is_left = |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
+        let is_silent = |region: &Region| {
+            let mut nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
+            nodes.all(|node| standings.iter().flat_map(|one| &one.silent).any(|silent| silent.id == node.id))
+        };
         let planned = |judged: &Judged| {
             let policy = &judged.promise.policy;
             let regions = after.apply(policy).regions.into_iter().filter_map(|number| cluster.numbered_region(number));
             let regions = Vec::from_iter(regions.filter(|region| region.is_in_use()));
             let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
             let sync = usize::from(policy.sync);
+            let answering = regions.iter().filter(|region| !is_silent(region)).count();
+            let can_sync = (is_possible || buckets > sync) && answering >= regions.len().min(sync + 1);
             PlannedPromise {
                 subject: assessment.report(judged).subject,
                 regions: regions.iter().map(|region| region.name.clone()).collect(),
                 synced_copies: (sync > 0).then(|| buckets.clamp(1, sync + 1)),
-                takes_writes: judged.promise.groups.iter().all(is_left) && (is_possible || sync == 0 || buckets > sync),
+                takes_writes: judged.promise.groups.iter().all(is_left) && (sync == 0 || can_sync),
             }
         };
         let is_concerned = |judged: &&Judged| {
@@ -123,7 +132,7 @@ impl<'a> Suspension<'a> {
         Ok(())
     }
 
-    fn has_synced_trees(&self) -> bool {
+    pub(super) fn has_synced_trees(&self) -> bool {
         self.promises.iter().any(|planned| planned.synced_copies.is_some())
     }
 

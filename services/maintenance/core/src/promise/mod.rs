@@ -202,12 +202,12 @@ pub fn breach(promise: &Promise, before: &Facts, after: &Facts) -> Option<Findin
         .find(|finding| finding.verdict() == Verdict::Broken && !known.contains(finding))
 }
 
-/// Whether a force of `group` may discard something promised, if its replicas in `unheard` regions besides the lost one
-/// cannot be compared. A writer has waited for so many regions as `sync` says, and those may be exactly the unheard.
+/// Whether a force of `group` may discard something promised, if its replicas in `silent` regions besides the lost one
+/// cannot be compared. A writer has waited for so many regions as `sync` says, and those may be exactly the silent ones.
 #[must_use]
-pub fn may_rest_on_unheard(promise: &Promise, group: GroupId, unheard: usize) -> bool {
+pub fn may_depend_on_silent(promise: &Promise, group: GroupId, silent: usize) -> bool {
     let confirmations = usize::from(promise.policy.sync).min(promise.policy.regions.len().saturating_sub(1));
-    (promise.groups.contains(&group) || promise.groups_above.contains(&group)) && unheard >= confirmations.max(1)
+    (promise.groups.contains(&group) || promise.groups_above.contains(&group)) && silent >= confirmations.max(1)
 }
 
 /// A promise holds without its suspended regions if it is left as many as it needs. A substitute gets no votes.

@@ -140,7 +140,7 @@ fn copies_need_the_names_and_the_policy_of_every_file() {
 #[test]
 fn force_needs_one_of_the_regions_that_have_confirmed() {
     let (mut promise, _) = sound();
-    let risks = |promise: &Promise, group| [0, 1, 2].map(|unheard| may_rest_on_unheard(promise, group, unheard));
+    let risks = |promise: &Promise, group| [0, 1, 2].map(|silent| may_depend_on_silent(promise, group, silent));
     assert_eq!(risks(&promise, HOME), [false, true, true]);
     assert_eq!(risks(&promise, GroupId(9)), [false; 3]);
     promise.policy.sync = 2;
