@@ -93,7 +93,8 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
     let mut refused = Vec::new();
     for region in regions {
         let line = format!("region failover {} --yes --list ~/failover.json {option}", REGIONS[*region]);
-        if !FAILED_OVER.contains(&operator::attempt(&world.operator(), random, &line)?.code) {
+        let done = operator::attempt(&world.operator(), random, &line)?;
+        if !FAILED_OVER.contains(&done.code) || done.stderr.contains("repeat the failover") {
             refused.push(line);
         }
     }

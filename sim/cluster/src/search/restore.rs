@@ -95,6 +95,8 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
         drop(world.fleet.adopt(spare)?)
     }
     world.model.lock().end_losses();
+    // A bucket that went back further would be the old cluster's again, which all processes rightly refuse.
+    world.earlier_contents = world.fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
 
     if random.chance(500) {
         old.iter().for_each(Fleet::boot);

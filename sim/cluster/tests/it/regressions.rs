@@ -69,3 +69,18 @@ fn remedies_work_with_two_regions_lost() {
 fn return_of_a_region_lists_no_intact_file() {
     expect_safeguard("--seed 1798841376068900 --steps 0,2,6,7,8", "KnownUpdates", "has intact");
 }
+
+#[test]
+fn file_of_another_region_gets_its_copy_when_it_is_linked() {
+    expect_safeguard("--seed 1555 --steps 0,1,5,6", "ForeignBlobs", "lacks its contents");
+}
+
+#[test]
+fn failover_waits_for_a_silent_member() {
+    expect_safeguard("--seed 731502 --steps 0,1,9,10", "SilentMembers", "under a promise");
+}
+
+#[test]
+fn learner_that_is_silent_during_a_failover_follows_again() {
+    assert_eq!(failures(&play("--seed 1798857086200321")[0]), [""; 0]);
+}
