@@ -98,10 +98,12 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
         || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
 }
 
-/// The regions that must have each of a file's blobs.
+/// The regions that must have each of a file's blobs. A suspended one gets its copies when it returns.
 pub(crate) fn regions(store: &dyn Store, row: &InodeRow) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
     let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
-    let all: BTreeSet<u16> = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own).collect();
+    let named = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own);
+    let suspensions = copies::suspensions(store)?.regions;
+    let all = BTreeSet::from_iter(named.filter_map(|region| suspensions.stand_in(region)));
     Ok(all.into_iter().collect())
 }

@@ -218,3 +218,22 @@ fn rewrite_with_inconsistent_ranges_is_malformed() {
         assert_eq!(cluster.submit(S, &FsOp::Rewrite(rewrite)), Err(OpError::Errno(Errno::Malformed)));
     }
 }
+
+#[test]
+fn rewrite_needs_the_substitute_and_not_the_suspended_region() {
+    let (mut cluster, file) = with_file();
+    cluster.submit(S, &FsOp::SetData { home: file.home, regions: vec![0, 1] }).unwrap();
+    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    cluster.suspend(S, file.home, 1, 2);
+
+    let with_lost = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 8) };
+    assert_eq!(moved(&mut cluster, with_lost), 0);
+    let with_substitute = Rewrite { places: vec![0, 2], ..rewrite_all(&cluster, file, 9) };
+    assert_eq!(moved(&mut cluster, with_substitute), 200);
+
+    let Ok(ReadAnswer::Places(places)) = cluster.read(file.home, &ReadOp::Places { blobs: vec![id(9)] }) else {
+        panic!()
+    };
+    let Places { stored, pending } = places[0].clone().unwrap();
+    assert_eq!((stored, pending[0].0), (vec![0, 2], 1));
+}

@@ -391,9 +391,30 @@ fn command_that_finishes_late_is_whole_in_all_moments_from_its_own() {
 }
 
 fn with_blob_in_a_snapshot_only() -> (Cluster, BlobId) {
+    with_past_blob_kept_in(&[])
+}
+
+#[test]
+fn substitute_gets_the_blobs_that_only_a_snapshot_has() {
+    for lost in [0, 1] {
+        let (mut cluster, blob) = with_past_blob_kept_in(&[0, 1]);
+        cluster.suspend(S, ROOT.home, lost, 2);
+        (0..3).for_each(|_| prune(&mut cluster));
+        cluster.check();
+
+        let Ok(ReadAnswer::Places(places)) = cluster.read(ROOT.home, &ReadOp::Places { blobs: vec![blob] }) else {
+            panic!()
+        };
+        assert_eq!(Vec::from_iter(places[0].as_ref().unwrap().wanted()), [0, 1, 2]);
+    }
+}
+
+fn with_past_blob_kept_in(regions: &[u16]) -> (Cluster, BlobId) {
     let mut cluster = with_history(1, 0);
     let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
     let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    let policy = metadata::wire::copies::InodePolicy { regions: regions.into(), sync: 0 };
+    cluster.submit(S, &FsOp::SetInodeData { node: file, policy, from: 0 }).unwrap();
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
     snapshot(&mut cluster, "v1", None).unwrap();
     cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();

@@ -57,8 +57,8 @@ impl Writes<'_> {
         let (fs, node, is_folding) = (self.fs.clone(), self.fs.node(file.ino), file.tails.is_folding.clone());
         tokio::spawn(async move {
             let _folding = fs.writes.folds.read().await;
-            let how =
-                Compaction { scope: Scope::Tails, is_dry_run: false, is_in_use: &|_| true, pace: &|_| Duration::ZERO };
+            let is_in_use = &|region| !fs.writes.suspensions.read().affect(&[region]);
+            let how = Compaction { scope: Scope::Tails, is_dry_run: false, is_in_use, pace: &|_| Duration::ZERO };
             if let Err(error) = fs.writes().compact(node, &how).await {
                 tracing::debug!(ino = %node.ino, %error, "a file's tails stay in the metadata until a node folds them");
             }

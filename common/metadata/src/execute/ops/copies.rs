@@ -155,7 +155,10 @@ impl Namespace<'_> {
         let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
         let suspensions = copies::suspensions(self.store)?.regions;
         let named = group.iter().chain(&own.regions).copied();
-        let wanted = BTreeSet::from_iter(named.clone().chain(named.filter_map(|region| suspensions.stand_in(region))));
+        // A past version has no policy, and only its pinned copies show where that of its file has kept it.
+        let pinned = known.regions.iter().filter(|copy| copy.is_pinned && own.regions.is_empty());
+        let kept_in = named.clone().chain(pinned.flat_map(|copy| [copy.region, origin]));
+        let wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
             if how == Reference::Arrived && self.level >= ENFORCEMENT_LEVEL {
                 self.take_over_debt(blob, target)?;

@@ -100,6 +100,13 @@ impl Cluster {
         }
     }
 
+    /// The group's first suspension.
+    pub fn suspend(&mut self, session: SessionId, home: GroupId, lost: u16, substitute: u16) {
+        let regions = metadata::wire::suspension::Suspensions([(lost, Some(substitute))].into());
+        let change = metadata::wire::copies::PolicyChange::Suspend { expected: Box::default(), regions };
+        self.submit(session, &FsOp::Policy { home, change }).unwrap();
+    }
+
     pub fn groups(&self) -> Vec<GroupId> {
         self.stores.keys().copied().collect()
     }
