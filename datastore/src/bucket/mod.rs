@@ -3,6 +3,7 @@
 pub(crate) mod backend;
 pub(crate) mod breaker;
 mod buffers;
+mod claims;
 pub(crate) mod clouds;
 pub(crate) mod config;
 pub(crate) mod connect;

@@ -105,6 +105,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     let issued = issue_certificates(file, cluster, &new_tls, &plan.key_file(file));
     issued.and_then(|()| set_documents(&rebuilt)).inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
 
+    claim(&rebuilt, number).await.inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
+
     config_file::replace(&file.file, &rebuilt.configuration)?;
     let old_tls = replace_tls(&file.tls, &new_tls)?;
     let key = topology.backup_key.clone().unwrap_or_default();
@@ -120,7 +122,7 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     for (_, archive) in &archives {
         archive.put_restore(number, topology).await?;
     }
-    check_won(cluster, &archives).await?;
+    check_won(cluster, &archives, number).await?;
     for region in cluster.regions.iter().filter(|region| sources.failure_of(region).is_some()) {
         progress.warn(format!(
             "the bucket of {} still belongs to the lost cluster. If it comes back, make sure that no old node runs, and \
@@ -133,16 +135,34 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     Ok(Restored { findings: rebuilt.findings, cluster: rebuilt.cluster, old_tls, tenants })
 }
 
-/// Another restore may have run at the same time. The stamps that were written last decide.
-async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)]) -> Result {
-    for (region, archive) in archives {
-        let owner = cluster.owner_of_bucket(cluster.region(region)?)?;
-        archive.bucket().stamp_id(&owner).await.map_err(|error| {
-            let problem = format!("another restore may have taken the bucket of {region} ({error}): use that one, or repeat this one alone");
-            Failure::new(ErrorKind::Conflict, problem)
-        })?;
+/// All restores claim the buckets in one order, so one of them gets all.
+async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Result {
+    let claimant = format!("{:032x}", rand::random::<u128>());
+    for (region, source) in rebuild::buckets(cluster, sources) {
+        if !source.archive.bucket().claim_restore(number, &claimant).await.map_err(bucket_failure)? {
+            return Err(overtaken(&region.name, "it has claimed the bucket first"));
+        }
     }
     Ok(())
+}
+
+/// A restore that has begun later takes this one for interrupted, and wins.
+async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64) -> Result {
+    for (region, archive) in archives {
+        let owner = cluster.owner_of_bucket(cluster.region(region)?)?;
+        archive.bucket().stamp_id(&owner).await.map_err(|error| overtaken(region, &error.to_string()))?;
+        if archive.bucket().last_restore_claim().await.map_err(bucket_failure)? > number {
+            return Err(overtaken(region, "it has begun after this one"));
+        }
+    }
+    Ok(())
+}
+
+fn overtaken(region: &str, sign: &str) -> Failure {
+    let problem = format!(
+        "another restore may have taken the bucket of {region} ({sign}): use that one, or repeat this one alone"
+    );
+    Failure::new(ErrorKind::Conflict, problem)
 }
 
 /// The names of the nodes that answer, and the age of their backup. The certificates may be lost too.

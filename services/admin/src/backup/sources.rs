@@ -8,7 +8,7 @@ use cluster::config::{Cluster, Place, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BucketConfig, Keyring};
 use futures::future::join_all;
-use maintenance::backup::archive::{Archive, BucketRecord, list, list_objects};
+use maintenance::backup::archive::{Archive, BucketRecord, bucket_failure, list, list_objects};
 use maintenance::backup::names::{self, Name};
 use maintenance::backup::{REST_MAX, SEGMENT_INTERVAL};
 use multicast::ids::GroupId;
@@ -108,16 +108,18 @@ impl Sources {
     async fn add(&mut self, regions: Vec<&Region>) {
         let read = async |region: &Region| {
             let (bucket, listing) = list(&region.bucket).await?;
+            let claimed = bucket.last_restore_claim().await.map_err(bucket_failure)?;
             let archive = Archive::new(bucket, self.keys.clone());
             let has_record = listing.iter().any(|name| name == names::BUCKET_RECORD);
             let record = if has_record { archive.record().await } else { Ok(None) };
-            Ok((archive, listing, record))
+            Ok((archive, listing, record, claimed))
         };
         let found: Vec<Result<_>> = join_all(regions.iter().copied().map(read)).await;
         for (region, found) in regions.into_iter().zip(found) {
             let (place, config, region) = (place_of(&region.bucket), region.bucket.clone(), region.name.clone());
             match found {
-                Ok((archive, listing, record)) => {
+                Ok((archive, listing, record, claimed)) => {
+                    self.restore_begun = self.restore_begun.max(claimed);
                     let names = listing.iter().filter_map(|name| self.note(name)).collect();
                     self.listed.push(Source { region, config, archive, record, place, names });
                 }
