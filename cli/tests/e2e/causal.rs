@@ -259,3 +259,26 @@ fn causality_passes_through_other_mounts() {
         });
     }
 }
+
+#[test]
+fn name_that_renames_keep_replacing_always_opens() {
+    let cluster = Cluster::up(Options::default().regions(&["us"]));
+    let path = cluster.path("us", "us/replaced");
+    publish(&path, 0);
+
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopAtEnd(&stop);
+        for _ in 0..6 {
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    read_number(&path);
+                    // Only a file that nobody has open goes with its name.
+                    thread::sleep(Duration::from_millis(3));
+                }
+            });
+        }
+        (1..=2000).for_each(|number| publish(&path, number));
+    });
+    assert_eq!(read_number(&path), 2000);
+}

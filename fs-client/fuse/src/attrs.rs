@@ -62,7 +62,12 @@ impl FuseFilesystem {
             // A draft has its own attributes. If it became another file, that file lacks its data until a flush.
             let is_other = asker.table().stands_for(ino).is_some();
             let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
-            let seen = asker.attrs().seen_attr(node).await?;
+            let seen = asker.attrs().seen_attr(node).await;
+            if matches!(seen, Err(Errno::ESTALE)) {
+                asker.names().prepare_second_lookup(ino).await;
+            }
+
+            let seen = seen?;
             pages.prepare_size(&asker, ino, seen.1.size).await;
             leases.settle_names(number.0).await;
             Ok(seen)

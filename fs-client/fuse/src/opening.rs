@@ -37,8 +37,12 @@ impl FuseFilesystem {
         let opening = OpenGuard::begin(&self.fs, node, handle);
         let removal = self.fs.names().removal_of(node.ino);
         if removal.is_none() && self.fs.names().is_gone(node.ino) {
-            // The kernel looks its name up again.
-            return reply.error(errno(Errno::ESTALE));
+            let fs = self.fs.clone();
+            let work = async move {
+                fs.names().prepare_second_lookup(node.ino).await;
+                FsResult::Ok(())
+            };
+            return self.answer_to(req, work, move |_| reply.error(errno(Errno::ESTALE)));
         }
         let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.keeps_open_files(node.home);
@@ -52,8 +56,11 @@ impl FuseFilesystem {
                 fs.names().see_newest(node).await?;
             }
             fs.ensure_session(node.home).await;
-            if let Some(removal) = removal {
-                fs.names().settle_open(node, removal).await?;
+            if let Some(removal) = removal
+                && let Err(error) = fs.names().settle_open(node, removal).await
+            {
+                fs.names().prepare_second_lookup(node.ino).await;
+                return Err(error);
             }
             // Decided only now, by the newest attributes.
             let caching = with_keep_cache(caching, &fs, node.ino);

@@ -299,7 +299,7 @@ impl<'a> Names<'a> {
             }
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());
-            let removal = replaced.map(|target| self.begin_removal(target.ino));
+            let removal = replaced.map(|target| self.begin_replacement(target));
             let keep_open = removal.as_ref().is_some_and(|removal| removal.keep_open);
             let op = FsOp::Rename {
                 from_parent,

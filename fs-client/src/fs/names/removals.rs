@@ -2,12 +2,17 @@
 //!
 //! A removal states whether the mount has the file open. An open between that and the answer must wait for the answer:
 //! the file may be gone.
+//!
+//! The kernel then looks the name up again, but only once, and a name that renames keep replacing must never fail to
+//! open. So for a while after such a race, the mount holds each file that it replaces open for a moment.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use metadata::wire::types::{InodeId, NodeRef};
+use futures::future::join_all;
+use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -15,10 +20,17 @@ use super::Names;
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult};
 
+/// For how long after a race replaced files are held.
+const RACE_PERIOD: Duration = Duration::from_secs(10);
+/// The time that a program has from its lookup to its open.
+const HOLD_TIME: Duration = Duration::from_secs(2);
+
 /// Removals under way; as many as callers at most.
 #[derive(Debug, Default)]
 pub struct Removals {
     pending: Mutex<HashMap<InodeId, PendingRemovals>>,
+    /// When a program last asked for a file that this mount had just removed.
+    last_race: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -73,6 +85,33 @@ impl Names<'_> {
         let keep_open = self.fs.table.is_open(ino);
         is_kept.fetch_and(keep_open, Ordering::AcqRel);
         Removal { fs: self.fs.clone(), ino, keep_open }
+    }
+
+    /// As [`Names::begin_removal`], for the target of a rename.
+    pub(in crate::fs) fn begin_replacement(self, target: NodeRef) -> Removal {
+        let is_raced = self.state.removals.last_race.lock().is_some_and(|at| at.elapsed() < RACE_PERIOD);
+        if is_raced && target.kind == FileKind::File {
+            let fs = self.fs.clone();
+            fs.table.open(target.ino, target.kind, target.home);
+            tokio::spawn(async move {
+                tokio::time::sleep(HOLD_TIME).await;
+                fs.close_handle(target.ino);
+            });
+        }
+        self.begin_removal(target.ino)
+    }
+
+    /// Call it before the kernel gets `ESTALE` for an inode, so that its next lookup finds a file that stays.
+    pub async fn prepare_second_lookup(self, ino: InodeId) {
+        if self.removal_of(ino).is_none() && !self.is_gone(ino) {
+            return;
+        }
+
+        let Removals { pending, last_race } = &self.state.removals;
+        *last_race.lock() = Some(Instant::now());
+        // These have begun without holding their files.
+        let mut earlier = Vec::from_iter(pending.lock().values().map(|removal| removal.ended.subscribe()));
+        let _ = tokio::time::timeout(HOLD_TIME, join_all(earlier.iter_mut().map(watch::Receiver::changed))).await;
     }
 
     /// True if this mount has removed the file's last name without having it open, or if the number was a draft's that
