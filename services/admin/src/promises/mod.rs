@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cluster::config::{Cluster, Region};
-use cluster::error::Result;
+use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::{Counter, Progress};
 use cluster::text::plain;
 use fs_client::connect::{ClientOptions, client_failure, path_failure};
@@ -49,6 +49,8 @@ pub(crate) struct Audit {
     pub has_nested: bool,
     /// The inodes that were moved to make it follow.
     pub moved: u64,
+    /// The tree has `sync`, and too few regions have the logs of its groups yet.
+    pub awaits_logs: bool,
 }
 
 /// Shows a walk on a counter.
@@ -197,11 +199,12 @@ impl Enforcer<'_> {
         let Some(found) = found else { return Ok(Audit::default()) };
         let found = self.search(found).await.map_err(client_failure)?;
 
-        let audit = self.enforce(&found, intent, options).await?;
+        let mut audit = self.enforce(&found, intent, options).await?;
+        audit.awaits_logs = audit.strays.is_empty() && !self.have_logs_spread(intent, &audit.groups).await;
         let state = match audit.strays.first() {
             Some(stray) => IntentState::Blocked(stray.clone()),
-            None if self.have_logs_spread(intent, &audit.groups).await => IntentState::Applied,
-            None => IntentState::Applying,
+            None if audit.awaits_logs => IntentState::Applying,
+            None => IntentState::Applied,
         };
         let moved = self.client.fs().trees().find(intent.top, &found.path).await.map_err(client_failure)?;
         self.revise(
@@ -215,7 +218,12 @@ impl Enforcer<'_> {
     /// Settles all intents that a change has written.
     pub async fn settle_all(&self, change: &TreeChange<'_>) -> Result {
         for top in change.rewritten() {
-            self.settle(top, None).await?;
+            // A failover could still discard the policy itself.
+            if self.settle(top, None).await?.awaits_logs {
+                let problem = "the data policy is set, but has not reached enough regions to outlive this one: the nodes \
+                               continue, and `globalfs doctor` ends with 0 when it has";
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            }
         }
         Ok(())
     }
