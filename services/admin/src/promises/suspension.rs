@@ -20,6 +20,9 @@ impl Enforcer<'_> {
             return Ok(());
         }
 
+        // First, because this read gives a new client the time to find the group after a failover.
+        let registry = self.client.registry().await.map_err(client_failure)?;
+
         // The topology is read after the groups' states, and a group refuses the change if its state is newer. So an older
         // topology never replaces a newer one.
         let newest = self.cluster.clone().with_topology(&topology::fetch(self.client).await?);
@@ -32,7 +35,6 @@ impl Enforcer<'_> {
             let next = facts.suspensions.apply(&intent.policy);
             facts.outdated_suspensions().any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))
         };
-        let registry = self.client.registry().await.map_err(client_failure)?;
         let synced = registry.intents().filter(|intent| intent.policy.sync > 0 && intent.state == IntentState::Applied);
         for intent in synced.filter(gains_region) {
             self.revise(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await?;

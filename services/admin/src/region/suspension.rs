@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -15,6 +16,9 @@ use super::risk::Standing;
 use crate::follow;
 use crate::operator::Operator;
 use crate::promises::Enforcer;
+
+/// The command's client may still count a group as unreachable that has just been forced.
+const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The part of a failover's plan that concerns policies.
 pub struct Suspension<'a> {
@@ -149,8 +153,14 @@ impl<'a> Suspension<'a> {
 /// The steward does the same, a little later.
 pub(super) async fn tell_groups(operator: &Operator<'_>) {
     let Operator { client, cluster, progress, .. } = *operator;
-    let facts = operator.assess().await.facts;
-    if let Err(failure) = (Enforcer { client, cluster, progress }).spread_suspensions(&facts).await {
+    let spread =
+        async || Enforcer { client, cluster, progress }.spread_suspensions(&operator.assess().await.facts).await;
+    if spread().await.is_ok() {
+        return;
+    }
+
+    tokio::time::sleep(REDISCOVERY_TIME).await;
+    if let Err(failure) = spread().await {
         progress.warn(format!(
             "the data policies have not changed in all groups yet, and the nodes keep trying: {}",
             failure.message()
