@@ -241,7 +241,10 @@ fn without_regions(cluster: &Cluster, holder: &Holder, findings: &[Finding], rem
         return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };
 
-    let is_usable = |region: &u16| !gone.contains(region) && (policy.sync == 0 || has_nodes(cluster, *region));
+    // A suspended region is no finding for as long as the others suffice.
+    let is_suspended = |region: u16| cluster.suspensions().affect(&[region]) && Safeguard::WholeRemedies.is_on();
+    let can_confirm = |region: u16| has_nodes(cluster, region) && !is_suspended(region);
+    let is_usable = |region: &u16| !gone.contains(region) && (policy.sync == 0 || can_confirm(*region));
     let (kept, removed): (Vec<u16>, Vec<u16>) = policy.regions.iter().copied().partition(is_usable);
     let added = Vec::from_iter(substitutes(cluster, &policy.regions).take(removed.len()));
     let left = [kept, added.clone()].concat();
