@@ -152,8 +152,16 @@ impl Watch {
             ..BucketReport::default()
         };
 
+        // A policy stamps its buckets, and one may be replaced before its first record.
+        let is_in_policy = || {
+            self.registry.borrow().as_ref().is_some_and(|registry| {
+                cluster.groups.iter().any(|group| registry.regions_needing(group.id).contains(&region.number))
+            })
+        };
+        let was_stamped = record.is_some() || is_in_policy();
+
         let probing = async {
-            let bucket = prober.check(cluster, region, &mut report, schedule.write, record.is_some()).await?;
+            let bucket = prober.check(cluster, region, &mut report, schedule.write, was_stamped).await?;
             let is_thorough = must_sample || record.is_none();
             if occasion.has_registry && report.stamp.is_some() && prober.is_sample_due(schedule.sample, is_thorough) {
                 let count = if is_thorough { sample::THOROUGH } else { sample::ROUTINE };
