@@ -2,9 +2,13 @@
 
 use crate::{failures, play};
 
+fn expect_pass(line: &str) {
+    assert_eq!(failures(&play(line)[0]), [""; 0], "./x sim cluster {line}");
+}
+
 /// The seed passes, and has a failure with these words without the safeguard.
 fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
-    assert_eq!(failures(&play(line)[0]), [""; 0], "./x sim cluster {line}");
+    expect_pass(line);
 
     let line = format!("{line} --without {safeguard}");
     let played = play(&line);
@@ -82,5 +86,25 @@ fn failover_waits_for_a_silent_member() {
 
 #[test]
 fn learner_that_is_silent_during_a_failover_follows_again() {
-    assert_eq!(failures(&play("--seed 1798857086200321")[0]), [""; 0]);
+    expect_pass("--seed 1798857086200321");
+}
+
+#[test]
+fn bucket_that_is_replaced_before_its_first_record_is_adopted() {
+    expect_pass("--seed 1798860690230325");
+}
+
+#[test]
+fn suspension_reaches_the_groups_without_their_founder() {
+    expect_pass("--seed 1798860690230328");
+}
+
+#[test]
+fn policy_that_has_not_left_its_region_is_no_success() {
+    expect_pass("--seed 1798860690230373");
+}
+
+#[test]
+fn remedy_works_beside_a_suspended_region() {
+    expect_pass("--seed 1798860690230403");
 }
