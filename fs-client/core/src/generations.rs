@@ -188,6 +188,15 @@ impl UpdatePositions {
         single.map(|(ino, _)| *ino..=*ino).chain(positions.doubtful.iter().cloned()).collect()
     }
 
+    /// Whether the inode's next wait would fail.
+    pub fn has_unreported_loss(&self, ino: InodeId) -> bool {
+        let positions = self.0.lock();
+        match positions.discarded.get(&ino) {
+            Some(reported) => reported.is_none(),
+            None => positions.doubtful.iter().any(|inodes| inodes.contains(&ino)),
+        }
+    }
+
     /// Call this before a wait, and [`UpdatePositions::report_loss`] after it.
     pub fn start_wait(&self) -> WaitStart {
         WaitStart(self.0.lock().now)

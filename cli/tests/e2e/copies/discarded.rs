@@ -9,7 +9,7 @@ use crate::common::cluster::{Cluster, Options, eventually};
 use crate::common::files::{create, text};
 use crate::workers::crash;
 
-fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn(&Path)) {
+fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn(&Cluster, &Path)) {
     let cluster = Cluster::up(Options::default().separate());
     fs::create_dir(cluster.path("us", "us/safe")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/safe", "--regions", "us,eu,ap", "--sync", "1"]);
@@ -35,7 +35,7 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
     eventually("the plan", || cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(()));
     assert_eq!(json(&cluster, &failover).0, Some(0));
     eventually("the mount to go on", || create(&mount.join("us/after"), b"x").ok());
-    after_failover(&mount);
+    after_failover(&cluster, &mount);
 
     for handle in handles.iter().chain(&directories) {
         assert_eq!(
@@ -49,15 +49,26 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
 
 #[test]
 fn fsync_of_each_handle_fails() {
-    every_handle_hears_of_the_loss(|_| (), |_| ());
+    every_handle_hears_of_the_loss(|_| (), |_, _| ());
 }
 
 #[test]
 fn fsync_fails_if_the_worker_was_replaced_before_the_failover() {
-    every_handle_hears_of_the_loss(crash, |_| ());
+    every_handle_hears_of_the_loss(crash, |_, _| ());
 }
 
 #[test]
 fn fsync_fails_if_the_worker_was_replaced_after_the_failover() {
-    every_handle_hears_of_the_loss(|_| (), crash);
+    every_handle_hears_of_the_loss(|_| (), |_, mount| crash(mount));
+}
+
+#[test]
+fn fsync_fails_if_the_policy_is_gone_too() {
+    every_handle_hears_of_the_loss(
+        |_| (),
+        |cluster, mount| {
+            cluster.globalfs_ok(&["data", "set", "/us/safe", "--tree", "--none"]);
+            create(&mount.join("us/safe/unprotected"), b"x").unwrap();
+        },
+    );
 }

@@ -134,10 +134,14 @@ impl Writes<'_> {
     /// Whether the inode waits for other regions, if that is known without a request.
     pub(super) fn may_wait_for_copies(self, ino: InodeId) -> Option<bool> {
         let home = self.fs.table.home(ino);
-        match self.fs.volume.level(home) < COPIES_LEVEL {
-            true => Some(false),
-            false => self.fs.volume.cache().attr_hint(home, ino).map(|attr| attr.waits_for_copies()),
+        if self.fs.volume.level(home) < COPIES_LEVEL {
+            return Some(false);
         }
+
+        let by_policy = self.fs.volume.cache().attr_hint(home, ino).map(|attr| attr.waits_for_copies());
+        // Only the wait reports a discarded update, and the failover may have discarded the policy with it.
+        let has_loss = self.fs.volume.update_positions().is_some_and(|positions| positions.has_unreported_loss(ino));
+        if has_loss { Some(true) } else { by_policy }
     }
 
     /// The same for an open file, by the latest that is known: `fsync` of other files must need no request.
