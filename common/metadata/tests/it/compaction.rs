@@ -237,3 +237,12 @@ fn rewrite_needs_the_substitute_and_not_the_suspended_region() {
     let Places { stored, pending } = places[0].clone().unwrap();
     assert_eq!((stored, pending[0].0), (vec![0, 2], 1));
 }
+
+#[test]
+fn rewrite_into_a_suspended_region_moves_nothing() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    let delayed = rewrite_all(&cluster, file, 8);
+    cluster.suspend(S, file.home, delayed.blob.id.origin, 2);
+    assert_eq!(moved(&mut cluster, delayed), 0);
+}
