@@ -1,14 +1,18 @@
 //! Two restores at once would both take a bucket, because not every store can replace a stamp conditionally.
 //!
 //! Each restore therefore first claims its number, by an object that only one can create. Claims stay, so that the
-//! repetition of an interrupted restore takes the next number.
+//! repetition of an interrupted restore takes the next number. The highest claim wins, so a restore that was only
+//! slow must not replace the stamp of a later one.
 
 use bytes::Bytes;
 use object_store::path::Path;
+use object_store::{ObjectStoreExt, PutMode, UpdateVersion};
 
 use super::Bucket;
-use super::failure::FailureKind;
-use crate::Result;
+use super::failure::{Failure, FailureKind};
+use super::stamp::{STAMP, Stamp};
+use crate::write::fence;
+use crate::{Owner, Result};
 
 const FOLDER: &str = "globalfs-restores";
 
@@ -32,6 +36,37 @@ impl Bucket {
         self.check_step("write to it", create).await?;
         Ok(self.get_named(&name).await? == Some(content))
     }
+
+    /// Gives the bucket to the cluster of restore `number`. The new epoch keeps the previous one from deleting. Returns
+    /// false, and leaves the stamp, if a later restore has claimed the bucket.
+    pub async fn hand_over(&self, heir: &Owner, epoch: u64, number: u64) -> Result<bool> {
+        let path = Path::from(STAMP);
+        let seen = self.check_step("read from it", async || Ok(self.store.head(&path).await?)).await.ok();
+        let stamp = Stamp::succeeding(self.stamp().await?.as_deref(), heir);
+        let encoded = || stamp.encode().map(Bytes::from).map_err(|error| Failure::corrupt(error.to_string()));
+        if self.last_restore_claim().await? > number {
+            return Ok(false);
+        }
+
+        // The condition fails if a restore that has claimed the bucket since has stamped it too.
+        let mode = seen.map_or(PutMode::Create, |seen| {
+            PutMode::Update(UpdateVersion { e_tag: seen.e_tag, version: seen.version })
+        });
+        let write_if_unchanged = async || {
+            fence::write_epoch(self, epoch).await?;
+            Ok(self.store.put_opts(&path, encoded()?.into(), mode.clone().into()).await.is_ok())
+        };
+        if self.check_step("write to it", write_if_unchanged).await? {
+            return Ok(true);
+        }
+        if self.last_restore_claim().await? > number {
+            return Ok(false);
+        }
+
+        // An earlier restore has come between, or the store supports no such condition.
+        self.check_step("write to it", async || self.put_over(&path, encoded()?).await).await?;
+        Ok(true)
+    }
 }
 
 #[cfg(test)]
@@ -50,6 +85,28 @@ mod tests {
         assert!(!bucket.claim_restore(9, "second").await?);
         assert!(bucket.claim_restore(10, "second").await?);
         assert_eq!(bucket.last_restore_claim().await?, 10);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn slow_restore_leaves_the_stamp_of_a_later_one() -> Result<()> {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let open = || Bucket::configure(&BucketConfig::new(format!("file://{}", folder.path().display())));
+        let owner = |authority: &str| Owner {
+            cluster: "test".into(),
+            authority: authority.into(),
+            region: crate::Region(0),
+            region_name: "us".into(),
+            shared_with: Vec::new(),
+            perhaps_shared_with: Vec::new(),
+        };
+        assert!(open()?.hand_over(&owner("lost"), 1, 0).await?);
+        assert!(open()?.claim_restore(1, "slow").await?);
+        assert!(open()?.claim_restore(2, "later").await?);
+
+        assert!(open()?.hand_over(&owner("later"), 2, 2).await?);
+        assert!(!open()?.hand_over(&owner("slow"), 2, 1).await?);
+        assert!(open()?.stamp_id(&owner("later")).await?.is_some());
         Ok(())
     }
 }

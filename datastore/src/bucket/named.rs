@@ -1,5 +1,4 @@
-//! Objects beside the blobs that have names of their own: those of the backup. Also the change of a bucket's owner, with
-//! which a restore begins.
+//! Objects beside the blobs that have names of their own: those of the backup.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +10,7 @@ use object_store::path::Path;
 use tokio::time::timeout;
 
 use super::failure::{Failure, FailureKind};
-use super::stamp::{STAMP, Stamp};
+use super::stamp::Stamp;
 use super::{Bucket, CHECK_STEP_TIMEOUT};
 use crate::write::fence;
 use crate::{BlobStore, Owner, Result};
@@ -130,18 +129,5 @@ impl Bucket {
     /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not count.
     pub async fn was_handed_over(&self, former: &Owner) -> Result<bool> {
         Ok(self.stamp().await?.is_some_and(|stamp| Stamp::succeeds(&stamp, former)))
-    }
-
-    /// Gives the bucket to a restored cluster. The new epoch keeps the previous one from deleting.
-    pub async fn hand_over(&self, heir: &Owner, epoch: u64) -> Result<()> {
-        let old = self.stamp().await?;
-        let write = async || {
-            let stamp = Stamp::succeeding(old.as_deref(), heir)
-                .encode()
-                .map_err(|error| Failure::corrupt(error.to_string()))?;
-            fence::write_epoch(self, epoch).await?;
-            self.put_over(&Path::from(STAMP), stamp.into()).await
-        };
-        self.check_step("write to it", write).await
     }
 }

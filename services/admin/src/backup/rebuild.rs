@@ -155,7 +155,11 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let voters = replayed.iter().filter_map(|(id, Replayed { order, .. })| {
         Some((*id, order.membership()?.voters().map(|voter| voter.replica).collect()))
     });
-    let number = sources.restore_begun + 1;
+    let number = sources.restore_begun.checked_add(1).ok_or_else(|| {
+        let problem =
+            format!("a bucket has an object of restore number {}, which no restore has written: delete it", u64::MAX);
+        Failure::new(ErrorKind::Damaged, problem)
+    })?;
     let mut topology = successor::topology(file, &old, &voters.collect(), number)?;
     // The topology has only the levels of the groups' founding, and the states may have been upgraded since.
     let level = replayed[&GroupId::GLOBAL].order.level();
