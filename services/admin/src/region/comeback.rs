@@ -383,7 +383,9 @@ async fn rejoin<'a>(
     }
     refill::request_scrub(operator.client, region).await?;
     // Writers wait for the bucket again from the next step on, and one that is empty needs its stamp first.
-    if let Err(failure) = connect::open_bucket(operator.cluster, region).await {
+    // An empty directory may be the mount point of a missing disk, so `doctor` leaves that to the operator.
+    let may_stamp = !region.bucket.is_folder() || region.bucket.create;
+    if may_stamp && let Err(failure) = connect::open_bucket(operator.cluster, region).await {
         operator.progress.warn(format!(
             "writes with --sync can fail until the bucket of {} works: {}",
             region.name,
