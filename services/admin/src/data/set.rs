@@ -355,7 +355,7 @@ async fn set_tree(
     let lost = tree.dropped();
     dropped.note(change, &lost.regions);
     dropped.sync = dropped.sync.max(lost.sync);
-    enforcer.settle_all(&tree).await.map(|()| inodes)
+    enforcer.settle_all(tree.rewritten()).await.map(|()| inodes)
 }
 
 /// The groups that a path stands for: all for the root, one for the top of a placed subtree that is no unit.

@@ -80,9 +80,7 @@ pub async fn set(
     .await;
     let placing = async {
         let (report, rewritten) = move_tree(&enforcer, path, group, moves).await?;
-        for top in rewritten {
-            enforcer.settle(top, None).await?;
-        }
+        enforcer.settle_all(rewritten).await?;
         Ok(report)
     };
     command.option(!moves, &["--no-move"]).run(placing).await

@@ -216,11 +216,11 @@ impl Enforcer<'_> {
     }
 
     /// Settles all intents that a change has written.
-    pub async fn settle_all(&self, change: &TreeChange<'_>) -> Result {
-        for top in change.rewritten() {
-            // A failover could still discard the policy itself.
+    pub async fn settle_all(&self, rewritten: impl IntoIterator<Item = InodeId>) -> Result {
+        for top in rewritten {
+            // A failover could still discard the change itself.
             if self.settle(top, None).await?.awaits_logs {
-                let problem = "the data policy is set, but has not reached enough regions to outlive this one: the nodes \
+                let problem = "the change is made, but has not reached enough regions to outlive this one: the nodes \
                                continue, and `globalfs doctor` ends with 0 when it has";
                 return Err(Failure::new(ErrorKind::Incomplete, problem));
             }
