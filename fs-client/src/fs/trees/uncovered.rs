@@ -69,7 +69,7 @@ impl<'a> Trees<'a> {
 
     async fn mend(self, entry: Uncovered) -> Result<()> {
         if self.fs.tenancy.is_none() {
-            let is_complete = self.cover(&entry).await?;
+            let is_complete = self.cover(&entry).await?.is_ok();
             return if is_complete { self.clear(entry.parent.home, vec![entry]).await } else { Ok(()) };
         }
 
@@ -91,21 +91,21 @@ impl<'a> Trees<'a> {
         if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.mend(entry).await }
     }
 
-    /// Gives an inode, with all below it, the policies that its directory has now. Returns false if the
+    /// Gives an inode, with all below it, the policies that its directory has now. The inner error is why the
     /// registry has not learned of its groups: the entry must then stay, because the judge would not look at those.
-    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<bool> {
+    async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<Result<()>> {
         let wanted = self.fs.writes().inode_policy(parent).await?;
-        let mut is_registered = true;
+        let mut registered = Ok(());
         if !wanted.regions.is_empty() {
             let groups = self.extend_policies(node, &wanted).await?;
             let noted = tokio::time::timeout(REGISTRY_PATIENCE, self.note_groups(parent, &groups)).await;
-            is_registered = matches!(noted, Ok(Ok(())));
+            registered = noted.unwrap_or(Err(Errno::ETIMEDOUT.into()));
         }
 
         if is_guest {
             self.adopt_group_policy(node, parent.home).await?;
         }
-        Ok(is_registered)
+        Ok(registered)
     }
 
     async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
@@ -130,7 +130,7 @@ impl<'a> Trees<'a> {
 
                 let cover = |entry| async move {
                     match self.cover(&entry).await {
-                        Ok(false) => Err(Errno::EAGAIN.into()),
+                        Ok(Err(unregistered)) => Err(unregistered),
                         covered => unless_gone(covered.map(drop)).map(|()| entry),
                     }
                 };
