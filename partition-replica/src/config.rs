@@ -1,7 +1,6 @@
 //! A node's configuration and its validation. The caller parses the files.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -50,8 +49,8 @@ pub struct NodeConfig {
     pub seed: Option<crate::backup::Seed>,
     /// The first value of [`Node::set_superseded`](crate::Node::set_superseded).
     pub superseded: Option<String>,
-    /// See [`crate::Node::set_forced_away`].
-    pub forced_away: BTreeMap<GroupId, LogIndex>,
+    /// See [`crate::Node::set_fenced_groups`].
+    pub fenced_groups: BTreeMap<GroupId, LogIndex>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
     /// support it.
     pub founding_level: Level,

@@ -100,7 +100,7 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false },
         seed: None,
         superseded: None,
-        forced_away: Default::default(),
+        fenced_groups: Default::default(),
         audit: None,
         founding_level: Level::NEWEST,
         identity: identity(&plan.dir).map_err(failed)?,

@@ -102,8 +102,8 @@ pub(crate) struct NodeContext {
     pub clients: Clients,
     /// See [`Node::set_superseded`].
     pub superseded: RwLock<Option<String>>,
-    /// See [`Node::set_forced_away`].
-    pub forced_away: RwLock<BTreeMap<GroupId, LogIndex>>,
+    /// See [`Node::set_fenced_groups`].
+    pub fenced_groups: RwLock<BTreeMap<GroupId, LogIndex>>,
     pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
@@ -210,7 +210,7 @@ impl Node {
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
             superseded: RwLock::new(config.superseded.clone()),
-            forced_away: RwLock::new(config.forced_away.clone()),
+            fenced_groups: RwLock::new(config.fenced_groups.clone()),
             config,
             name: me.name,
             replicas: Replicas::default(),
@@ -369,8 +369,8 @@ impl Node {
 
     /// Names the groups that a failover has taken from this node's region, each with an index before its fork. The node
     /// may learn of that before any peer has deposed its old primaries, which must acknowledge nothing meanwhile.
-    pub fn set_forced_away(&self, groups: BTreeMap<GroupId, LogIndex>) {
-        *self.shared.forced_away.write() = groups;
+    pub fn set_fenced_groups(&self, groups: BTreeMap<GroupId, LogIndex>) {
+        *self.shared.fenced_groups.write() = groups;
     }
 
     /// The groups that this node has a replica of.

@@ -226,7 +226,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 return ticket.reply(unavailable(group, why));
             }
             if shared
-                .forced_away
+                .fenced_groups
                 .read()
                 .get(&group)
                 .is_some_and(|before_fork| shared.generations.of(group).first <= *before_fork)

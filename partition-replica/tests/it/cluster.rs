@@ -134,7 +134,7 @@ impl Cluster {
             },
             seed: None,
             superseded: None,
-            forced_away: Default::default(),
+            fenced_groups: Default::default(),
             audit: None,
             founding_level: Level::NEWEST,
             identity: self.identities[&node].clone(),

@@ -313,9 +313,9 @@ fn old_primary_takes_no_update_once_the_topology_has_its_failover() {
     let command = client.command(&metadata::wire::op::FsOp::SetData { home: GROUP, regions: vec![1] });
     let update = Request::Update { group: GROUP, command };
 
-    cluster.node(1).set_forced_away([(GROUP, multicast::ids::LogIndex(1))].into());
+    cluster.node(1).set_fenced_groups([(GROUP, multicast::ids::LogIndex(1))].into());
     assert_eq!(client.answer(&cluster, ReplicaId(1), &update), Reply::NotPrimary { group: GROUP, primary: None });
 
-    cluster.node(1).set_forced_away([].into());
+    cluster.node(1).set_fenced_groups([].into());
     assert!(matches!(client.answer(&cluster, ReplicaId(1), &update), Reply::Updated { .. }));
 }

@@ -79,7 +79,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let mut succession = Succession::load(me, &config.data_dir)?;
     runtime.block_on(succession.check_all(&cluster));
     config.superseded = succession.refusal(&cluster);
-    config.forced_away = succession.forced_groups(&cluster);
+    config.fenced_groups = succession.forced_groups(&cluster);
     // Another restore has overtaken the one that this node was to complete.
     if let Some(refusal) =
         config.superseded.as_ref().filter(|_| config.seed.is_some() && succession.is_restored_elsewhere())

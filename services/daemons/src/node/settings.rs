@@ -22,7 +22,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         genesis: genesis(cluster),
         seed: None,
         superseded: None,
-        forced_away: Default::default(),
+        fenced_groups: Default::default(),
         audit: None,
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,

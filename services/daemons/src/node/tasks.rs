@@ -122,7 +122,7 @@ pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succe
     Ok(Box::new(move |node| {
         let cluster = present.borrow();
         // In this order, so that no update slips between the two.
-        node.set_forced_away(known.borrow().forced_groups(&cluster));
+        node.set_fenced_groups(known.borrow().forced_groups(&cluster));
         node.set_superseded(known.borrow().refusal(&cluster));
         Ok(())
     }))
