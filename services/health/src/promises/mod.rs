@@ -160,7 +160,7 @@ impl<'a> Assessment<'a> {
             promise: describe(self.cluster, promise) + &wording::suspensions(self.cluster, promise),
             verdict: Verdict::of(findings).name(),
             reasons: findings.iter().map(|finding| wording::reason(self.cluster, finding)).collect(),
-            remedy: wording::remedy(self.cluster, holder, findings),
+            remedy: wording::remedy(self.cluster, &self.facts, holder, findings),
         }
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use cluster::config::{Cluster, Region};
 use cluster::text::{counted, plain, shell_word};
-use maintenance_core::promise::{Finding, Promise};
+use maintenance_core::promise::{Facts, Finding, Promise};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
@@ -146,7 +146,7 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
 }
 
 /// Mends the worst of the findings, together with all that would make its commands fail.
-pub(super) fn remedy(cluster: &Cluster, holder: &Holder, findings: &[Finding]) -> Remedy {
+pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
     let Some(finding) = findings.first() else { return Remedy::default() };
     let region = |number: &u16| region_name(cluster, *number);
     let is_own_group =
@@ -155,7 +155,7 @@ pub(super) fn remedy(cluster: &Cluster, holder: &Holder, findings: &[Finding]) -
         // No command is run for the operator here: one names a region, and the other gives a part of the promise up.
         (Finding::RegionGone(lost), _) if cluster.suspensions().affect(&[*lost]) => {
             let lost = region(lost);
-            let for_good = without_regions(cluster, holder, findings, Remedy::default()).commands.concat();
+            let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
             Remedy::advice(format!(
                 "`globalfs region return {lost}` restores the promise. Until then, `globalfs region failover {lost} --substitute \
          REGION --yes` makes its copies elsewhere. If it is permanently lost, run `{for_good}`."
@@ -163,11 +163,11 @@ pub(super) fn remedy(cluster: &Cluster, holder: &Holder, findings: &[Finding]) -
         }
         (Finding::RegionGone(_), _) => {
             let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
-            without_regions(cluster, holder, findings, remedy)
+            without_regions(cluster, facts, holder, findings, remedy)
         }
         (Finding::NoReplica(_, of), _) if !has_nodes(cluster, *of) => {
             let remedy = Remedy::advice(format!("Give {} a server, or do without it:", region(of)));
-            without_regions(cluster, holder, findings, remedy)
+            without_regions(cluster, facts, holder, findings, remedy)
         }
         (Finding::BucketFails(_), _) => Remedy::advice("Check the store and its credentials."),
         (Finding::BucketUnstamped(of), _) => match cluster.numbered_region(*of).filter(|of| of.bucket.is_folder()) {
@@ -230,14 +230,14 @@ fn has_nodes(cluster: &Cluster, region: u16) -> bool {
 }
 
 /// Adds the command that takes all unusable regions out of a policy. It would refuse to leave one of them in.
-fn without_regions(cluster: &Cluster, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
+fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
     let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
     let mut gone = Vec::from_iter(findings.iter().filter_map(gone));
     if !Safeguard::WholeRemedies.is_on() {
         gone.truncate(1);
     }
-    let Holder::Tree(Intent { path, policy, .. }) = holder else {
+    let Holder::Tree(Intent { path, policy, top, groups, .. }) = holder else {
         return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };
 
@@ -248,6 +248,16 @@ fn without_regions(cluster: &Cluster, holder: &Holder, findings: &[Finding], rem
     let (kept, removed): (Vec<u16>, Vec<u16>) = policy.regions.iter().copied().partition(is_usable);
     let added = Vec::from_iter(substitutes(cluster, &policy.regions).take(removed.len()));
     let left = [kept, added.clone()].concat();
+
+    // It would also refuse to wait for a region without a replica.
+    let lacks_replica = |region: &&u16| {
+        let mut groups = groups.iter().chain([&top.home]).filter_map(|id| facts.groups.get(id));
+        policy.sync > 0
+            && groups
+                .any(|group| !group.members.is_empty() && group.members.iter().all(|member| member.region != **region))
+    };
+    let follow = |remedy: Remedy, region: &u16| remedy.then(&["region", "follow", &region_name(cluster, *region)]);
+    let remedy = left.iter().filter(lacks_replica).fold(remedy, follow);
 
     let command = |options: &[&str]| remedy.then(&[&["data", "set", path, "--tree"], options].concat());
     match left.len() {

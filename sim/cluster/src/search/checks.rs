@@ -81,7 +81,7 @@ pub fn drop_lost_regions(world: &World) -> Checked {
         let Some((_, line)) = advice(point).split_once("permanently lost, run `") else { continue };
         apply_remedy(
             world,
-            &json!({ "what": point["what"], "remedy": { "commands": [line.trim_end_matches("`.")] } }),
+            &json!({ "what": point["what"], "remedy": { "commands": Vec::from_iter(line.trim_end_matches("`.").split(" && ")) } }),
         )?;
     }
     Ok(())
