@@ -81,7 +81,10 @@ impl Fleet {
     pub fn found_nodes(&self) -> Checked {
         let nodes: Checked<Vec<_>> = self.servers.iter().map(|host| self.install_node(host, "--found")).collect();
         nodes?.iter().try_for_each(Running::await_ready)?;
-        self.operator().insist("place apply")?.expect(&[0]).map(drop)
+
+        // After a restore the file still names the nodes of a lost region, which can get no learners.
+        let is_whole = (0..self.buckets.len()).all(|region| self.servers.iter().any(|host| host.region == region));
+        self.operator().insist("place apply")?.expect(if is_whole { &[0] } else { &[0, 6] }).map(drop)
     }
 
     fn install_node(&self, host: &Host, option: &str) -> Checked<Running> {
