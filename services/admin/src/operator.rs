@@ -347,6 +347,10 @@ impl Operator<'_> {
 
         let members = self.members(group).await?;
         let incarnation = self.host(group, node).await?;
+        if wanted == TargetRole::Voter {
+            crate::nodes::cancel_removal(self.client, self.cluster, &node.name).await?;
+        }
+
         let replica = node.id;
         let known = members.member(replica);
         let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {

@@ -61,6 +61,9 @@ pub struct Topology {
     /// Only clusters of `setup` have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
+    /// The nodes that `node remove` is checking, each with the version at which that began.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pending_removals: BTreeMap<String, u64>,
 }
 
 /// A [`Rule`]. Tenants can read the topology, so it has no path.

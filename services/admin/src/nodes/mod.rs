@@ -1,6 +1,7 @@
 //! Adds nodes to a cluster, drains them and removes them.
 
 mod drain;
+mod pending_removal;
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,8 @@ use crate::operator::Operator;
 use crate::{follow, roster};
 
 pub use drain::{Moved, drain};
+use pending_removal::PendingRemoval;
+pub use pending_removal::cancel_removal;
 
 /// Limit for publishing a new node; `place apply` can do it later.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -180,6 +183,8 @@ pub async fn set_address(
 
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
+    let pending = PendingRemoval::announce(operator.client, file, node).await?;
+
     // A stolen server must be locked out at once. The planner gives its replicas to others.
     if is_lost && operator.cluster.roster.is_some() {
         let quorums = roster::check_dispensable(operator.client, operator.cluster, node, false).await?;
@@ -189,7 +194,7 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
                 node.name
             ));
         }
-        return mark_removed(operator, file, node, &quorums).await;
+        return mark_removed(operator, file, node, pending, &quorums).await;
     }
 
     // A following region's learners came without an operator's command, so they need none to go.
@@ -227,10 +232,16 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
         operator.remove(group, node.id).await?;
         follow::hand_over(operator, group, node).await;
     }
-    mark_removed(operator, file, node, &roster::Quorums::default()).await
+    mark_removed(operator, file, node, pending, &roster::Quorums::default()).await
 }
 
-async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node, quorums: &roster::Quorums) -> Result {
+async fn mark_removed(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    node: &Node,
+    pending: Option<PendingRemoval>,
+    quorums: &roster::Quorums,
+) -> Result {
     // No refusal, because a stolen server must be locked out.
     if operator.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some()) {
         operator.progress.warn(format!(
@@ -239,11 +250,9 @@ async fn mark_removed(operator: &Operator<'_>, file: &Cluster, node: &Node, quor
         ));
     }
 
-    if topology::is_supported(operator.client).await? {
+    if let Some(pending) = pending {
         let mark = |next: &mut Topology, _| {
-            for known in next.nodes.iter_mut().filter(|known| known.name == node.name) {
-                known.removed = true;
-            }
+            pending.commit(next)?;
             quorums.check(next)
         };
         topology::change(operator.client, file, mark).await?;
@@ -278,7 +287,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    fn cluster() -> (tempfile::TempDir, Cluster) {
+    pub(super) fn cluster() -> (tempfile::TempDir, Cluster) {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 2).unwrap();
         let cluster = init::create(folder.path(), &plan, true).unwrap();

@@ -1,0 +1,113 @@
+//! A node is removed in the topology, but becomes a voter in a group's own log. It could thus get a vote between the
+//! checks of `node remove` and its removal, and the group could lose its quorum.
+//!
+//! A removal is therefore announced before its checks, and commits only if that announcement still stands. Whoever
+//! gives a vote first starts the replica, and then cancels any announcement. So either the checks see the replica, or
+//! the removal fails, or the vote is refused. An interrupted removal blocks nothing.
+
+use std::time::Duration;
+
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::{client_failure, topology};
+use fs_client::{Client, GroupId};
+use tokio::time::timeout;
+
+/// Members must be changeable while the global group has no quorum. No removal can commit then.
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// An announced removal.
+pub(super) struct PendingRemoval {
+    node: String,
+    /// The version of the topology before the announcement, which tells it from a later one.
+    since: u64,
+}
+
+impl PendingRemoval {
+    /// `None` if the cluster is too old to have a topology.
+    pub(super) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<Option<PendingRemoval>> {
+        if !topology::is_supported(client).await? {
+            return Ok(None);
+        }
+
+        let mut pending = None;
+        let announce = |next: &mut Topology, _| {
+            pending = Some(PendingRemoval::enter(next, &node.name));
+            Ok(())
+        };
+        topology::change(client, file, announce).await?;
+        Ok(pending)
+    }
+
+    fn enter(topology: &mut Topology, node: &str) -> PendingRemoval {
+        let since = *topology.pending_removals.entry(node.into()).or_insert(topology.version);
+        PendingRemoval { node: node.into(), since }
+    }
+
+    /// Marks the node as removed, unless the removal was cancelled.
+    pub(super) fn commit(&self, topology: &mut Topology) -> Result {
+        let name = &self.node;
+        if topology.pending_removals.remove(name) != Some(self.since) && !is_removed(topology, name) {
+            let problem = format!(
+                "{name} was not removed, because it is just becoming a voter: see `globalfs group list`, and repeat the command"
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+
+        topology.nodes.iter_mut().filter(|node| node.name == *name).for_each(|node| node.removed = true);
+        Ok(())
+    }
+}
+
+/// Call this after a node's replica has started, and before it gets a vote. Fails if the node was removed.
+pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> Result {
+    let read_newest = async {
+        client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
+        topology::fetch(client).await
+    };
+    let Ok(Ok(newest)) = timeout(TOPOLOGY_TIMEOUT, read_newest).await else { return Ok(()) };
+    if newest.pending_removals.contains_key(node) || is_removed(&newest, node) {
+        topology::change(client, &Cluster::load(&cluster.file)?, |next, _| cancel(next, node)).await?;
+    }
+    Ok(())
+}
+
+fn cancel(topology: &mut Topology, node: &str) -> Result {
+    if is_removed(topology, node) {
+        let problem =
+            format!("{node} has just been removed from the cluster, and cannot become a voter: choose another node");
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+
+    topology.pending_removals.remove(node);
+    Ok(())
+}
+
+fn is_removed(topology: &Topology, name: &str) -> bool {
+    topology.nodes.iter().any(|node| node.removed && node.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use multicast::levels::TOPOLOGY_LEVEL;
+
+    use super::*;
+
+    #[test]
+    fn node_is_either_removed_or_gets_a_vote() -> Result {
+        let (_folder, cluster) = crate::nodes::tests::cluster();
+        let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
+        let first = PendingRemoval::enter(topology, "eu-2");
+        cancel(topology, "eu-2")?;
+        assert!(first.commit(&mut topology.clone()).is_err());
+
+        topology.version += 2;
+        let second = PendingRemoval::enter(topology, "eu-2");
+        assert!(first.commit(&mut topology.clone()).is_err());
+
+        second.commit(topology)?;
+        assert!(cancel(topology, "eu-2").is_err());
+        Ok(())
+    }
+}
