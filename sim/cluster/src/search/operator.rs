@@ -4,6 +4,8 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::config::Cluster;
+use cluster::config::topology::Topology;
 use fs_client::Durability;
 use sim_engine::rng::Rnd;
 use sim_machine::kernel;
@@ -23,6 +25,8 @@ const PATIENCE: Duration = Duration::from_mins(1);
 const PROPAGATION: Duration = Duration::from_secs(15);
 /// The time in which a file reaches all replicas of a calm cluster.
 const SETTLING: Duration = Duration::from_secs(2);
+/// The exit code of a command that has changed nothing.
+const REFUSED: u8 = 9;
 
 /// Runs a command that may be interrupted. The result has the messages of all attempts.
 pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
@@ -227,7 +231,7 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
                     check_copy(world, &name, &originals, &arguments.fill(copy)).unwrap_or_else(report::fail)
                 }
                 Effect::ShrinksGlobal => world.has_shrunk_global = true,
-                Effect::RemovesNode if done.code == 0 => {
+                Effect::RemovesNode if done.code == 0 || is_removed_anyway(world, done, &arguments.fill("{local}")) => {
                     drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
                 }
                 // Its old voters must not come back, and they will.
@@ -238,6 +242,18 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     }
     require(!world.fleet.servers.is_empty(), "the last server is removed", &name)?;
     Ok((results.iter().any(|done| done.code == 0) && world.is_calm()).then_some(name))
+}
+
+/// A removal may have committed before it was killed or lost its connection.
+fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
+    if !done.outcome.contains("node remove") || done.code == REFUSED {
+        return false;
+    }
+
+    sleep(PROPAGATION);
+    let saved = |host: &Host| Some(Topology::load(&Cluster::load(&host.config()).ok()?.node(&host.name).ok()?.data));
+    let mut entries = world.fleet.servers.iter().filter_map(saved).flat_map(|topology| topology.nodes);
+    entries.any(|entry| entry.removed && entry.name == node)
 }
 
 /// Returns the last line's result, or that of the first which fails.
