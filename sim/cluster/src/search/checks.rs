@@ -119,6 +119,10 @@ fn apply_remedy(world: &World, point: &Value) -> Checked {
             && let Some(other) = advice(point).split('`').find(|part| part.contains("--forget"))
         {
             done = world.operator().insist(other)?;
+            // The nodes may have finished it since `doctor` spoke.
+            if done.stderr.contains("neither an unfinished command") && !doctor(world)?.to_string().contains(other) {
+                return Ok(());
+            }
         }
         require(done.code == 0, &format!("a remedy fails: {}", done.outcome), format!("{line}: {}", done.stderr))?;
         report::count(format!("remedies by `{}`", command_of(line.trim_start_matches("globalfs "))));
