@@ -134,7 +134,8 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let done = saving.expect(&[0]).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
     let report = done.json();
     for path in items(&report["updates"]).filter_map(|update| update["path"].as_str()) {
-        let is_intact = world.model.lock().files.get(path).is_some_and(|file| file.contents.len() == 1);
+        let is_intact =
+            world.model.lock().files.get(path).is_some_and(|file| file.contents.len() == 1 && !file.may_be_repeated);
         require(!is_intact, "`region return` lists a file that the cluster has intact", path)?;
     }
 

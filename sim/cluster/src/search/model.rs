@@ -34,6 +34,8 @@ pub struct File {
     /// Why it is expected.
     pub ground: Ground,
     pub has_outlived_loss: bool,
+    /// Its call was under way during a loss, so the lost replicas may have another attempt of it.
+    pub may_be_repeated: bool,
     /// It may lack its policy, so that no write to it waits for copies.
     pub may_lack_policy: bool,
     acknowledged: Duration,
@@ -131,6 +133,7 @@ impl Model {
                     origin,
                     ground,
                     has_outlived_loss: suffered > 0,
+                    may_be_repeated: suffered > 0,
                     may_lack_policy: !call.obeys_policy,
                     acknowledged: kernel::now(),
                     margin,

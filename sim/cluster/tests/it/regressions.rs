@@ -71,7 +71,7 @@ fn remedies_work_with_two_regions_lost() {
 
 #[test]
 fn return_of_a_region_lists_no_intact_file() {
-    expect_safeguard("--seed 1798841376068900 --steps 0,2,6,7,8", "KnownUpdates", "has intact");
+    expect_safeguard("--seed 1798871181022326", "KnownUpdates", "has intact");
 }
 
 #[test]
