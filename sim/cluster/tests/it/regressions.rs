@@ -108,3 +108,13 @@ fn policy_that_has_not_left_its_region_is_no_success() {
 fn remedy_works_beside_a_suspended_region() {
     expect_pass("--seed 1798860690230403");
 }
+
+#[test]
+fn remedy_adds_the_learners_that_its_policy_needs() {
+    expect_pass("--seed 1798864912973273");
+}
+
+#[test]
+fn node_that_another_drain_makes_a_voter_is_not_removed() {
+    expect_pass("--seed 1798864912973322");
+}
