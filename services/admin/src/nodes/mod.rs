@@ -183,7 +183,8 @@ pub async fn set_address(
 
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
-    let pending = PendingRemoval::announce(operator.client, file, node).await?;
+    // If the global group is down, the checks below have the better advice, so they fail first.
+    let pending = PendingRemoval::announce(operator.client, file, node).await;
 
     // A stolen server must be locked out at once. The planner gives its replicas to others.
     if is_lost && operator.cluster.roster.is_some() {
@@ -194,7 +195,7 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
                 node.name
             ));
         }
-        return mark_removed(operator, file, node, pending, &quorums).await;
+        return mark_removed(operator, file, node, pending?, &quorums).await;
     }
 
     // A following region's learners came without an operator's command, so they need none to go.
@@ -228,6 +229,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
     }
+
+    let pending = pending?;
     for group in followed {
         operator.remove(group, node.id).await?;
         follow::hand_over(operator, group, node).await;
