@@ -20,6 +20,7 @@ pub mod init;
 pub mod nodes;
 pub mod operator;
 pub mod packed;
+pub mod pending_removal;
 pub mod place;
 pub mod profile;
 mod promises;

@@ -348,7 +348,7 @@ impl Operator<'_> {
         let members = self.members(group).await?;
         let incarnation = self.host(group, node).await?;
         if wanted == TargetRole::Voter {
-            crate::nodes::cancel_removal(self.client, self.cluster, &node.name).await?;
+            crate::pending_removal::cancel_removal(self.client, self.cluster, &node.name).await?;
         }
 
         let replica = node.id;

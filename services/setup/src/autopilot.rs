@@ -277,7 +277,7 @@ async fn take(operator: &Operator<'_>, id: GroupId, Group { members, replicas, .
         Step::Change(change) => change,
     };
     if let MemberChange::Promote { replica } = change {
-        admin::nodes::cancel_removal(operator.client, operator.cluster, &operator.name(replica)).await?;
+        admin::pending_removal::cancel_removal(operator.client, operator.cluster, &operator.name(replica)).await?;
     }
 
     for voter in members.voters().filter(|voter| replicas.contains_key(&voter.replica)) {

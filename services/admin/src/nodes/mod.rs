@@ -1,7 +1,6 @@
 //! Adds nodes to a cluster, drains them and removes them.
 
 mod drain;
-mod pending_removal;
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -19,11 +18,10 @@ use net::{ClusterCa, Role};
 
 use crate::config_file::{self, check, lock, read, replace};
 use crate::operator::Operator;
+use crate::pending_removal::PendingRemoval;
 use crate::{follow, roster};
 
 pub use drain::{Moved, drain};
-use pending_removal::PendingRemoval;
-pub use pending_removal::cancel_removal;
 
 /// Limit for publishing a new node; `place apply` can do it later.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -290,7 +288,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    pub(super) fn cluster() -> (tempfile::TempDir, Cluster) {
+    fn cluster() -> (tempfile::TempDir, Cluster) {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 2).unwrap();
         let cluster = init::create(folder.path(), &plan, true).unwrap();

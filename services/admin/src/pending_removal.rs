@@ -18,7 +18,7 @@ use tokio::time::timeout;
 const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An announced removal.
-pub(super) struct PendingRemoval {
+pub(crate) struct PendingRemoval {
     node: String,
     /// The version of the topology before the announcement, which tells it from a later one.
     since: u64,
@@ -26,7 +26,7 @@ pub(super) struct PendingRemoval {
 
 impl PendingRemoval {
     /// `None` if the cluster is too old to have a topology.
-    pub(super) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<Option<PendingRemoval>> {
+    pub(crate) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<Option<PendingRemoval>> {
         if !topology::is_supported(client).await? {
             return Ok(None);
         }
@@ -46,7 +46,7 @@ impl PendingRemoval {
     }
 
     /// Marks the node as removed, unless the removal was cancelled.
-    pub(super) fn commit(&self, topology: &mut Topology) -> Result {
+    pub(crate) fn commit(&self, topology: &mut Topology) -> Result {
         let name = &self.node;
         if topology.pending_removals.remove(name) != Some(self.since) && !is_removed(topology, name) {
             let problem = format!(
@@ -93,10 +93,13 @@ mod tests {
     use multicast::levels::TOPOLOGY_LEVEL;
 
     use super::*;
+    use crate::init;
 
     #[test]
     fn node_is_either_removed_or_gets_a_vote() -> Result {
-        let (_folder, cluster) = crate::nodes::tests::cluster();
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let plan = init::plan_of_one_machine(&["eu".into()], 2)?;
+        let cluster = init::create(folder.path(), &plan, true)?;
         let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
         let first = PendingRemoval::enter(topology, "eu-2");
         cancel(topology, "eu-2")?;
