@@ -36,7 +36,7 @@ fn restore_leaves_a_running_cluster_its_buckets() {
 
 #[test]
 fn promise_is_not_kept_while_a_linked_file_lacks_its_policy() {
-    expect_safeguard("--seed 3017 --steps 0,1,3,4,5,9", "Uncovered", "linked by an older release");
+    expect_safeguard("--seed 1798871181022289", "Uncovered", "linked by an older release");
 }
 
 #[test]
