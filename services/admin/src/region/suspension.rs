@@ -143,7 +143,8 @@ impl<'a> Suspension<'a> {
     /// Tells the groups, once they all have their primaries. The operator's topology must have the suspension.
     pub(super) async fn carry_out(&self, operator: &Operator<'_>) -> Result {
         if let Some(substitute) = self.substitute.filter(|_| self.has_synced_trees()) {
-            follow::prepare_promise(operator, &[substitute], &[]).await?;
+            // Any other group may be down with a second region, until that one's failover.
+            follow::prepare_promise(operator, &[substitute], &[GroupId::GLOBAL]).await?;
         }
         tell_groups(operator).await;
         Ok(())

@@ -118,3 +118,8 @@ fn remedy_adds_the_learners_that_its_policy_needs() {
 fn node_that_another_drain_makes_a_voter_is_not_removed() {
     expect_pass("--seed 1798864912973322");
 }
+
+#[test]
+fn failover_with_a_substitute_needs_no_group_of_a_second_lost_region() {
+    expect_pass("--seed 1798872745956707");
+}
