@@ -10,6 +10,7 @@ use cluster::config::topology::{KnownLog, Lost, Topology};
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::escaped;
+use datastore::Bucket;
 use fs_client::Errno;
 use fs_client::connect::{self, ClientOptions, client_failure, topology};
 use maintenance::spill::Spill;
@@ -383,9 +384,7 @@ async fn rejoin<'a>(
     }
     refill::request_scrub(operator.client, region).await?;
     // Writers wait for the bucket again from the next step on, and one that is empty needs its stamp first.
-    // An empty directory may be the mount point of a missing disk, so `doctor` leaves that to the operator.
-    let may_stamp = !region.bucket.is_folder() || region.bucket.create;
-    if may_stamp && let Err(failure) = connect::open_bucket(operator.cluster, region).await {
+    if let Err(failure) = prepare_bucket(operator.cluster, region).await {
         operator.progress.warn(format!(
             "writes with --sync can fail until the bucket of {} works: {}",
             region.name,
@@ -408,6 +407,17 @@ async fn rejoin<'a>(
     let completion = follow::complete(operator, false).await;
     super::suspension::tell_groups(operator).await;
     Ok(completion.problem)
+}
+
+/// Checks the bucket, and stamps an empty one. An empty directory may be the mount point of a missing disk, so that is
+/// left to the operator.
+async fn prepare_bucket(cluster: &Cluster, region: &Region) -> Result {
+    let may_stamp = !region.bucket.is_folder() || region.bucket.create;
+    if !may_stamp && Bucket::configure(&region.bucket)?.stamp().await?.is_none() {
+        let problem = format!("{} has no stamp: mount its disk, or see `globalfs doctor`", region.bucket.url);
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+    connect::open_bucket(cluster, region).await.map(drop)
 }
 
 #[cfg(test)]
@@ -443,5 +453,19 @@ mod tests {
             unread_entries(acknowledged_end([&old].into_iter(), &old), 10, Some(&known))
         };
         assert_eq!([90, 91].map(unread), [0, 2]);
+    }
+
+    #[tokio::test]
+    async fn empty_directory_is_reported_and_not_stamped() -> Result {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let mount_point = tempfile::tempdir().expect("a temporary directory");
+        let plan = crate::init::plan_of_one_machine(&["eu".into()], 1)?;
+        let mut cluster = crate::init::create(folder.path(), &plan, true)?;
+        cluster.regions[0].bucket = datastore::BucketConfig::new(mount_point.path().display().to_string());
+
+        let prepared = prepare_bucket(&cluster, &cluster.regions[0]).await;
+        assert!(prepared.is_err_and(|failure| failure.message().contains("has no stamp")));
+        assert!(!mount_point.path().join("globalfs-bucket").exists());
+        Ok(())
     }
 }
