@@ -4,6 +4,8 @@
 //! A removal is therefore announced before its checks, and commits only if that announcement still stands. Whoever
 //! gives a vote first starts the replica, and then cancels any announcement. So either the checks see the replica, or
 //! the removal fails, or the vote is refused. An interrupted removal blocks nothing.
+//!
+//! This does not cover the voters of a new group, or a `--lost` node of a roster, whose replicas are no obstacle.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use fs_client::connect::{client_failure, topology};
 use fs_client::{Client, GroupId};
 use tokio::time::timeout;
 
-/// Members must be changeable while the global group has no quorum. No removal can commit then.
+/// Members must be changeable while the global group has no quorum. If it is only slow, the check is skipped too.
 const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An announced removal.
@@ -66,7 +68,10 @@ pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> R
         client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
         topology::fetch(client).await
     };
-    let Ok(Ok(newest)) = timeout(TOPOLOGY_TIMEOUT, read_newest).await else { return Ok(()) };
+    let Ok(Ok(newest)) = timeout(TOPOLOGY_TIMEOUT, read_newest).await else {
+        tracing::warn!("group global does not answer, so a `node remove {node}` that runs now would go unnoticed");
+        return Ok(());
+    };
     if newest.pending_removals.contains_key(node) || is_removed(&newest, node) {
         topology::change(client, &Cluster::load(&cluster.file)?, |next, _| cancel(next, node)).await?;
     }
