@@ -146,8 +146,8 @@ impl Namespace<'_> {
         let wanted = row.as_ref().map(|row| regions(self.store, row)).transpose()?.unwrap_or_default();
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
             && !self.is_retired(blob.id)?
-// Without a policy, the only copy would be in a bucket that was given up.
-&& !rows::copies::suspensions(self.store)?.regions.affect(&[blob.id.origin])
+            // Without a policy, the only copy would be in a bucket that was given up.
+            && !rows::copies::suspensions(self.store)?.regions.affect(&[blob.id.origin])
             && !is_busy(self.store, node.ino)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
