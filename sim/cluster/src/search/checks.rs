@@ -141,7 +141,9 @@ pub fn quorums(world: &mut World, command: &str) -> Checked {
             &listed,
         )?;
         for group in items(&listed["groups"]) {
-            let is_lost = group["members"][0].is_null() && !world.model.lock().losses.is_empty();
+            // A new replica is no member until its log arrives, and so has nothing from which to continue.
+            let has_no_log = |member: &Value| member["role"] == "none" || member["state"] == "down";
+            let is_lost = items(&group["members"]).all(has_no_log) && !world.model.lock().losses.is_empty();
             world.is_over |= is_lost;
             let is_led = items(&group["members"]).any(|member| member["state"] == "primary");
             require(is_led || is_lost, &format!("`{command}` succeeds, and leaves a group without a primary"), group)?;

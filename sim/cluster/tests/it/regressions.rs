@@ -123,3 +123,8 @@ fn node_that_another_drain_makes_a_voter_is_not_removed() {
 fn failover_with_a_substitute_needs_no_group_of_a_second_lost_region() {
     expect_pass("--seed 1798872745956707");
 }
+
+#[test]
+fn group_whose_only_learner_never_got_its_log_is_lost_with_its_region() {
+    expect_pass("--seed 1798880544410827");
+}
