@@ -129,7 +129,16 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     sleep(Duration::from_secs(5));
 
     let line = format!("region return {name} --discard --yes --json");
-    let saving = world.operator().insist(&format!("{line} --save ~/{}", world.fleet.fresh("saved-")))?;
+    let saving_line = format!("{line} --save ~/{}", world.fleet.fresh("saved-"));
+    let mut saving = world.operator().insist(&saving_line)?;
+    // The failover may have discarded the removal of a server. The operator then repeats it, as the message says.
+    while let Some(node) = silent_node(&saving.stderr).filter(|node| servers.iter().all(|host| host.name != *node)) {
+        world.operator().insist(&format!("node remove {node} --lost"))?.expect(&[0])?;
+        let removed = node.to_owned();
+        saving = world.operator().insist(&saving_line)?;
+        require(silent_node(&saving.stderr) != Some(&removed), "`region return` waits for a removed server", removed)?;
+    }
+
     // A file cannot be saved if its blobs were lost with another bucket.
     let done = saving.expect(&[0]).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
     let report = done.json();
@@ -146,6 +155,12 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let host = world.fleet.add_client(region)?;
     world.mounts.push(eventually(PATIENCE, || Mount::start(&host, world.mounts[0].durability))?);
     Ok(())
+}
+
+/// The node that a refused `region return` advises to give up.
+fn silent_node(message: &str) -> Option<&str> {
+    let (_, command) = message.split_once("give up its last updates with `globalfs node remove ")?;
+    command.split(' ').next()
 }
 
 /// A bucket loses contents, and nobody is told. Whatever `doctor` still calls kept must outlive another.

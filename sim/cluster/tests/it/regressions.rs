@@ -128,3 +128,8 @@ fn failover_with_a_substitute_needs_no_group_of_a_second_lost_region() {
 fn group_whose_only_learner_never_got_its_log_is_lost_with_its_region() {
     expect_pass("--seed 1798880544410827");
 }
+
+#[test]
+fn region_returns_after_a_failover_has_discarded_the_removal_of_its_server() {
+    expect_pass("--seed 1798884013820789");
+}
