@@ -193,7 +193,7 @@ pub(crate) async fn hand_over<'a>(operator: &Operator<'a>, group: &Group, leavin
 }
 
 /// Returns the node of the new learner; `None` if the region has a member already, or no node other than `except`.
-async fn add_learner<'a>(
+pub(crate) async fn add_learner<'a>(
     operator: &Operator<'a>,
     region: &Region,
     group: &Group,
@@ -239,10 +239,13 @@ fn silent(region: &str) -> Failure {
 }
 
 /// The live node with the fewest replicas, unless an interrupted run has left a replica of the group on another.
+/// A drained node comes last.
 async fn choose_node<'a>(operator: &Operator<'_>, nodes: &[&'a Node], group: &Group) -> Option<&'a Node> {
     let live = operator.statuses().await.into_iter().filter_map(|(id, status)| {
         let lacks_group = status.groups.iter().all(|hosted| hosted.group != group.id.0);
-        Some((*nodes.iter().find(|node| node.id == id)?, (lacks_group, status.groups.len())))
+        let node = *nodes.iter().find(|node| node.id == id)?;
+        let is_drained = operator.cluster.roster.as_ref().is_some_and(|roster| roster.drained.contains(&node.name));
+        Some((node, (is_drained, lacks_group, status.groups.len())))
     });
     live.min_by_key(|(_, rank)| *rank).map(|(node, _)| node)
 }

@@ -498,16 +498,19 @@ impl Operator<'_> {
 
         // The judge is asked again if another change comes first, which may have removed the region's other replica.
         while members.member(node).is_some() {
-            self.progress
-                .confirm(self.breaches(group, |members| members.retain(|member| member.node != node)).await)
-                .await?;
-            let change = MemberChange::Remove { replica: node };
-            // Do not query the membership again: a newly elected primary may still report an older one.
-            members = self
-                .change_from(group, Some(members.version), change, |members| members.member(node).is_none())
-                .await?;
+            members = self.remove_from(group, members.version, node).await?;
         }
         self.unhost(group, node, members).await
+    }
+
+    /// Removes the member, unless the members are newer than `checked_version`. Returns the present ones.
+    pub(crate) async fn remove_from(&self, group: &Group, checked_version: u64, node: ReplicaId) -> Result<Membership> {
+        let breaches = self.breaches(group, |members| members.retain(|member| member.node != node)).await;
+        self.progress.confirm(breaches).await?;
+
+        // Do not query the membership again: a newly elected primary may still report an older one.
+        let change = MemberChange::Remove { replica: node };
+        self.change_from(group, Some(checked_version), change, |members| members.member(node).is_none()).await
     }
 }
 

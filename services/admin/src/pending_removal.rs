@@ -52,7 +52,7 @@ impl PendingRemoval {
         let name = &self.node;
         if topology.pending_removals.remove(name) != Some(self.since) && !is_removed(topology, name) {
             let problem = format!(
-                "{name} was not removed, because it is just becoming a voter: see `globalfs group list`, and repeat the command"
+                "{name} was not removed, because it is just getting a replica: see `globalfs group list`, and repeat the command"
             );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
@@ -62,7 +62,8 @@ impl PendingRemoval {
     }
 }
 
-/// Call this after a node's replica has started, and before it gets a vote. Fails if the node was removed.
+/// Call this after a node's replica has started, and before it gets a vote or succeeds a departing node. Fails if the
+/// node was removed.
 pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> Result {
     let read_newest = async {
         client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
@@ -81,7 +82,7 @@ pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> R
 fn cancel(topology: &mut Topology, node: &str) -> Result {
     if is_removed(topology, node) {
         let problem =
-            format!("{node} has just been removed from the cluster, and cannot become a voter: choose another node");
+            format!("{node} has just been removed from the cluster, and cannot get a replica: choose another node");
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
 

@@ -1,7 +1,6 @@
 //! Moves all replicas off a node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -11,6 +10,7 @@ use multicast::ids::{GroupId, ReplicaId};
 use multicast::{Member, MemberRole};
 use serde::Serialize;
 
+use super::departure;
 use crate::follow;
 use crate::operator::Operator;
 use crate::spread::vital_region;
@@ -77,10 +77,8 @@ async fn drain_groups(
     for group in &operator.cluster.groups {
         let done = drain_group(operator, group, node, targets, shrink, before.get(&group.id).copied()).await;
         match done {
-            Ok(Some(mut what)) => {
-                if let Some(successor) = follow::hand_over(operator, group, node).await {
-                    let _ = write!(what, "; {} follows", successor.name);
-                }
+            Ok(Some(what)) => {
+                let what = with_successor(what, follow::hand_over(operator, group, node).await);
                 operator.progress.step(&what);
                 moved.push(Moved { group: group.name.clone(), done: what });
             }
@@ -93,6 +91,13 @@ async fn drain_groups(
         }
     }
     Ok(moved)
+}
+
+fn with_successor(change: String, learner: Option<&Node>) -> String {
+    match learner {
+        Some(learner) => format!("{change}; {} follows", learner.name),
+        None => change,
+    }
 }
 
 async fn drain_group(
@@ -109,9 +114,11 @@ async fn drain_group(
         let is_deleted = operator.replica(group.id, node.id).await.is_some() && operator.remove(group, node.id).await?;
         return Ok(is_deleted.then(|| format!("{}: deleted", group.name)));
     };
+    let leave = async |change: String| -> Result<Option<String>> {
+        Ok(Some(with_successor(change, departure::leave(operator, group, node).await?)))
+    };
     if member.role == MemberRole::Learner {
-        operator.remove(group, node.id).await?;
-        return Ok(Some(format!("{}: {} is no longer a learner", group.name, node.name)));
+        return leave(format!("{}: {} is no longer a learner", group.name, node.name)).await;
     }
     // An interrupted drain leaves one extra voter, current or joining. So does an operator who has added the successor
     // by hand, which makes their number even. Two voters may also be intended.
@@ -132,23 +139,20 @@ async fn drain_group(
     let is_enough =
         (has_grown || voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
     if targets.is_empty() && is_spare && is_enough {
-        operator.remove(group, node.id).await?;
         let rest = match voters {
             2 => "one voter remains, as when the group was founded",
             _ => "the remaining voters tolerate as many failures",
         };
-        return Ok(Some(format!("{}: {} is no longer a voter; {rest}", group.name, node.name)));
+        return leave(format!("{}: {} is no longer a voter; {rest}", group.name, node.name)).await;
     }
     if let Some(successor) = successor {
-        operator.remove(group, node.id).await?;
-        return Ok(Some(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)));
+        return leave(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)).await;
     }
     let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
     let keeps_spread = |new| !is_spread || vital_region(&[&staying[..], &[new]].concat()).is_none();
     let Some(target) = target(operator, node, targets, &taken, (is_joining, keeps_spread)).await else {
         if shrink {
-            operator.remove(group, node.id).await?;
-            return Ok(Some(format!("{}: continues with one voter fewer", group.name)));
+            return leave(format!("{}: continues with one voter fewer", group.name)).await;
         }
         let problem = format!(
             "group {}: no node can replace {}: name one with --to, or let the group continue with fewer voters with \
@@ -157,6 +161,7 @@ async fn drain_group(
         );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
+    let learner = if target.region == node.region { None } else { departure::prepare(operator, group, node).await?.1 };
     operator.replace(group, node.id, target).await?;
     if is_spread {
         // A new voter comes last, so the group's leader would be in another region.
@@ -166,7 +171,7 @@ async fn drain_group(
         });
         operator.order(group, &voters).await?;
     }
-    Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
+    Ok(Some(with_successor(format!("{}: {} votes in place of {}", group.name, target.name, node.name), learner)))
 }
 
 /// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise

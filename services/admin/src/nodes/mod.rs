@@ -1,5 +1,6 @@
 //! Adds nodes to a cluster, drains them and removes them.
 
+mod departure;
 mod drain;
 
 use std::fmt::Write as _;
@@ -230,7 +231,7 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 
     let pending = pending?;
     for group in followed {
-        operator.remove(group, node.id).await?;
+        departure::leave(&Operator { timeout: follow::CATCH_UP_TIMEOUT, ..*operator }, group, node).await?;
         follow::hand_over(operator, group, node).await;
     }
     mark_removed(operator, file, node, pending, &roster::Quorums::default()).await

@@ -1,0 +1,95 @@
+//! A node that leaves a group may have its region's only replica. If that were deleted first, the region would lack the
+//! group's log until another node had caught up, and a failover to it would lose the group.
+//!
+//! In a region that gets learners, a successor therefore catches up first. The removal holds only for the members among
+//! which that was seen, so two departing nodes cannot rely on each other.
+
+use std::time::Duration;
+
+use cluster::config::{Group, Node};
+use cluster::error::Result;
+use multicast::Membership;
+
+use crate::follow;
+use crate::operator::{Operator, TargetRole};
+use crate::pending_removal::cancel_removal;
+
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Removes the node from the group, and deletes its replica. Returns the learner that was added in its place, if any.
+pub(super) async fn leave<'a>(operator: &Operator<'a>, group: &Group, node: &Node) -> Result<Option<&'a Node>> {
+    let mut successor = None;
+    loop {
+        let (checked, added) = prepare(operator, group, node).await?;
+        successor = added.or(successor);
+
+        let members = operator.remove_from(group, checked.version, node.id).await?;
+        if members.member(node.id).is_none() {
+            return operator.unhost(group, node.id, members).await.map(|_| successor);
+        }
+    }
+}
+
+/// Waits until another node of the region has the group's log, if one can. Returns the members for which that holds, and
+/// the learner that it has added.
+pub(super) async fn prepare<'a>(
+    operator: &Operator<'a>,
+    group: &Group,
+    node: &Node,
+) -> Result<(Membership, Option<&'a Node>)> {
+    let region = operator.cluster.region(&node.region)?;
+    let mut members = operator.members(group).await?;
+    // A replica that is down is of no use to a failover.
+    if !region.gets_learners() || operator.replica(group.id, node.id).await.is_none() {
+        return Ok((members, None));
+    }
+
+    let mut added = None;
+    loop {
+        // The node must be able to leave anyway: the judge objects if a promise needs it, and `follow::hand_over` warns.
+        if let Ok(Some(learner)) = follow::add_learner(operator, region, group, &members, Some(node)).await {
+            added = Some(learner);
+            members = operator.members(group).await?;
+            continue;
+        }
+
+        let Some(successor) = most_advanced_neighbour(operator, group, node, &members).await else {
+            return Ok((members, added));
+        };
+        if added.is_some() {
+            cancel_removal(operator.client, operator.cluster, &successor.name).await?;
+        }
+        tokio::select! {
+            biased;
+            caught_up = operator.await_member(group, successor, TargetRole::Learner) => {
+                return caught_up.map(|()| (members, added));
+            }
+            newer = await_newer_members(operator, group, members.version) => members = newer?,
+        }
+    }
+}
+
+/// Of the other members in the node's region that answer.
+async fn most_advanced_neighbour<'a>(
+    operator: &Operator<'a>,
+    group: &Group,
+    node: &Node,
+    members: &Membership,
+) -> Option<&'a Node> {
+    let neighbours = operator.statuses().await.into_iter().filter_map(|(id, status)| {
+        let other = operator.cluster.nodes.iter().find(|other| other.id == id && other.region == node.region)?;
+        let replica = status.groups.iter().find(|replica| replica.group == group.id.0)?;
+        (id != node.id && members.member(id).is_some()).then_some((other, replica.applied_index))
+    });
+    neighbours.max_by_key(|(_, applied)| *applied).map(|(other, _)| other)
+}
+
+async fn await_newer_members(operator: &Operator<'_>, group: &Group, version: u64) -> Result<Membership> {
+    loop {
+        tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
+        let members = operator.members(group).await?;
+        if members.version > version {
+            return Ok(members);
+        }
+    }
+}
