@@ -131,7 +131,8 @@ pub enum ChangeRefused {
         /// The probable primary, if known.
         hint: Option<ReplicaId>,
     },
-    /// This primary has not yet committed an entry of its own ballot, so earlier entries may still change.
+    /// This primary has not yet committed an entry of its own ballot, so earlier entries may still change. Or it
+    /// still awaits the first answer of a voter that the change needs.
     #[error("the group's new primary has not caught up yet")]
     NotReady,
     /// The previous change is not committed yet.

@@ -138,8 +138,8 @@ impl Replicator {
         }
         let before = self.membership();
         let is_other = before.voters().count() != next.voters().count();
-        if is_other && self.count_heard(&next) < next.quorum_size() {
-            return Err(ChangeRefused::NoQuorumLeft);
+        if is_other {
+            self.check_quorum_of(&next)?;
         }
         let appended = self.append(Record::Config { membership: Arc::new(next) });
         // If the primary removes itself, the remaining quorum may already have entries that are not yet committed.
@@ -163,14 +163,27 @@ impl Replicator {
         if is_lagging { Err(ChangeRefused::Lagging { behind }) } else { Ok(()) }
     }
 
-    /// How many voters of that membership answer, this one included.
-    fn count_heard(&self, membership: &Membership) -> usize {
-        let is_heard = |voter: &&Member| {
-            let timeout_ms = self.timing.election_timeout_ms;
-            let of = self.follower(voter.replica).filter(|follower| follower.member.incarnation == voter.incarnation);
-            voter.replica == self.me || of.is_some_and(|follower| self.now.ms_since(follower.heard) < timeout_ms)
+    /// Fails unless a quorum of that membership answers. It counts from the moment it is logged, so without a quorum the
+    /// group could not even undo the change.
+    fn check_quorum_of(&self, membership: &Membership) -> Result<(), ChangeRefused> {
+        let has_quorum = |counts: &dyn Fn(&Follower) -> bool| {
+            let is_counted = |voter: &&Member| {
+                let of =
+                    self.follower(voter.replica).filter(|follower| follower.member.incarnation == voter.incarnation);
+                voter.replica == self.me || of.is_some_and(counts)
+            };
+            membership.voters().filter(is_counted).count() >= membership.quorum_size()
         };
-        membership.voters().filter(is_heard).count()
+        let may_be_up = |follower: &Follower| self.now.ms_since(follower.heard) < self.timing.election_timeout_ms;
+
+        if !has_quorum(&may_be_up) {
+            return Err(ChangeRefused::NoQuorumLeft);
+        }
+        // Right after an election, a dead voter has not timed out yet.
+        if !has_quorum(&|follower| may_be_up(follower) && follower.has_answered) {
+            return Err(ChangeRefused::NotReady);
+        }
+        Ok(())
     }
 
     /// The primary's automatic changes: replaces voters that lost their disks, and promotes joining members.

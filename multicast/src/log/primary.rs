@@ -73,7 +73,10 @@ pub(super) struct Follower {
     pub(super) other_disk: Option<(Incarnation, Time)>,
     /// When it was last sent anything; `None`: send something at once.
     sent: Option<Time>,
+    /// When it last answered. A voter that has not answered yet is given the time since this primary's election.
     pub(super) heard: Time,
+    /// It has answered in this ballot.
+    pub(super) has_answered: bool,
 }
 
 impl Follower {
@@ -96,6 +99,7 @@ impl Follower {
             other_disk: None,
             sent: None,
             heard,
+            has_answered: false,
         }
     }
 
@@ -323,6 +327,7 @@ impl Replicator {
         }
         follower.other_disk = None;
         follower.heard = now;
+        follower.has_answered = true;
         Some(follower)
     }
 

@@ -313,6 +313,21 @@ fn changes_that_make_no_sense_are_refused() {
 }
 
 #[test]
+fn new_primary_counts_on_no_voter_that_has_not_answered_it() {
+    let mut sim = cluster(&[3], 0, |_| {});
+    sim.crash(sim.primary(A).unwrap());
+
+    let mut refusal = None;
+    for _ in 0..500 {
+        sim.run_for_ms(10);
+        if let Some(primary) = sim.primary(A) {
+            refusal = Some(sim.change_members(primary, MemberChange::Remove { replica: primary.1 }).unwrap_err());
+        }
+    }
+    assert_eq!(refusal, Some(ChangeRefused::NoQuorumLeft));
+}
+
+#[test]
 fn c17_state_transfer_includes_unfinished_commands() {
     let mut sim = cluster(&[3, 1], 0, |options| options.log_entries_max = 5);
     let (lagging, b) = (replica(&sim, 2), sim.primary(B).unwrap());
