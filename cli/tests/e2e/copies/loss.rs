@@ -212,6 +212,11 @@ fn commands_avoid_a_region_that_was_given_up() {
     eventually("its old primary to stand by", || {
         cluster.globalfs(&["region", "return", "us"]).status.success().then_some(())
     });
+    // Group global lets ap-1 go only once us-1 answers its primary again.
+    eventually("the voters of global to catch up", || {
+        let (_, listed) = json(&cluster, "group list");
+        listed["groups"][0]["members"].as_array()?.iter().all(|member| member["lag"] == 0).then_some(())
+    });
     let (code, drained) = json(&cluster, "node drain ap-1 --shrink");
     assert!(code == Some(0) && drained.to_string().contains("ap: eu-1 votes in place of ap-1"), "{drained}");
 }
