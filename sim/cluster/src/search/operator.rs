@@ -283,7 +283,7 @@ fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &s
 fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Arguments) -> Checked {
     let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else { return Ok(()) };
     let wanted = arguments.fill(wanted);
-    let has_words = |line: &str| {
+    let has_words = |line: &str, wanted: &str| {
         let mut words = line.split([' ', ',', ';']);
         // After `setup`, a region's directory has a policy of its own in place of its group's.
         wanted.split(' ').all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
@@ -292,11 +292,22 @@ fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Argument
     report::count("effects checked");
     eventually(PROPAGATION, || {
         let listed = world.operator().run(&arguments.fill(listing))?;
-        let is_right = listed.stdout.lines().any(has_words) == matches!(effect, Effect::Shows(..));
+        let wanted =
+            if listing.starts_with("data list") { as_inherited(&wanted, &listed.stdout) } else { wanted.clone() };
+        let is_right =
+            listed.stdout.lines().any(|line| has_words(line, &wanted)) == matches!(effect, Effect::Shows(..));
         require(
             is_right,
             &format!("`{name}` ends with 0, and has not done what it said"),
             format!("{wanted:?} in\n{}", listed.said()),
         )
     })
+}
+
+/// `data list` omits a directory that has its parent's policy, so this puts the nearest listed one into `PATH REGION`.
+fn as_inherited(wanted: &str, listing: &str) -> String {
+    let Some((path, region)) = wanted.split_once(' ') else { return wanted.into() };
+    let listed = listing.lines().filter_map(|line| line.split_whitespace().next());
+    let nearest = listed.filter(|above| std::path::Path::new(path).starts_with(above)).max_by_key(|above| above.len());
+    format!("{} {region}", nearest.unwrap_or(path))
 }

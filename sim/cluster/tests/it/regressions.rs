@@ -133,3 +133,8 @@ fn group_whose_only_learner_never_got_its_log_is_lost_with_its_region() {
 fn region_returns_after_a_failover_has_discarded_the_removal_of_its_server() {
     expect_pass("--seed 1798884013820789");
 }
+
+#[test]
+fn tree_with_its_parents_policy_needs_no_line_in_the_listing() {
+    expect_pass("--seed 1798888618055628");
+}
