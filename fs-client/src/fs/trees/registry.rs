@@ -21,6 +21,9 @@ const HOPS_MAX: usize = 16;
 /// Parents that were read at different times may form a loop.
 const DEPTH_MAX: usize = 4096;
 
+/// The search for a path starts over when a rename has disturbed it.
+const PATH_ATTEMPTS_MAX: usize = 8;
+
 /// An inode, and where it is.
 #[derive(Clone, Debug)]
 pub struct Located {
@@ -162,6 +165,17 @@ impl Trees<'_> {
             Err(error) => return Err(error),
         }
 
+        for _ in 1..PATH_ATTEMPTS_MAX {
+            match self.find_by_parents(node, path).await {
+                Err(Error::Posix(Errno::EAGAIN | Errno::ENOENT | Errno::ESTALE)) => {}
+                found => return found,
+            }
+        }
+        self.find_by_parents(node, path).await
+    }
+
+    /// Fails if a directory on the way changes its parent meanwhile.
+    async fn find_by_parents(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
         let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else { return Ok(None) };
         let above = self.ancestors(&attr).await?;
         let mut found = Located { path: if above.is_empty() { path.into() } else { String::new() }, attr, above };

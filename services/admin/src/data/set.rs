@@ -8,11 +8,12 @@ use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::members::Members;
+use fs_client::fs::Located;
 use fs_client::{Client, Errno, Error, connect};
 use health::names::region_names;
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::CommandKind;
-use metadata::wire::types::{Attr, FileKind};
+use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 
@@ -221,7 +222,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let mut dropped = Dropped::default();
     let setting = async {
         let policies = set_groups(enforcer, path, &groups, &change, &mut dropped).await?;
-        let inodes = if walks { set_tree(enforcer, path, &change, is_whole, &mut dropped).await? } else { 0 };
+        let inodes = if walks { set_tree(enforcer, None, path, &change, is_whole, &mut dropped).await? } else { 0 };
         Ok((policies, inodes))
     };
     let (policies, inodes) = command.run(setting).await?;
@@ -306,31 +307,36 @@ async fn set_groups(
 async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &[u16], lost: &[u16]) -> Result {
     let client = enforcer.client;
     for rule in &enforcer.cluster.rules {
-        let Some(path) = rules::path_of(client, rule).await? else { continue };
-        let placement = client.stat(&path).await.map_err(|error| connect::path_failure(&path, error))?.placement;
+        // By its inode, because it may be renamed at any time.
+        let found = client.fs().trees().find(rule.directory, "/").await.map_err(connect::client_failure)?;
+        let Some(Located { attr, path, .. }) = found else { continue };
+        let placement = attr.placement;
+
         if placement == group.id {
-            add_to_tree(enforcer, &path, new).await?;
+            add_to_tree(enforcer, attr.node(), &path, new).await?;
         } else if rule.groups.values().any(|id| *id == group.id) && !Path::new(named).starts_with(&path) {
             let mut regions = group_regions(client, placement).await?;
             regions.retain(|region| lost.contains(region));
-            add_to_tree(enforcer, &path, &regions).await?;
+            add_to_tree(enforcer, attr.node(), &path, &regions).await?;
         }
     }
     Ok(())
 }
 
-/// Adds regions to the own policy of each inode at and below `path`.
-pub(crate) async fn add_to_tree(enforcer: &Enforcer<'_>, path: &str, regions: &[u16]) -> Result {
+/// Adds regions to the own policy of each inode at and below `top`, which was last seen at `path`.
+pub(crate) async fn add_to_tree(enforcer: &Enforcer<'_>, top: NodeRef, path: &str, regions: &[u16]) -> Result {
     if regions.is_empty() {
         return Ok(());
     }
     let change = Change::Edit { add: regions.iter().copied().collect(), remove: Regions::new() };
-    set_tree(enforcer, path, &change, false, &mut Dropped::default()).await.map(drop)
+    set_tree(enforcer, Some(top), path, &change, false, &mut Dropped::default()).await.map(drop)
 }
 
-/// Changes the own policy of each inode at and below `path`, and returns their number.
+/// Changes the own policy of each inode at and below `path`, and returns their number. With `pinned`, the tree is
+/// that of this inode, whatever its path has become.
 async fn set_tree(
     enforcer: &Enforcer<'_>,
+    pinned: Option<NodeRef>,
     path: &str,
     change: &Change,
     is_whole: bool,
@@ -339,7 +345,14 @@ async fn set_tree(
     let counter = enforcer.progress.count("files and directories");
     let mut attempts = 1;
     let (tree, set) = loop {
-        let tree = enforcer.change(path).await?;
+        let tree = match pinned {
+            Some(node) => {
+                let found = enforcer.client.fs().trees().find(node, path).await.map_err(connect::client_failure)?;
+                let Some(top) = found else { return Ok(0) };
+                enforcer.client.change_tree(top, enforcer).await.map_err(connect::client_failure)?
+            }
+            None => enforcer.change(path).await?,
+        };
         match tree.set_policies(&|old| change.of_inode(old, is_whole), shown(&counter)).await {
             Err(Error::Posix(Errno::EBUSY)) if attempts < ATTEMPTS_MAX => attempts += 1,
             set => break (tree, set),

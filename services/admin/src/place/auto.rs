@@ -73,7 +73,7 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         return Ok(report);
     }
     // Before the rule, so that no unit is born without them.
-    data::set::add_to_tree(&Enforcer { client, cluster, progress }, plan.path, &copied).await?;
+    data::set::add_to_tree(&Enforcer { client, cluster, progress }, dir.node(), plan.path, &copied).await?;
     if surviving_group(cluster, &dir).is_none() {
         let of_units = chosen.iter().map(|(_, group)| group.id).collect();
         client.fs().trees().note_groups(dir.node(), &of_units).await.map_err(connect::client_failure)?;
