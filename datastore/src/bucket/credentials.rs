@@ -7,6 +7,7 @@ use object_store::aws::AmazonS3ConfigKey as S3Key;
 use object_store::azure::AzureConfigKey as AzureKey;
 
 use super::connect::invalid;
+use super::key_formats;
 use crate::{BucketConfig, Result};
 
 /// Longest credentials file that is read.
@@ -40,8 +41,8 @@ pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
     if metadata.len() > CREDENTIALS_LEN_MAX {
         return Err(cannot(&"the file exceeds the size limit"));
     }
-    let text = std::fs::read_to_string(file).map_err(|error| cannot(&error))?;
-    Ok(text.trim_start_matches('\u{feff}').into())
+    let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
+    key_formats::decode(&bytes).map_err(|problem| cannot(&problem))
 }
 
 /// The name in a line such as `[default] # ours`.
@@ -111,7 +112,9 @@ impl<'a> Pairs<'a> {
             let refused = |problem: &str| {
                 invalid(shown, format!("credentials file {} line {}: {problem}", file.display(), number + 1))
             };
-            let (key, value) = line.split_once('=').ok_or_else(|| refused("expected `key = value`"))?;
+            let (key, value) = line
+                .split_once('=')
+                .ok_or_else(|| refused("expected `key = value`, such as `aws_access_key_id = YOUR-KEY`"))?;
             if section == wanted {
                 let key = key.strip_prefix("export ").unwrap_or(key).trim().to_lowercase();
                 let value = value_of(&key, value).to_owned();

@@ -15,6 +15,7 @@ mod following;
 pub(crate) mod foreign;
 mod hedge;
 mod http_client;
+mod key_formats;
 pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
