@@ -11,6 +11,8 @@ use flate2::write::GzEncoder;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+/// How gzip's header is encoded. It tells a document from a mention of its prefix.
+const START: &str = "H4sI";
 /// The longest document, before and after unpacking.
 const BYTES_MAX: u64 = 1 << 20;
 
@@ -28,15 +30,52 @@ pub fn read(input: impl Read) -> io::Result<String> {
     Ok(text.into_iter().filter(u8::is_ascii_graphic).map(char::from).collect())
 }
 
-/// The document in what follows the prefix.
+/// What follows the prefix of each document in a text, which may have quotes and notes around them.
+pub fn bodies<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t str> {
+    text.match_indices(prefix).filter_map(move |(at, _)| {
+        let body = &text[at + prefix.len()..];
+        (at == 0 || body.starts_with(START)).then_some(body)
+    })
+}
+
+/// The document at the start of a body. gzip knows where it ends, and ignores the rest.
 pub fn unpack<T: DeserializeOwned>(body: &str) -> Option<T> {
-    let packed = BASE64_URL_SAFE_NO_PAD.decode(body).ok()?;
+    let mut digits = Vec::from_iter(body.bytes().filter(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)));
+    digits.resize(digits.len().next_multiple_of(4), b'A');
+
+    let packed = BASE64_URL_SAFE_NO_PAD.decode(digits).ok()?;
     serde_json::from_reader(GzDecoder::new(&packed[..]).take(BYTES_MAX)).ok()
 }
 
-/// The same for a token. The error does not repeat its text.
-pub fn unpack_token<T: DeserializeOwned>(body: &str) -> Result<T> {
-    unpack(body).ok_or_else(|| {
-        Failure::new(ErrorKind::InvalidInput, "the token is damaged or incomplete: copy the whole line again")
-    })
+/// The token with this prefix in a text, if there is one. The error does not repeat the text.
+pub fn find_token<T: DeserializeOwned>(text: &str, prefix: &str) -> Result<Option<T>> {
+    let invalid = |problem| Failure::new(ErrorKind::InvalidInput, problem);
+    let mut bodies = bodies(text, prefix);
+    let Some(body) = bodies.next() else { return Ok(None) };
+    if bodies.next().is_some() {
+        return Err(invalid("the input has several tokens: pass only one"));
+    }
+
+    unpack(body).map(Some).ok_or_else(|| invalid("the token is damaged or incomplete: copy the whole line again"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn token_is_found_amid_notes_unless_it_is_damaged_or_ambiguous() {
+        let find = |text: &str| find_token::<String>(&read(text.as_bytes()).unwrap(), "gfx1-");
+        for document in ["a", "ab", "abc"] {
+            let line = pack("gfx1-", &document).unwrap();
+            let (head, tail) = line.split_at(20);
+            for text in [format!("'{line}'"), format!("The gfx1- one:\n> {head}\n> {tail}\nvalid for 1h")] {
+                assert_eq!(find(&text).unwrap().unwrap(), document);
+            }
+            for text in [format!("{}\nvalid for 1h", &line[..line.len() - 8]), line.repeat(2)] {
+                assert_eq!(find(&text).unwrap_err().kind, ErrorKind::InvalidInput);
+            }
+        }
+    }
 }

@@ -18,6 +18,8 @@ use crate::{DEADLINE, as_operator, checks, files};
 
 const FILE_NAME: &str = "recovery";
 const PREFIX: &str = "gfr1-";
+/// A terminal drops what follows the first 4,095 bytes of a pasted line.
+const LINE_BYTES: usize = 100;
 const HEADING: &str =
     "# GlobalFS recovery file. It opens all files: keep it safe, and away from the servers and buckets.";
 
@@ -37,7 +39,9 @@ pub fn path(cluster: &Cluster) -> PathBuf {
 
 /// Brings this server's file up to date. `cluster` has the topology.
 pub async fn update(cluster: &Cluster) -> Result {
-    if Recovery::load(&path(cluster)).is_ok_and(|old| old.edition == cluster.recovery_edition()) {
+    let is_wrapped =
+        fs::read_to_string(path(cluster)).is_ok_and(|text| text.lines().skip(1).all(|line| line.len() <= LINE_BYTES));
+    if is_wrapped && Recovery::load(&path(cluster)).is_ok_and(|old| old.edition == cluster.recovery_edition()) {
         return Ok(());
     }
 
@@ -53,7 +57,9 @@ pub async fn update(cluster: &Cluster) -> Result {
         regions: topology.regions,
         secrets,
     };
-    cluster.home().write(FILE_NAME, format!("{HEADING}\n{}\n", packed::pack(PREFIX, &recovery)?))
+    let packed = packed::pack(PREFIX, &recovery)?;
+    let lines = Vec::from_iter(packed.as_bytes().chunks(LINE_BYTES).map(String::from_utf8_lossy));
+    cluster.home().write(FILE_NAME, format!("{HEADING}\n{}\n", lines.join("\n")))
 }
 
 /// Does all of a restore from this file that changes nothing. On a server, records that the file is saved.
@@ -91,11 +97,17 @@ pub async fn verify(
 }
 
 impl Recovery {
-    /// Reads a file, also after a password manager has joined its lines.
+    /// Reads a file, also with notes around it, or after a password manager has joined its lines.
     pub fn load(file: &Path) -> Result<Recovery> {
         let text =
             File::open(file).and_then(packed::read).or_kind_with(ErrorKind::Config, || file.display().to_string())?;
-        let recovery = text.split_once(PREFIX).and_then(|(_, body)| packed::unpack(body));
+        let mut bodies = packed::bodies(&text, PREFIX);
+        let recovery = bodies.next().and_then(packed::unpack);
+        if bodies.next().is_some() {
+            let problem = format!("{} has several recovery files in it: keep only the newest", file.display());
+            return Err(Failure::new(ErrorKind::Config, problem));
+        }
+
         recovery.ok_or_else(|| {
             Failure::new(
                 ErrorKind::Config,

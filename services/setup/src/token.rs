@@ -44,7 +44,7 @@ pub(crate) struct Contact {
 impl Invitation {
     /// Parses what [`packed::read`] has read. `None` if that is no token of this kind.
     pub fn parse(text: &str) -> Result<Option<Invitation>> {
-        text.strip_prefix(PREFIX).map(packed::unpack_token).transpose()
+        packed::find_token(text, PREFIX)
     }
 }
 

@@ -36,7 +36,7 @@ impl Invitation {
     pub fn parse(text: &str) -> Result<Invitation> {
         let problem =
             "the input is not a token: pass the line from `globalfs token` or `globalfs tenant token` on stdin";
-        packed::unpack_token(text.strip_prefix(PREFIX).ok_or_else(|| Failure::new(ErrorKind::InvalidInput, problem))?)
+        packed::find_token(text, PREFIX)?.ok_or_else(|| Failure::new(ErrorKind::InvalidInput, problem))
     }
 }
 
