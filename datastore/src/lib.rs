@@ -33,6 +33,7 @@ pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
 pub use bucket::description::Description;
 pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpload};
+pub use bucket::keys::BucketKeys;
 pub use bucket::link::{Direct, Link, Unreachable};
 pub use bucket::simulated::{OpenBucket, simulate_clouds};
 pub use bucket::stamp::Owner;

@@ -21,6 +21,7 @@ class Store:
         self.folder = folder
         self.valid = set()
         self.clock_error = 0
+        self.denies_missing = False
         self._app = create_backend_app("s3")
         self._turn = threading.Lock()
         self.server = make_server("127.0.0.1", 0, self._serve, threaded=True)
@@ -46,12 +47,17 @@ class Store:
             respond("403 Forbidden", [])
             return [b"<Error><Code>InvalidAccessKeyId</Code></Error>"]
 
+        def respond_denying(status, headers):
+            respond("403 Forbidden" if status.startswith("404") else status, headers)
+
         def respond_late(status, headers):
             wrong = formatdate(time.time() + self.clock_error, usegmt=True)
             respond(status, [(name, wrong if name.lower() == "last-modified" else value) for name, value in headers])
 
         # Otherwise its conditional puts are not atomic.
         with self._turn:
+            if self.denies_missing:
+                return self._app(request, respond_denying)
             return self._app(request, respond_late if self.clock_error else respond)
 
 

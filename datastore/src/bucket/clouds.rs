@@ -158,17 +158,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     }
     if let Some(file) = &config.credentials_file {
         let pairs = Pairs::read(&cloud.shown, file, config)?;
-        let is_role = pairs.has("role_arn") && pairs.has("web_identity_token_file");
-        let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
-        if let Some(key) = unsupported.iter().find(|key| pairs.has(key) && !pairs.has("aws_access_key_id")) {
-            return Err(pairs.refused(&format!(
-                "has `{key}`, which GlobalFS does not support: write keys to the file (it is reloaded whenever it \
-                 changes), or use `role_arn` with `web_identity_token_file`"
-            )));
-        }
-        if !is_role {
-            pairs.require(&["aws_access_key_id", "aws_secret_access_key"])?;
-        }
+        pairs.require_for_s3()?;
         for pair in pairs.into_pairs() {
             if let Ok(key) = S3Key::from_str(&pair.key) {
                 builder = builder.with_config(key, pair.value);
@@ -245,13 +235,7 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     if let Some(file) = &config.credentials_file {
         // Read here, so that a missing file is our clear error and not a later one.
         let key = credentials::read(&cloud.shown, file)?;
-        if key.contains("\"external_account\"") {
-            let file = file.display();
-            return Err(cloud.refused(format!(
-                "credentials file {file} describes an external account, which GlobalFS does not support: use a \
-                 service account key"
-            )));
-        }
+        credentials::check_google_key(&cloud.shown, file, &key)?;
         builder = builder.with_service_account_key(key);
     }
     let keys = [GoogleKey::ServiceAccount, GoogleKey::ServiceAccountKey, GoogleKey::ApplicationCredentials];

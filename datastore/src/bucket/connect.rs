@@ -47,7 +47,7 @@ pub(super) fn foreign(config: &BucketConfig) -> Result<Arc<dyn ObjectStore>> {
 }
 
 /// Also returns the URL for messages.
-fn parse(config: &BucketConfig) -> Result<(Url, String)> {
+pub(super) fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     let Ok(url) = Url::parse(&config.url) else {
         return Err(invalid("(unreadable URL)", "not a URL; specify a directory, s3://, gs:// or az://"));
     };
@@ -129,6 +129,15 @@ fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {
 }
 
 fn check_endpoint(config: &BucketConfig, shown: &str) -> Result<()> {
+    if config.endpoint.is_none()
+        && !config.allow_http
+        && config.endpoint_in_use().is_some_and(|url| url.starts_with("http:"))
+    {
+        let problem = "the endpoint in the credentials file uses http://, which is not encrypted; if that is intended, set \
+                       `allow_http = true` in the bucket's table or, with --bucket, as a line in the file of --keys";
+        return Err(invalid(shown, problem));
+    }
+
     let Some(endpoint) = &config.endpoint else { return Ok(()) };
     let Ok(url) = Url::parse(endpoint) else {
         return Err(invalid(shown, "`endpoint` is not a URL such as https://host:9000"));

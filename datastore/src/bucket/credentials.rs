@@ -22,6 +22,8 @@ const INVISIBLE: [char; 5] = ['\u{200b}', '\u{200e}', '\u{200f}', '\u{2060}', '\
 pub(crate) struct Pair {
     pub(crate) key: String,
     pub(crate) value: String,
+    /// As the file has it.
+    pub(super) line: String,
 }
 
 /// The settings in one section of a credentials file.
@@ -43,6 +45,16 @@ pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
     }
     let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
     key_formats::decode(&bytes).map_err(|problem| cannot(&problem))
+}
+
+/// Fails for a kind of Google's key files that the library cannot use.
+pub(super) fn check_google_key(shown: &str, file: &FilePath, text: &str) -> Result<()> {
+    if !text.contains("\"external_account\"") {
+        return Ok(());
+    }
+
+    let problem = "describes an external account, which GlobalFS does not support: use a service account key";
+    Err(invalid(shown, format!("credentials file {} {problem}", file.display())))
 }
 
 /// The name in a line such as `[default] # ours`.
@@ -88,7 +100,11 @@ pub(super) fn flaw_of(key: &str, value: &str) -> Option<String> {
 impl<'a> Pairs<'a> {
     /// The `key = value` lines of the section that the configuration wants, keys in lower case.
     pub(crate) fn read(shown: &'a str, file: &'a FilePath, config: &BucketConfig) -> Result<Pairs<'a>> {
-        let text = read(shown, file)?;
+        Pairs::parse(shown, file, &read(shown, file)?, config)
+    }
+
+    /// The same for a file that has been read.
+    pub(super) fn parse(shown: &'a str, file: &'a FilePath, text: &str, config: &BucketConfig) -> Result<Pairs<'a>> {
         let profile = config.profile.as_deref();
         let wanted = profile.unwrap_or("default");
         let mut section = "default";
@@ -121,7 +137,7 @@ impl<'a> Pairs<'a> {
                 if let Some(flaw) = flaw_of(&key, &value) {
                     return Err(refused(&flaw));
                 }
-                pairs.push(Pair { key, value });
+                pairs.push(Pair { key, value, line: line.into() });
             }
         }
 
@@ -145,6 +161,20 @@ impl<'a> Pairs<'a> {
     pub(crate) fn value<K: FromStr + PartialEq>(&self, wanted: K) -> Option<String> {
         let found = self.pairs.iter().rfind(|pair| K::from_str(&pair.key).is_ok_and(|key| key == wanted));
         found.map(|pair| pair.value.clone())
+    }
+
+    /// Fails unless these are keys or a role for S3.
+    pub(super) fn require_for_s3(&self) -> Result<()> {
+        let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
+        if let Some(key) = unsupported.iter().find(|key| self.has(key) && !self.has("aws_access_key_id")) {
+            return Err(self.refused(&format!(
+                "has `{key}`, which GlobalFS does not support: write keys to the file (it is reloaded whenever it \
+                 changes), or use `role_arn` with `web_identity_token_file`"
+            )));
+        }
+
+        let is_role = self.has("role_arn") && self.has("web_identity_token_file");
+        if is_role { Ok(()) } else { self.require(&["aws_access_key_id", "aws_secret_access_key"]) }
     }
 
     /// Fails with the first of these keys that is missing.
@@ -175,7 +205,7 @@ mod tests {
         let values = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
             let pairs = Pairs::read("bucket", file.path(), &BucketConfig::new("s3://bucket")).unwrap().into_pairs();
-            Vec::from_iter(pairs.into_iter().map(|Pair { key, value }| format!("{key}={value}")))
+            Vec::from_iter(pairs.into_iter().map(|Pair { key, value, .. }| format!("{key}={value}")))
         };
         for text in [
             "\u{feff}key_id = a\r\nsecret = b\r\n",

@@ -16,6 +16,7 @@ pub(crate) mod foreign;
 mod hedge;
 mod http_client;
 mod key_formats;
+pub(crate) mod keys;
 pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
@@ -277,6 +278,22 @@ impl Bucket {
     /// The bucket's stamp, if it has one. No two buckets get the same.
     pub async fn stamp(&self) -> Result<Option<Bytes>> {
         self.check_step("read from it", async || self.read_stamp().await).await
+    }
+
+    /// Fails unless the store says that a missing object is missing. Restores and the claim of a bucket depend on that.
+    pub async fn check_missing_object(&self) -> Result<()> {
+        let name = format!("{PROBE_FOLDER}/missing");
+        let is_denied = self.check_step("read from it", async || match self.read_small(&name).await {
+            Err(failure) if failure.kind == FailureKind::Denied => Ok(true),
+            read => read.map(|_| false),
+        });
+        if !is_denied.await? {
+            return Ok(());
+        }
+
+        let problem = "the store answers \"access denied\" for a missing object, so no restore would work; give the keys the \
+                       list permission (s3:ListBucket) for the whole bucket, without a condition on the prefix";
+        Err(connect::invalid(&self.url, problem))
     }
 
     /// Whether there is any object in the blobs' folder.

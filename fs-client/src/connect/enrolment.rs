@@ -32,6 +32,16 @@ pub enum Request {
     Store { secrets: Vec<Secret>, topology_version: u64 },
     /// Asks which [`Versions`] each machine had at its last fetch, by its name.
     Holders,
+    /// Has a server try a region's next bucket or keys, with its own rights and environment.
+    Try { region: String, candidate: Box<BucketWithKeys>, is_same_bucket: bool },
+}
+
+/// A bucket that is not committed yet.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct BucketWithKeys {
+    pub bucket: datastore::BucketConfig,
+    /// The text of its credentials file.
+    pub keys: Option<String>,
 }
 
 /// What a machine lacks.

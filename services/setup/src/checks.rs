@@ -13,7 +13,7 @@ use datastore::{Bucket, BucketConfig};
 use fs_client::connect::{ClientOptions, topology};
 use multicast::node_clocks::SKEW_MS_MAX;
 
-use crate::files::{self, read_input};
+use crate::files;
 use crate::{DEADLINE, since_epoch};
 
 const PORT: u16 = 4400;
@@ -126,7 +126,9 @@ impl Site {
         let differences = [
             (self.region.as_ref().is_some_and(|region| *region != own.region), "region"),
             (
-                self.bucket()?.is_some_and(|given| config::place_of(&given).0 != config::place_of(bucket).0),
+                self.bucket()?.is_some_and(|given| {
+                    config::place_of(&BucketConfig::new(given.url)).0 != config::place_of(bucket).0
+                }),
                 "bucket, which `globalfs region set` changes",
             ),
             (self.address.as_ref().is_some_and(is_other_address), "address, which `globalfs node set` changes"),
@@ -186,6 +188,8 @@ pub(crate) fn check_clock(error: Duration, other: &str) -> Result {
 /// Opens a bucket that works, and has neither blobs nor a backup. It may have a stamp.
 pub(crate) async fn open_unused(config: &BucketConfig) -> Result<Bucket> {
     let bucket = Bucket::open(config).await.or_kind(ErrorKind::Config)?;
+    bucket.check_missing_object().await.or_kind(ErrorKind::Config)?;
+
     let has_backup = bucket.has_named(maintenance::backup::names::FOLDER).await.or_kind(ErrorKind::Config)?;
     if has_backup || bucket.has_blobs().await.or_kind(ErrorKind::Config)? {
         return Err(taken(config));
@@ -203,19 +207,9 @@ pub(crate) fn taken(bucket: &BucketConfig) -> Failure {
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// A secret with the contents of a file. Its version exceeds those that a failover or an interruption has hidden.
-pub(crate) fn secret_from(file: &Path, path: String, after: u64) -> Result<Secret> {
-    Ok(Secret { path, version: (since_epoch().as_millis() as u64).max(after + 1), bytes: read_input(file)? })
-}
-
-/// A new region's bucket as all machines know it, and its keys.
-pub(crate) fn shared(region: &str, bucket: &BucketConfig) -> Result<(BucketConfig, Option<Secret>)> {
-    let keys = bucket
-        .credentials_file
-        .as_ref()
-        .map(|file| secret_from(file, config::home::bucket_keys(region, 0), 0))
-        .transpose()?;
-    Ok((BucketConfig { credentials_file: keys.as_ref().map(|keys| keys.path.clone().into()), ..bucket.clone() }, keys))
+/// A new secret. Its version exceeds those that a failover or an interruption has hidden.
+pub(crate) fn secret(path: String, bytes: Vec<u8>) -> Secret {
+    Secret { path, version: since_epoch().as_millis() as u64, bytes }
 }
 
 /// Stamps a region's bucket, unless it has this cluster's stamp.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use admin::backup::{self, Findings};
 use admin::{identity, init};
-use cluster::config::home::{AUTHORITY_KEY, ENROLMENT, Enrolment, MASTER_KEYS};
+use cluster::config::home::{AUTHORITY_KEY, ENROLMENT, Enrolment, MASTER_KEYS, bucket_keys};
 use cluster::config::roster::{Kind, Machine};
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Volume};
@@ -15,6 +15,7 @@ use cluster::progress::Progress;
 use datastore::Keyring;
 use net::{ClusterCa, PrivateKey};
 
+use crate::candidate::Candidate;
 use crate::checks::{self, Site};
 use crate::files::{self, STARTING};
 use crate::recovery::Recovery;
@@ -48,12 +49,13 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
     let master_keys = Keyring::generate();
     let settings = settings(tuning, encrypts.then_some(&master_keys))?;
     let [address, listen] = site.addresses(FAR_AWAY)?;
-    let clock_error = checks::open_unused(&bucket).await?.clock_error().await.or_kind(ErrorKind::Config)?;
+    let candidate = Candidate::read(bucket)?;
+    let clock_error = checks::open_unused(&candidate.config).await?.clock_error().await.or_kind(ErrorKind::Config)?;
     checks::check_clock(clock_error, "the bucket's server")?;
 
     let home = &site.home;
     let _lock = claim(site)?;
-    let (bucket, keys) = checks::shared(region, &bucket)?;
+    let (bucket, keys) = candidate.shared(bucket_keys(region, 0));
     let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
     files::add_node(&mut topology, region, &address, &listen);
     let draft = files::draft(home, &settings, &topology)?;
@@ -137,7 +139,7 @@ fn complete(draft: &Cluster) -> Result<Cluster> {
     let key = PrivateKey::generate()?;
     let mut issued = files::certify(&identity::authority(draft)?, &own.machine, &key.public())?;
     for path in [AUTHORITY_KEY, MASTER_KEYS] {
-        issued.secrets.push(checks::secret_from(&home.0.join(path), path.into(), 0)?);
+        issued.secrets.push(checks::secret(path.into(), files::read_input(&home.0.join(path))?));
     }
     files::enrol(draft, &own, &key, &issued)?;
 

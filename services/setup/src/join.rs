@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use cluster::config::home::{ENROLMENT, Home};
+use cluster::config::home::{ENROLMENT, Home, bucket_keys};
 use cluster::config::roster::{Kind, Versions};
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node, denied};
@@ -22,6 +22,7 @@ use net::{Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, List
 use tokio::time::{Instant, sleep};
 
 use crate::admission::{Application, Offer, Stage};
+use crate::candidate::Candidate;
 use crate::checks::{self, Site};
 use crate::files::{self, DRAFT, STARTING};
 use crate::since_epoch;
@@ -184,7 +185,8 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     let Plan { site, token, .. } = plan;
     let region = site.region.as_ref().unwrap_or(&token.region);
     checks::check_region(region)?;
-    let bucket = site.bucket()?.map(|bucket| checks::shared(region, &bucket)).transpose()?;
+    let candidate = site.bucket()?.map(Candidate::read).transpose()?;
+    let bucket = candidate.as_ref().map(|candidate| candidate.shared(bucket_keys(region, 0)));
 
     let endpoint = token_endpoint(token, pending)?;
     let peer = contact(&endpoint, token, &[]).await?.remote_address();
@@ -211,7 +213,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         denied::save(&draft);
 
         if round == 0 {
-            check_buckets(plan, &draft, &offer).await?;
+            check_buckets(plan, &draft, &offer, candidate.as_ref()).await?;
             check_network(plan, &endpoint, &draft, &offer).await?;
             check_call_back(&server, &draft, &offer, &application).await?;
             plan.progress.confirm(offer.consequences).await?;
@@ -225,11 +227,16 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
 }
 
 /// The machine's own bucket must work. Another region's may be down.
-async fn check_buckets(plan: &Plan<'_>, draft: &Cluster, Offer { admission, .. }: &Offer) -> Result {
-    let new = plan.site.bucket()?.filter(|_| admission.new_region.is_some());
+async fn check_buckets(
+    plan: &Plan<'_>,
+    draft: &Cluster,
+    Offer { admission, .. }: &Offer,
+    given: Option<&Candidate>,
+) -> Result {
+    let new = given.filter(|_| admission.new_region.is_some());
     let check = async |region: &cluster::config::Region| {
         let owner = draft.owner_of_bucket(region)?;
-        if let Some(new) = new.as_ref().filter(|_| region.name == admission.own.region) {
+        if let Some(Candidate { config: new, .. }) = new.filter(|_| region.name == admission.own.region) {
             // The region's other servers may be joining with the same options.
             let opened = checks::open_unused(new).await;
             return match Bucket::configure(new).or_kind(ErrorKind::Config)?.stamp_id(&owner).await {

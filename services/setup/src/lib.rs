@@ -5,6 +5,7 @@
 
 mod admission;
 mod autopilot;
+mod candidate;
 mod checks;
 mod chores;
 mod demand;
@@ -13,6 +14,7 @@ pub mod found;
 pub mod join;
 mod reception;
 pub mod recovery;
+pub mod rotation;
 pub mod secrets;
 pub mod token;
 

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::admission::{Admission, Application, Offer, Stage, admit, open_token, predecessor};
 use crate::autopilot::directories;
-use crate::{agreed_topology, as_operator, checks, files, secrets, since_epoch};
+use crate::{agreed_topology, as_operator, checks, files, rotation, secrets, since_epoch};
 
 const REQUESTS_AT_ONCE: usize = 64;
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -91,6 +91,9 @@ impl Reception {
                 cluster.home().install(&secrets).map(|()| Value::Null)
             }
             (Request::Holders, Kind::Server) => Ok(json!(*self.holders.borrow())),
+            (Request::Try { region, candidate, is_same_bucket }, Kind::Server) => {
+                Ok(json!(rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?))
+            }
             _ => Err(forbidden()),
         }
     }

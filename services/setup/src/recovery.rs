@@ -146,7 +146,7 @@ impl Recovery {
         }
 
         self.secrets.retain(|secret| secret.path != path);
-        self.secrets.push(checks::secret_from(file, path, 0)?);
+        self.secrets.push(checks::secret(path, files::read_input(file)?));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use cluster::text::counted;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
 use serde_json::{Value, json};
-use setup::secrets;
+use setup::rotation::{self, Rotated};
 
 use crate::exit::Exit;
 use crate::output::say;
@@ -81,17 +81,26 @@ fn show_setting(Region { name, .. }: &Region, key: &str, value: &Value, json: bo
 }
 
 async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, json: bool) -> Result<Exit> {
-    let lacking = secrets::rotate(operator.client, operator.cluster, region, keys, operator.progress).await?;
+    let Rotated { lacking, sharing } = rotation::rotate(operator, region, keys).await?;
     let name = &region.name;
-    match (json, lacking.is_empty()) {
-        (true, _) => say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking })),
-        (false, true) => say!("all machines have the new keys of {name}; the old ones can be deleted"),
-        (false, false) => say!(
+    let exit = if lacking.is_empty() && sharing.is_empty() { Exit::Done } else { Exit::Partly };
+    if json {
+        say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }));
+        return Ok(exit);
+    }
+
+    match (lacking.is_empty(), sharing.is_empty()) {
+        (true, true) => say!("all machines have the new keys of {name}; the old ones can be deleted"),
+        (true, false) => say!("all machines have the new keys of {name}"),
+        (false, _) => say!(
             "these machines still lack the new keys of {name}: {}\nthose that have joined fetch them when they next reach a server",
             lacking.join(", ")
         ),
     }
-    Ok(if lacking.is_empty() { Exit::Done } else { Exit::Partly })
+    for other in sharing {
+        say!("keep the old keys: region {other} uses them until `globalfs region set {other} --keys FILE`");
+    }
+    Ok(exit)
 }
 
 async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Access, json: bool) -> Result<Exit> {
@@ -117,12 +126,9 @@ async fn set_bucket(
     region: &Region,
     args: &SetArgs,
 ) -> Result<Exit> {
-    let keys = args.keys.clone().or_else(|| secrets::keys_in(operator.cluster, args.bucket.as_ref()?));
-    let bucket = match args.bucket.as_ref().zip(keys.as_ref()) {
-        Some((bucket, keys)) => Some(
-            secrets::prepare_bucket(operator.client, operator.cluster, region, bucket, keys, operator.progress).await?,
-        ),
-        None => args.bucket.clone(),
+    let bucket = match &args.bucket {
+        Some(bucket) => Some(rotation::prepare_bucket(operator, region, bucket, args.keys.as_deref()).await?),
+        None => None,
     };
     let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
     let Switched { regions: names, bucket, copied, requested, fate } =

@@ -29,6 +29,9 @@ pub struct Roster {
     pub tokens: BTreeMap<String, Token>,
     /// A machine that has an older version fetches the secret.
     pub secrets: Versions,
+    /// For each secret whose keys were replaced: the others that had the same keys, with their versions of that time.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub replaced_keys: BTreeMap<String, Versions>,
     /// What the servers have yet to do for `setup` and `join`, in order.
     pub chores: Vec<Chore>,
     /// The groups that are to move back, each with its returned region. Older programs would reject these as chores.

@@ -40,7 +40,8 @@ intercept! {
         // What they say about the real machine differs from run to run.
         let path = match CStr::from_ptr(path).to_bytes() {
             b"/proc/self/mountinfo" => c"/dev/null".as_ptr(),
-            name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail(libc::ENOENT),
+            name if name.starts_with(b"/proc/self/fd/") => path,
+name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail(libc::ENOENT),
             name if is_on_other_machine(name) => return fail(libc::ENOENT),
             _ => path,
         };

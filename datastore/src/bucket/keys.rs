@@ -1,0 +1,83 @@
+//! A user's file of keys may have other profiles, other services' secrets, and old keys in comments. Only the lines that
+//! one bucket needs are passed to other machines.
+
+use std::path::Path;
+use std::str::FromStr;
+
+use object_store::aws::AmazonS3ConfigKey as S3Key;
+use object_store::azure::AzureConfigKey as AzureKey;
+
+use super::connect::{self, invalid};
+use super::credentials::{Pair, Pairs, check_google_key};
+use super::key_formats;
+use crate::{BucketConfig, Result};
+
+/// The keys of one bucket. It has no `Debug`, so that no log shows them.
+#[derive(Default)]
+pub struct BucketKeys {
+    /// A credentials file that every release can read.
+    pub text: String,
+    /// The file has `allow_http = true`.
+    pub allows_http: bool,
+    /// What the store knows them by.
+    identity: Option<String>,
+}
+
+impl BucketKeys {
+    /// Takes them from a file's contents. Its path is only for messages.
+    pub fn extract(bucket: &BucketConfig, file: &Path, bytes: &[u8]) -> Result<BucketKeys> {
+        if bucket.is_folder() {
+            return Ok(BucketKeys::default());
+        }
+
+        let (url, shown) = connect::parse(bucket)?;
+        let unreadable =
+            |problem| invalid(&shown, format!("cannot read credentials file {}: {problem}", file.display()));
+        let text = key_formats::decode(bytes).map_err(unreadable)?;
+        if text.trim().is_empty() {
+            return Err(unreadable("it is empty"));
+        }
+
+        if url.scheme() == "gs" {
+            check_google_key(&shown, file, &text)?;
+            let key: serde_json::Value =
+                serde_json::from_str(&text).map_err(|_| unreadable("it is not the JSON key of a service account"))?;
+            return Ok(BucketKeys {
+                text,
+                allows_http: false,
+                identity: key["private_key"].as_str().map(str::to_owned),
+            });
+        }
+
+        let pairs = Pairs::parse(&shown, file, &text, bucket)?;
+        if url.scheme() == "az" {
+            pairs.require(&["azure_storage_account_name"])?;
+            let secrets = [AzureKey::Token, AzureKey::AccessKey, AzureKey::ClientSecret, AzureKey::SasKey];
+            let identity = secrets.into_iter().find_map(|key| pairs.value(key));
+            return Ok(BucketKeys::of::<AzureKey>(bucket, pairs, identity));
+        }
+
+        pairs.require_for_s3()?;
+        let identity = pairs.value(S3Key::AccessKeyId);
+        Ok(BucketKeys::of::<S3Key>(bucket, pairs, identity))
+    }
+
+    fn of<K: FromStr>(bucket: &BucketConfig, pairs: Pairs<'_>, identity: Option<String>) -> BucketKeys {
+        let text = bucket.profile.as_ref().map(|profile| format!("[{profile}]\n")).unwrap_or_default();
+        let mut keys = BucketKeys { text, allows_http: false, identity };
+        for Pair { key, value, line } in pairs.into_pairs() {
+            if ["allow_http", "aws_allow_http", "azure_allow_http"].contains(&key.as_str()) {
+                keys.allows_http = value.eq_ignore_ascii_case("true");
+            } else if K::from_str(&key).is_ok() {
+                keys.text.extend([&line, "\n"]);
+            }
+        }
+        keys
+    }
+
+    /// Whether deleting these at the store would end the others too.
+    #[must_use]
+    pub fn is_same_key(&self, other: &BucketKeys) -> bool {
+        self.identity.is_some() && self.identity == other.identity
+    }
+}
