@@ -110,6 +110,10 @@ def network(tmp_path):
 
 @pytest.mark.timeout(1800)
 def test_writer_sees_no_error_and_the_recovery_file_brings_all_back(network):
+    for hidden in ["/home/bucket", "/tmp/bucket"]:
+        said = network.type_in("us-1", f"! globalfs setup --region us --bucket {hidden} 2>&1")
+        assert "the unit globalfs-node@us-1 cannot use the bucket" in said
+
     network.follow("One server and a mount")
     app = network.host("app")
     app.sh("cp -r /usr/share/doc/globalfs /mnt/globalfs/kept; mkdir /mnt/globalfs/load")

@@ -97,6 +97,10 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     }
     let name = args.name()?;
     args.parent.bind()?;
+    if daemons::launch::answer_rehearsal(globals.config.as_deref(), &service::program())? {
+        return Ok(Exit::Done);
+    }
+
     let plan = Plan {
         name: name.to_owned(),
         listen: args.listen,

@@ -8,7 +8,7 @@ use cluster::config::Cluster;
 use cluster::config::home::Home;
 use cluster::error::Result;
 use cluster::paths::absolute;
-use daemons::launch::{Launch, Mode, SYSTEM_HOME};
+use daemons::launch::{Launch, Mode, SYSTEM_HOME, run_unit_once};
 use daemons::program::Program;
 use serde_json::json;
 use setup::{Site, recovery};
@@ -61,6 +61,7 @@ impl SiteArgs {
             keys: self.keys.clone(),
             address: self.address.clone(),
             listen: self.listen,
+            run_unit: (self.mode() == Mode::Systemd).then_some(run_unit_once),
         }
     }
 
@@ -73,15 +74,18 @@ impl SiteArgs {
             || self.foreground
     }
 
-    /// The checked way of starting the machine.
-    pub fn launch(&self, is_server: bool) -> Result<Launch> {
-        self.parent.bind()?;
-        let mode = match (self.foreground, &self.dir) {
+    fn mode(&self) -> Mode {
+        match (self.foreground, &self.dir) {
             (true, _) => Mode::Foreground,
             (false, Some(_)) => Mode::Background,
             (false, None) => Mode::Systemd,
-        };
-        let launch = Launch { mode, mount: self.mount.as_deref().map(absolute) };
+        }
+    }
+
+    /// The checked way of starting the machine.
+    pub fn launch(&self, is_server: bool) -> Result<Launch> {
+        self.parent.bind()?;
+        let launch = Launch { mode: self.mode(), mount: self.mount.as_deref().map(absolute) };
         launch.check(is_server).map(|()| launch)
     }
 

@@ -6,13 +6,17 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use anyhow::Context;
 use cluster::config::Cluster;
+use cluster::config::home::Home;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::progress::Progress;
+use datastore::BucketConfig;
 use fs_fuse::mounts;
+use setup::rehearsal;
 
 use crate::node::{self, FirstStart};
 use crate::program::{self, Program};
@@ -21,6 +25,8 @@ use crate::program::{self, Program};
 pub const SYSTEM_HOME: &str = "/var/lib/globalfs";
 /// Where units and commands look for the configuration.
 pub const SYSTEM_FILE: &str = "/etc/globalfs/cluster.toml";
+/// The command stops the unit long before, unless it was interrupted.
+const REHEARSAL_LINGER: Duration = Duration::from_secs(3);
 const WAITER_STACK_BYTES: usize = 8 << 20;
 
 /// Who runs a machine's node and mount.
@@ -105,17 +111,7 @@ impl Launch {
         }
 
         if let Some(own) = cluster.enrolment.as_ref().filter(|_| cluster.is_server()) {
-            let bucket = &cluster.region(&own.region)?.bucket;
-            let is_unused = bucket.is_folder() && !Path::new(&bucket.url).join("meta").exists();
-            run(Command::new("chown").args(["-R", "globalfs:", SYSTEM_HOME]))?;
-            if is_unused {
-                // Only what the checks have left, because the directory may have a user's files too.
-                let ours = ["", "globalfs-bucket", "probe", ".globalfs-unfinished"]
-                    .map(|name| Path::new(&bucket.url).join(name));
-                run(Command::new("chown")
-                    .args(["--from=root", "--no-dereference", "globalfs:"])
-                    .args(ours.iter().filter(|path| path.exists())))?;
-            }
+            give_to_unit(&cluster.region(&own.region)?.bucket)?;
             enable(&format!("globalfs-node@{}", own.machine.name), "start")?;
             settle(cluster, progress)?;
         }
@@ -124,6 +120,44 @@ impl Launch {
         let instance = run(Command::new("systemd-escape").arg("--path").arg(point))?;
         enable(&format!("globalfs-mount@{}.service", instance.trim()), if is_new { "restart" } else { "start" })
     }
+}
+
+/// Makes the unit's user the owner of the machine's directory, and of a bucket that is an unused directory.
+fn give_to_unit(bucket: &BucketConfig) -> Result {
+    run(Command::new("chown").args(["-R", "globalfs:", SYSTEM_HOME]))?;
+
+    let folder = Path::new(bucket.url.trim_start_matches("file://"));
+    if bucket.is_folder() && !folder.join("meta").exists() {
+        // Only what the checks have left, because the directory may have a user's files too.
+        let ours = ["", "globalfs-bucket", "probe", ".globalfs-unfinished"].map(|name| folder.join(name));
+        run(Command::new("chown")
+            .args(["--from=root", "--no-dereference", "globalfs:"])
+            .args(ours.iter().filter(|path| path.exists())))?;
+    }
+    Ok(())
+}
+
+/// Runs a node's unit for a [`rehearsal`].
+pub fn run_unit_once(node: &str, bucket: &BucketConfig) -> Result {
+    give_to_unit(bucket)?;
+
+    let systemctl = |verb: &str| run(Command::new("systemctl").args([verb, &format!("globalfs-node@{node}")]));
+    let started = systemctl("start");
+    // Otherwise systemd would restart a unit that has failed, and count this start against its limit.
+    let _already_unloaded = ["stop", "reset-failed"].map(systemctl);
+    started.map(drop)
+}
+
+/// The unit's side of [`run_unit_once`]. False if this start is no rehearsal.
+pub fn answer_rehearsal(config: Option<&Path>, program: &Program) -> Result<bool> {
+    let is_unconfigured_unit = config.is_some_and(|file| file == Path::new(SYSTEM_FILE) && !file.exists());
+    let has_answered = is_unconfigured_unit && rehearsal::answer(&Home(SYSTEM_HOME.into()))?;
+    if has_answered {
+        // systemd can miss the notification of a process that has ended, and would call the start a failure.
+        program.announce(&serde_json::json!({ "rehearsal": true }));
+        std::thread::sleep(REHEARSAL_LINGER);
+    }
+    Ok(has_answered)
 }
 
 fn check_system(needs_units: bool) -> Result {

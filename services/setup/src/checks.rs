@@ -32,6 +32,8 @@ pub struct Site {
     pub address: Option<String>,
     /// What the server binds.
     pub listen: Option<SocketAddr>,
+    /// Set if systemd is to run the server.
+    pub run_unit: Option<crate::rehearsal::RunUnit>,
 }
 
 impl Site {

@@ -19,6 +19,7 @@ use crate::candidate::Candidate;
 use crate::checks::{self, Site};
 use crate::files::{self, STARTING};
 use crate::recovery::Recovery;
+use crate::rehearsal;
 
 const NAME: &str = "globalfs";
 /// An address for documentation, which lies behind the default route.
@@ -57,7 +58,9 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
     let _lock = claim(site)?;
     let (bucket, keys) = candidate.shared(bucket_keys(region, 0));
     let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
-    files::add_node(&mut topology, region, &address, &listen);
+    let name = files::add_node(&mut topology, region, &address, &listen);
+    rehearsal::ask(site, &name, &candidate)?;
+
     let draft = files::draft(home, &settings, &topology)?;
     home.write(MASTER_KEYS, master_keys)?;
     home.install(keys.as_slice())?;

@@ -25,8 +25,8 @@ use crate::admission::{Application, Offer, Stage};
 use crate::candidate::Candidate;
 use crate::checks::{self, Site};
 use crate::files::{self, DRAFT, STARTING};
-use crate::since_epoch;
 use crate::token::Invitation;
+use crate::{rehearsal, since_epoch};
 
 const PENDING: &str = "joining";
 /// In that directory: the cluster may have accepted the machine. It holds whether the region is new.
@@ -262,7 +262,15 @@ async fn check_buckets(
             Ok(()) => {}
         }
     }
-    Ok(())
+
+    let own = &admission.own;
+    match new {
+        _ if !draft.is_server() => Ok(()),
+        Some(new) => rehearsal::ask(plan.site, &own.machine.name, new),
+        None => {
+            rehearsal::ask(plan.site, &own.machine.name, &Candidate::read(draft.region(&own.region)?.bucket.clone())?)
+        }
+    }
 }
 
 /// A server must reach all nodes that run.

@@ -14,6 +14,7 @@ pub mod found;
 pub mod join;
 mod reception;
 pub mod recovery;
+pub mod rehearsal;
 pub mod rotation;
 pub mod secrets;
 pub mod token;
