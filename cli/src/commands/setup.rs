@@ -34,7 +34,7 @@ pub struct SetupArgs {
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
     /// Bring a lost cluster back from its buckets, with this recovery file
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["bucket", "encrypt", "settings"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["encrypt", "settings"])]
     restore: Option<PathBuf>,
     /// The keys of a bucket, if they are newer than the recovery file
     #[arg(long, value_name = "REGION=FILE", requires = "restore", value_parser = region_and_file)]
@@ -67,9 +67,11 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
 
 fn restore(args: &SetupArgs, file: &Path, progress: &Progress) -> Result<Cluster> {
     let mut recovery = Recovery::load(file)?;
-    args.keys_of.iter().try_for_each(|(region, keys)| recovery.replace_keys(region, keys, progress))?;
+    args.keys_of.iter().try_for_each(|(region, keys)| recovery.supply_keys(region, keys))?;
 
     let site = args.site.site();
+    recovery.replace_bucket(&site)?;
+
     let plan =
         Plan { keys: None, scratch: Some(site.home.0.clone()), is_one_moment: false, is_cancelled: Default::default() };
     let (cluster, findings) =

@@ -280,6 +280,12 @@ impl Bucket {
         self.check_step("read from it", async || self.read_stamp().await).await
     }
 
+    /// The store's reason, if it refuses the credentials.
+    pub async fn denial(&self) -> Option<String> {
+        let failure = timeout(CHECK_STEP_TIMEOUT, self.read_stamp()).await.ok()?.err()?;
+        [FailureKind::Denied, FailureKind::Revoked].contains(&failure.kind).then_some(failure.reason)
+    }
+
     /// Fails unless the store says that a missing object is missing. Restores and the claim of a bucket depend on that.
     pub async fn check_missing_object(&self) -> Result<()> {
         let name = format!("{PROBE_FOLDER}/missing");

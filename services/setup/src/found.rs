@@ -19,7 +19,7 @@ use crate::candidate::Candidate;
 use crate::checks::{self, Site};
 use crate::files::{self, STARTING};
 use crate::recovery::Recovery;
-use crate::rehearsal;
+use crate::{recovery_keys, rehearsal};
 
 const NAME: &str = "globalfs";
 /// An address for documentation, which lies behind the default route.
@@ -87,6 +87,11 @@ pub async fn restore(
     let _lock = claim(site)?;
     let _of_an_interrupted_run = fs::remove_file(site.home.0.join(ENROLMENT));
     let draft = recovery.unpack(&site.home, site.region.as_deref(), [&address, &listen])?;
+
+    let known = recovery_keys::install(&draft, &recovery.supplied, progress).await?;
+    if !accepts_loss {
+        recovery_keys::require(&draft, known.as_ref()).await?;
+    }
 
     let restored = backup::restore(&draft, plan, accepts_loss, progress).await?;
     restored.old_tls.map(fs::remove_dir_all).transpose()?;

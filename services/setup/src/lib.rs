@@ -14,6 +14,7 @@ pub mod found;
 pub mod join;
 mod reception;
 pub mod recovery;
+mod recovery_keys;
 pub mod rehearsal;
 pub mod rotation;
 pub mod secrets;

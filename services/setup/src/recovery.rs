@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use admin::backup::{self, Findings};
 use admin::{packed, roster};
 use cluster::config::Cluster;
-use cluster::config::home::{AUTHORITY_KEY, Home, Secret};
+use cluster::config::home::{self, AUTHORITY_KEY, Home, Secret};
 use cluster::config::roster::{Kind, Versions};
 use cluster::config::topology::{RegionEntry, Topology};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
@@ -14,7 +14,9 @@ use cluster::progress::Progress;
 use fs_client::connect::{enrolment, topology};
 use serde::{Deserialize, Serialize};
 
-use crate::{DEADLINE, as_operator, checks, files};
+use crate::candidate::Candidate;
+use crate::recovery_keys::Supplied;
+use crate::{DEADLINE, Site, as_operator, checks, files};
 
 const FILE_NAME: &str = "recovery";
 const PREFIX: &str = "gfr1-";
@@ -30,6 +32,8 @@ pub struct Recovery {
     settings: String,
     regions: Vec<RegionEntry>,
     secrets: Vec<Secret>,
+    #[serde(skip)]
+    pub(crate) supplied: Vec<Supplied>,
 }
 
 /// Where each server keeps the current file.
@@ -56,6 +60,7 @@ pub async fn update(cluster: &Cluster) -> Result {
         settings: files::settings(cluster)?,
         regions: topology.regions,
         secrets,
+        supplied: Vec::new(),
     };
     let packed = packed::pack(PREFIX, &recovery)?;
     let lines = Vec::from_iter(packed.as_bytes().chunks(LINE_BYTES).map(String::from_utf8_lossy));
@@ -127,26 +132,32 @@ impl Recovery {
         })
     }
 
-    /// Uses the keys in `file` for a region's bucket, which may be newer than the recovery file.
-    pub fn replace_keys(&mut self, region: &str, file: &Path, progress: &Progress) -> Result {
+    /// Offers the keys in `file` to a region's buckets, which may be newer than the recovery file.
+    pub fn supply_keys(&mut self, region: &str, file: &Path) -> Result {
         checks::check_region(region)?;
-        let mut path = cluster::config::home::bucket_keys(region, 0);
+
+        // This machine lacks a file that was outside the old one's directory.
         let entry = self.regions.iter_mut().find(|entry| entry.name == region);
-        if entry.is_none() {
-            progress.warn(format!(
-                "--keys-of: the recovery file has no region {region}; check its spelling, unless it has joined since"
-            ));
-        }
-        match entry.and_then(|entry| entry.bucket.credentials_file.as_mut()) {
-            Some(known) if cluster::config::home::is_for(Kind::Client, &known.to_string_lossy()) => {
-                path = known.display().to_string()
-            }
-            Some(known) => *known = path.clone().into(),
-            None => {}
+        if let Some(known) = entry.and_then(|entry| entry.bucket.credentials_file.as_mut())
+            && !home::is_for(Kind::Client, &known.to_string_lossy())
+        {
+            *known = home::bucket_keys(region, 0).into();
         }
 
-        self.secrets.retain(|secret| secret.path != path);
-        self.secrets.push(checks::secret(path, files::read_input(file)?));
+        self.supplied.push(Supplied { region: region.into(), file: file.into(), bytes: files::read_input(file)? });
+        Ok(())
+    }
+
+    /// Gives the site's region the bucket of its options, if they have one.
+    pub fn replace_bucket(&mut self, site: &Site) -> Result {
+        let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else { return Ok(()) };
+        // `unpack` refuses an unknown region.
+        let Some(entry) = self.regions.iter_mut().find(|entry| entry.name == *region) else { return Ok(()) };
+
+        let (bucket, keys) =
+            Candidate::read(bucket)?.shared(home::bucket_keys(region, entry.history.replaced.len() + 1));
+        entry.bucket = files::new_region(region, &bucket).bucket;
+        self.secrets.extend(keys);
         Ok(())
     }
 
@@ -168,7 +179,7 @@ impl Recovery {
 
         files::add_node(&mut topology, own, address, listen);
         // An earlier attempt may have left wrong keys with a later version.
-        for secret in self.secrets.iter().filter(|secret| cluster::config::home::is_for(Kind::Server, &secret.path)) {
+        for secret in self.secrets.iter().filter(|secret| home::is_for(Kind::Server, &secret.path)) {
             home.write(&secret.path, &secret.bytes)?;
         }
         home.install(&self.secrets)?;

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 
 pub use rebuild::{Findings, GroupFindings, Plan};
 pub use restore::{Restored, restore, verify, verify_beside};
+pub use sources::newest_topology;
 
 use crate::access::late_nodes;
 use crate::{history, init};

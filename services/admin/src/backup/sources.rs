@@ -41,6 +41,12 @@ pub(super) struct Sources {
     pub restore_begun: u64,
 }
 
+/// The newest topology in the records of the buckets to which a file leads.
+pub async fn newest_topology(file: &Cluster) -> Result<Option<Topology>> {
+    let sources = Sources::find(file, cluster::config::load_keys(&file.key_file())?).await?;
+    Ok(sources.newest_record().map(|record| record.topology.clone()))
+}
+
 impl Source {
     /// Where the cluster has this bucket, if the file names a copy of it. Backups of release 6f4ab90 have no record.
     fn original(&self, cluster: &Cluster) -> Option<BucketConfig> {
@@ -208,7 +214,7 @@ impl Sources {
             Some((region, failure)) => {
                 let problem = format!(
                     "no backup was found, and the bucket of {region} failed: {}. If the region has another bucket by \
-                     now, name that one in {file}",
+                     now, name that one in {file} or, for `setup --restore`, with --region, --bucket and --keys",
                     failure.message()
                 );
                 Failure::new(failure.kind, problem)
