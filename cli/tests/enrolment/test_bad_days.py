@@ -207,6 +207,8 @@ def test_certificates_renew_themselves(cluster):
         for file in certificates:
             file.with_suffix(".short").replace(file)
         eventually("new certificates", lambda: all(map(lasts, certificates)))
+        # Whatever the clock says during a renewal.
+        assert b" 2020 GMT" in subprocess.check_output(["openssl", "x509", "-in", certificates[0], "-noout", "-startdate"])
         server.run("identity renew", "--all")
         time.sleep(2)
     cluster.operator.insist("status")

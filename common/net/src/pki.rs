@@ -32,6 +32,8 @@ const NAME_LEN_MAX: usize = 63;
 const CA_YEARS: i32 = 30;
 /// The life of a member's certificate.
 pub const CERTIFICATE_YEARS: i32 = 20;
+/// Before the first release.
+const VALID_FROM_YEAR: i32 = 2020;
 /// Certificate and key files are a few KiB; a wrong path must not read a disk image into memory.
 const PEM_BYTES_MAX: u64 = 256 << 10;
 
@@ -418,11 +420,11 @@ fn base_params(cluster: &str, common_name: &str, years: i32) -> Result<Certifica
     subject.push(DnType::CommonName, common_name);
     params.distinguished_name = subject;
     params.subject_alt_names = vec![SanType::URI(format!("{CLUSTER_URI}{cluster}").try_into()?)];
-    // Whole years, from last year's start: members' clocks may differ.
+    // This clock may be years off, and the certificate must still be valid once it has been corrected.
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let year = 1970 + i32::try_from(seconds / 31_556_952).unwrap_or(60);
-    params.not_before = rcgen::date_time_ymd(year - 1, 1, 1);
-    params.not_after = rcgen::date_time_ymd(year + years, 1, 1);
+    params.not_before = rcgen::date_time_ymd(VALID_FROM_YEAR, 1, 1);
+    params.not_after = rcgen::date_time_ymd(year.max(VALID_FROM_YEAR) + years, 1, 1);
     Ok(params)
 }
 
