@@ -297,7 +297,7 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
             .roster
             .iter()
             .flat_map(|roster| &roster.machines)
-            .filter(|_| !only_replaced && revoked.len() == before);
+            .filter(|(id, _)| !only_replaced && revoked.iter().all(|(serial, _)| serial.to_string() != **id));
         let joined = Vec::from_iter(
             joined.filter(|(_, machine)| machine.peers().contains(&PeerName { role, name: name.clone() })),
         );
@@ -325,17 +325,28 @@ pub fn record_replaced(cluster: &Cluster, member: String) -> Result {
     record(cluster, &select(cluster, &[member], true)?).map(drop)
 }
 
-/// Adds certificates, and those of this machine's file `revoked`, to the topology.
-fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) -> Result {
+/// Adds certificates, and those of this machine's file `revoked`, to the topology. False if its list was full, and they
+/// were only taken off the roster.
+fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) -> Result<bool> {
     let trust = trust(file)?;
     let serials: BTreeSet<&Serial> = revoked.iter().map(|(serial, _)| serial).chain(trust.revoked()).collect();
+    let mut has_room = true;
     let add = |next: &mut Topology, level| {
         if level < REVOCATION_LEVEL {
             let problem =
                 format!("publishing a revocation requires level {REVOCATION_LEVEL}; see `globalfs upgrade status`");
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
-        match next.revoke(serials.iter().copied()) {
+        has_room = next.revoke(serials.iter().copied());
+
+        // A key that is off the roster opens nothing, however many others were revoked.
+        let is_locked_out = |(serial, _): &(Serial, String)| {
+            let id = serial.to_string();
+            next.roster
+                .as_mut()
+                .is_some_and(|roster| roster.machines.remove(&id).is_some() || next.revoked.contains(&id))
+        };
+        match has_room || (!revoked.is_empty() && revoked.iter().all(is_locked_out)) {
             true => Ok(()),
             false => Err(Failure::new(ErrorKind::Other, LIST_IS_FULL)),
         }
@@ -348,7 +359,7 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
     if cluster.is_topology_unknown {
         progress.warn(topology::unknown(&cluster));
     }
-    Ok(())
+    Ok(has_room)
 }
 
 /// Revokes certificates, given by member or serial number, here and in the cluster. Only warns if it cannot publish.
@@ -368,7 +379,15 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         Err(failure) if cluster.enrolment.is_some() => return Err(failure),
         published => published,
     };
-    let file = record(cluster, &revoked)?;
+    let is_only_unlisted = matches!(published, Ok(false));
+    if is_only_unlisted {
+        progress.warn(format!(
+            "{LIST_IS_FULL}, so only the roster locks these machines out: after a failover, check `globalfs token list`"
+        ));
+    }
+    warn_of_namesakes(&known, &revoked, progress);
+
+    let file = record(cluster, if is_only_unlisted { &[] } else { &revoked })?;
     if let Err(failure) = &published {
         progress.warn(format!(
             "the revocation is not published, and applies only on this machine ({}). Repeat the command later, or \
@@ -378,6 +397,21 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         ));
     }
     Ok(Revocation { revoked, file, is_published: published.is_ok() })
+}
+
+/// A client whose name was taken has joined as `NAME-c2`, and may be the machine that the operator means.
+fn warn_of_namesakes(cluster: &Cluster, revoked: &[(Serial, String)], progress: &Progress) {
+    for (id, Machine { name, .. }) in cluster.roster.iter().flat_map(|roster| &roster.machines) {
+        let Some((wish, _)) = name.rsplit_once("-c").filter(|(_, number)| number.parse::<u32>().is_ok()) else {
+            continue;
+        };
+        let is_namesake = revoked.iter().any(|(_, holder)| holder.strip_prefix("client.") == Some(wish));
+        if is_namesake && revoked.iter().all(|(serial, _)| serial.to_string() != *id) {
+            progress.warn(format!(
+                "{name} is still accepted; if that is the same machine as {wish}, run `globalfs identity revoke {name}`"
+            ));
+        }
+    }
 }
 
 /// Creates an authority that issues all further certificates. The old ones stay trusted.
