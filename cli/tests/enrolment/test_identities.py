@@ -1,11 +1,12 @@
 """One machine has one identity, and loses it when it is revoked or gone."""
 
 import os
+import time
 
 import pytest
 from lifetime.failures import eventually
 
-from .common import on_folder
+from .common import on_folder, read_anew, writer
 
 pytestmark = pytest.mark.long
 
@@ -30,3 +31,17 @@ def test_client_is_revoked_in_spite_of_an_issued_namesake_and_a_full_list(cluste
 
     assert "only the roster" in run("identity revoke", "app").stderr
     eventually("the client to be locked out", lambda: is_locked_out(mount))
+
+
+def clients(cluster):
+    return [machine["name"] for machine in cluster.operator.ask("token list")["machines"] if machine["kind"] == "client"]
+
+
+def test_second_join_replaces_the_first_under_a_running_mount(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    mount = cluster.new_mount("app", "us", "cache_size=0")
+    with writer(mount, "/work") as written:
+        mount.run("join", "--dir", ".", "--name", "app", stdin=cluster.operator.run("token client").stdout)
+        time.sleep(6)
+    assert clients(cluster) == ["app"]
+    read_anew(cluster, "us", written)

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use webpki::EndEntityCert;
@@ -13,6 +13,9 @@ use crate::{Result, Serial, pki};
 const POINT_BYTES: usize = 65;
 /// The most that X.509 allows.
 const SERIAL_BYTES: usize = 20;
+
+/// So that no such signature can pass for one of TLS, or the reverse.
+const SUCCESSION_CONTEXT: &[u8] = b"GlobalFS: this key is replaced by ";
 
 /// A private key.
 pub struct PrivateKey(KeyPair);
@@ -36,6 +39,27 @@ impl PrivateKey {
     /// The part that others may know.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.subject_public_key_info())
+    }
+}
+
+/// A key's signed statement that another one replaces it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Succession {
+    old: PublicKey,
+    signature: Vec<u8>,
+}
+
+impl Succession {
+    /// Signs it.
+    pub fn sign(old: &PrivateKey, new: &PublicKey) -> Result<Succession> {
+        Ok(Succession { old: old.public(), signature: old.0.sign(&[SUCCESSION_CONTEXT, &new.0].concat())? })
+    }
+
+    /// The id of the old key, if that has named this successor.
+    pub fn verify(&self, new: &PublicKey) -> Option<Serial> {
+        let message = [SUCCESSION_CONTEXT, &new.0].concat();
+        webpki::ring::ECDSA_P256_SHA256.verify_signature(self.old.der_bytes(), &message, &self.signature).ok()?;
+        Some(self.old.id())
     }
 }
 

@@ -48,7 +48,7 @@ pub use endpoint::{Connection, Endpoint, EndpointConfig, Incoming, Limits, Tunin
 pub use error::{Error, ErrorClass, Result};
 pub use file::replace_file;
 pub use hello::{ChannelKind, WIRE_VERSION};
-pub use key::{PrivateKey, PublicKey};
+pub use key::{PrivateKey, PublicKey, Succession};
 pub use line_meter::LineUse;
 pub use link::{LinkConfig, LinkReceiver, LinkStatus, PeerLink};
 pub use pki::{ClusterCa, Fingerprint, Identity, PeerName, Role};

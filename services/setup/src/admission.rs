@@ -7,7 +7,7 @@ use cluster::config::{self, Access};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
 use fs_client::connect::enrolment::Files;
-use net::PublicKey;
+use net::{PublicKey, Succession};
 use serde::{Deserialize, Serialize};
 
 use crate::{checks, files};
@@ -27,6 +27,9 @@ pub struct Application {
     /// It takes the place of the server that had its address, if there is one.
     #[serde(default)]
     pub is_replacement: bool,
+    /// Signed by the identity that a client has had so far.
+    #[serde(default)]
+    pub succession: Option<Succession>,
 }
 
 /// The requests of a join, in their order. Each comes with the [`Application`].
@@ -96,6 +99,11 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     let name = match (token.kind, &application.addresses) {
         (Kind::Server, Some(addresses)) => add_server(topology, &token, application, addresses)?,
         (Kind::Client, None) => {
+            let old = application.succession.as_ref().and_then(|succession| succession.verify(&application.key));
+            if let (Some(old), Some(roster)) = (old.map(|id| id.to_string()), &mut topology.roster) {
+                roster.machines.retain(|id, machine| *id != old || machine.kind != Kind::Client);
+            }
+
             let wish = &application.name;
             files::first_free(
                 topology,
@@ -253,6 +261,7 @@ mod tests {
             bucket: None,
             wants_copies: true,
             is_replacement: false,
+            succession: None,
         }
     }
 
@@ -285,5 +294,23 @@ mod tests {
         let copies =
             ["us", "eu", "ap"].map(|region| admit(&mut topology, "t", &server(region), 0).unwrap().copies.join(","));
         assert_eq!(copies, ["", "us,eu", ""]);
+    }
+
+    #[test]
+    fn client_is_replaced_only_by_the_key_that_it_has_named() {
+        let mut topology = with_token(Kind::Client);
+        let old = net::PrivateKey::generate().unwrap();
+        let successor = client("app");
+        let succession = Some(Succession::sign(&old, &successor.key).unwrap());
+
+        let applications = [
+            Application { key: old.public(), ..client("app") },
+            Application { succession: succession.clone(), ..client("app") },
+            Application { succession, ..successor },
+        ];
+        let names =
+            applications.map(|application| admit(&mut topology, "t", &application, 0).unwrap().own.machine.name);
+        assert_eq!(names, ["app", "app-c2", "app"]);
+        assert!(!topology.roster.unwrap().machines.contains_key(&old.public().id().to_string()));
     }
 }

@@ -18,7 +18,9 @@ use cluster::progress::Progress;
 use datastore::Bucket;
 use fs_client::connect::enrolment::{self, Files, Request};
 use futures::future::{join_all, select_ok};
-use net::{Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, Listed, PeerName, PrivateKey, Role};
+use net::{
+    Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, Listed, PeerName, PrivateKey, Role, Succession,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::admission::{Application, Offer, Stage};
@@ -181,6 +183,12 @@ fn label(host: &str) -> String {
     Some(label.trim_matches('-')).filter(|label| !label.is_empty()).unwrap_or("client").into()
 }
 
+/// The key with which this machine has joined before.
+fn former_key(home: &Home) -> Option<PrivateKey> {
+    let cluster = files::existing(home).ok()??;
+    PrivateKey::load(&cluster.identity_files(Role::Client, cluster.own_name()).1).ok()
+}
+
 async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     let Plan { site, token, .. } = plan;
     let region = site.region.as_ref().unwrap_or(&token.region);
@@ -202,6 +210,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         bucket,
         wants_copies: plan.wants_copies,
         is_replacement: plan.is_replacement,
+        succession: former_key(&site.home).map(|old| Succession::sign(&old, &key.public())).transpose()?,
     };
 
     for round in 0..ROUNDS_MAX {
