@@ -43,8 +43,16 @@ enum Action {
         replaces: Option<String>,
     },
     /// Print a token for machines that mount, which get all files and the buckets' keys
-    #[command(after_help = "Examples:\n  globalfs token client --region eu --uses 50 --valid 1d")]
-    Client(Terms),
+    #[command(after_help = "Examples:
+  globalfs token client --region eu --uses 50 --valid 1d
+  globalfs token client --uses 5000000 --valid 3650d --expire-after 1h      for a fleet that scales itself")]
+    Client {
+        #[command(flatten)]
+        terms: Terms,
+        /// Lock each of these clients out, and free its place, once it has been gone for so long
+        #[arg(long, value_name = "TIME")]
+        expire_after: Option<TimeSpan>,
+    },
     /// Show the tokens, and all machines that the cluster accepts
     #[command(after_help = "Examples:\n  globalfs token list --json | jq .machines")]
     List,
@@ -76,9 +84,9 @@ struct Terms {
 /// Runs a subcommand, and prints its result.
 pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Result<Exit> {
     common.with_client(globals, Path::new("/"), async |client, cluster| {
-        let (kind, Terms { region, uses, valid }, replaces) = match action {
-            Action::Server { terms, replaces } => (Kind::Server, terms, replaces.as_deref()),
-            Action::Client(terms) => (Kind::Client, terms, None),
+        let (kind, Terms { region, uses, valid }, replaces, absence_max) = match action {
+            Action::Server { terms, replaces } => (Kind::Server, terms, replaces.as_deref(), None),
+            Action::Client { terms, expire_after } => (Kind::Client, terms, None, expire_after.map(|time| time.0)),
             Action::List => return roster::of(cluster).map(|roster| list(roster, common.json)),
             Action::Revoke { id } => {
                 token::revoke(client, cluster, id).await?;
@@ -91,7 +99,7 @@ pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Resul
             }
         };
 
-        let plan = Plan { kind, region: region.as_deref(), replaces, valid: valid.0, uses: *uses };
+        let plan = Plan { kind, region: region.as_deref(), replaces, valid: valid.0, uses: *uses, absence_max };
         let (id, line) = token::issue(client, cluster, &plan).await?;
         if common.json {
             say!("{}", json!({ "schema": 1, "id": id, "token": line }));

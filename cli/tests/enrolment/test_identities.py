@@ -5,6 +5,7 @@ import time
 
 import pytest
 from lifetime.failures import eventually
+from lifetime.services import Mount
 
 from .common import on_folder, read_anew, writer
 
@@ -45,3 +46,22 @@ def test_second_join_replaces_the_first_under_a_running_mount(cluster):
         time.sleep(6)
     assert clients(cluster) == ["app"]
     read_anew(cluster, "us", written)
+
+
+def test_client_expires_only_while_it_is_gone_and_can_join_again(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    token = cluster.operator.run("token client", "--uses", 3, "--valid", "3650d", "--expire-after", "30s").stdout
+    cluster.install(Mount, "lasting", "us", "")
+    idle, gone = (cluster.blank(Mount, name, "us") for name in ["idle", "gone"])
+    for machine in [idle, gone, gone]:
+        machine.run("join", "--dir", ".", "--name", machine.name, stdin=token)
+    idle.boot()
+
+    eventually("a client to expire", lambda: "gone" not in clients(cluster), 120)
+    time.sleep(15)
+    assert clients(cluster) == ["idle", "lasting"]
+    assert not is_locked_out(idle)
+
+    gone.run("join", "--dir", ".", "--name", "gone", stdin=token)
+    gone.boot()
+    assert not is_locked_out(gone)

@@ -34,6 +34,10 @@ pub enum Request {
     Holders,
     /// Has a server try a region's next bucket or keys, with its own rights and environment.
     Try { region: String, candidate: Box<BucketWithKeys>, is_same_bucket: bool },
+    /// A client that can expire is still there.
+    Heartbeat,
+    /// Asks for how long each such client has been silent, by the id of its key.
+    Silences,
 }
 
 /// A bucket that is not committed yet.

@@ -5,6 +5,8 @@ pub mod cache_protocol;
 pub mod cache_ring;
 pub mod default_cache;
 pub mod enrolment;
+#[doc(hidden)]
+pub mod heartbeat;
 pub mod members;
 mod own_bucket;
 pub mod renewal;

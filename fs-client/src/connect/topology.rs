@@ -203,6 +203,13 @@ async fn overhear(live: &mut LiveConfig, client: &Client) -> bool {
 }
 
 async fn refresh(cluster: &Cluster) {
+    if let Err(failure) = Box::pin(super::heartbeat::send_if_due(cluster)).await {
+        tracing::warn!(
+            problem = failure.message(),
+            "no server takes this client's heartbeat; if it expires, run `globalfs join` again"
+        );
+    }
+
     if let Err(failure) = enrolment::refresh(cluster).await {
         tracing::warn!(
             problem = failure.message(),

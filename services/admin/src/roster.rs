@@ -90,6 +90,7 @@ pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name:
         kind,
         token: None,
         region: None,
+        absence_max_s: None,
     });
     Ok(())
 }

@@ -30,6 +30,9 @@ pub struct Application {
     /// Signed by the identity that a client has had so far.
     #[serde(default)]
     pub succession: Option<Succession>,
+    /// False for older releases, which would expire while they run.
+    #[serde(default)]
+    pub sends_heartbeats: bool,
 }
 
 /// The requests of a join, in their order. Each comes with the [`Application`].
@@ -83,6 +86,9 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     let token = open_token(topology, token_id, now_s)?;
     token.uses_left -= 1;
     let token = token.clone();
+    if token.absence_max_s.is_some() && !application.sends_heartbeats {
+        return Err(conflict("this token makes clients that expire: install a newer release on this machine".into()));
+    }
 
     let region = &application.region;
     let key = application.key.id().to_string();
@@ -115,11 +121,17 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     net::pki::check_name(&name).or_kind(ErrorKind::InvalidInput)?;
 
     let node_number = topology.nodes.iter().find(|node| node.name == name).map(|node| node.number);
-    let machine = Machine { name, kind: token.kind, token: Some(short(token_id).into()), region: Some(region.clone()) };
+    let machine = Machine {
+        name,
+        kind: token.kind,
+        token: Some(short(token_id).into()),
+        region: Some(region.clone()),
+        absence_max_s: token.absence_max_s,
+    };
     let roster = topology.roster.get_or_insert_default();
     if token.kind == Kind::Client && roster.machines.len() >= MACHINES_MAX {
         return Err(conflict(format!(
-            "a cluster can have {MACHINES_MAX} machines: remove those that are gone with `globalfs identity revoke`"
+            "a cluster can have {MACHINES_MAX} machines: remove those that are gone with `globalfs identity revoke`, and see `globalfs token client --expire-after`"
         )));
     }
     roster.machines.insert(key, machine.clone());
@@ -246,6 +258,7 @@ mod tests {
             uses_left: 3,
             attempts: 0,
             is_revoked: false,
+            absence_max_s: None,
         };
         topology.roster.get_or_insert_default().tokens.insert("t".into(), token);
         topology
@@ -262,6 +275,7 @@ mod tests {
             wants_copies: true,
             is_replacement: false,
             succession: None,
+            sends_heartbeats: true,
         }
     }
 

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::demand::DemandPoll;
-use crate::{DEADLINE, as_operator, chores, recovery};
+use crate::{DEADLINE, as_operator, chores, expiry, recovery};
 
 /// The pause after a round that has changed something, that waits for something, and that has found nothing to do.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -72,7 +72,16 @@ impl Term {
 
 impl Autopilot {
     /// Works until the process ends. Also keeps the server's recovery file up to date.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        let expiring = expiry::run(self.present.clone(), self.leads.clone());
+        tokio::select! {
+        biased;
+        () = self.plan_for_ever() => {}
+        () = Box::pin(expiring) => {}
+        }
+    }
+
+    async fn plan_for_ever(mut self) {
         let began = Instant::now();
         let mut term = Term::default();
         let mut saved_edition = None;

@@ -139,6 +139,7 @@ fn complete(draft: &Cluster) -> Result<Cluster> {
             name: node.name.clone(),
             kind: Kind::Server,
             token: None,
+            absence_max_s: None,
             region: Some(node.region.clone()),
         },
         region: node.region.clone(),

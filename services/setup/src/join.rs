@@ -17,6 +17,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Progress;
 use datastore::Bucket;
 use fs_client::connect::enrolment::{self, Files, Request};
+use fs_client::connect::heartbeat;
 use futures::future::{join_all, select_ok};
 use net::{
     Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, Listed, PeerName, PrivateKey, Role, Succession,
@@ -59,11 +60,13 @@ pub struct Plan<'a> {
     pub progress: &'a Progress,
 }
 
-/// The cluster, if the command is a repetition. A client with another token joins anew.
+/// The cluster, if the command is a repetition. A client joins anew with another token, or if it may have expired.
 pub fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
     let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
     let own = cluster.enrolment.as_ref().map(|own| &own.machine);
-    match token.filter(|token| own.is_none_or(|own| own.token.as_ref() != Some(&token.id))) {
+    match token.filter(|token| {
+        heartbeat::may_have_expired(&cluster) || own.is_none_or(|own| own.token.as_ref() != Some(&token.id))
+    }) {
         Some(token) if token.kind == Kind::Client && !cluster.is_server() => Ok(None),
         Some(_) => {
             let problem = format!(
@@ -210,6 +213,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         bucket,
         wants_copies: plan.wants_copies,
         is_replacement: plan.is_replacement,
+        sends_heartbeats: true,
         succession: former_key(&site.home).map(|old| Succession::sign(&old, &key.public())).transpose()?,
     };
 
@@ -362,5 +366,6 @@ async fn move_in(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
     for path in certificates.chain([ENROLMENT.into(), DRAFT.into()]) {
         home.write(&path, fs::read(pending.0.join(&path))?)?;
     }
+    heartbeat::note(home)?;
     files::complete(home)
 }

@@ -9,6 +9,7 @@ mod candidate;
 mod checks;
 mod chores;
 mod demand;
+mod expiry;
 mod files;
 pub mod found;
 pub mod join;

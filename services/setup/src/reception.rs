@@ -1,7 +1,7 @@
 //! A server's side of the [enrolment channel](fs_client::connect::enrolment).
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use admin::{identity, roster};
@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::admission::{Admission, Application, Offer, Stage, admit, open_token, predecessor};
 use crate::autopilot::directories;
+use crate::expiry::LastHeard;
 use crate::{agreed_topology, as_operator, checks, files, rotation, secrets, since_epoch};
 
 const REQUESTS_AT_ONCE: usize = 64;
@@ -35,6 +36,7 @@ pub struct Reception {
     present: watch::Receiver<Cluster>,
     /// The secrets that each machine had at its last request.
     holders: RefCell<BTreeMap<String, Versions>>,
+    last_heard: RefCell<LastHeard>,
     /// Changes that ran at once would only make each other start again.
     turn: Mutex<()>,
 }
@@ -42,7 +44,8 @@ pub struct Reception {
 impl Reception {
     /// Serves until the node stops.
     pub async fn run(present: watch::Receiver<Cluster>, mut channels: mpsc::Receiver<Incoming>) {
-        let reception = Reception { present, holders: RefCell::default(), turn: Mutex::default() };
+        let reception =
+            Reception { present, holders: RefCell::default(), last_heard: RefCell::default(), turn: Mutex::default() };
         stream::poll_fn(|cx| channels.poll_recv(cx))
             .for_each_concurrent(REQUESTS_AT_ONCE, |incoming| reception.serve(incoming))
             .await;
@@ -80,6 +83,8 @@ impl Reception {
 
                 let known = cluster.home().versions();
                 has.retain(|path, _| known.contains_key(path));
+                let names = BTreeSet::from_iter(roster::of(cluster)?.machines.values().map(|machine| &machine.name));
+                self.holders.borrow_mut().retain(|name, _| names.contains(name));
                 self.holders.borrow_mut().insert(machine.name.clone(), has);
                 Ok(json!(Files { secrets, ..renewed.unwrap_or_default() }))
             }
@@ -94,6 +99,11 @@ impl Reception {
             (Request::Try { region, candidate, is_same_bucket }, Kind::Server) => {
                 Ok(json!(rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?))
             }
+            (Request::Heartbeat, Kind::Client) => {
+                self.last_heard.borrow_mut().note(key.id().to_string());
+                Ok(Value::Null)
+            }
+            (Request::Silences, Kind::Server) => Ok(json!(self.last_heard.borrow_mut().silences(roster::of(cluster)?))),
             _ => Err(forbidden()),
         }
     }

@@ -7,14 +7,19 @@ use admin::{identity, packed, roster};
 use cluster::config::Cluster;
 use cluster::config::roster::{Kind, Roster, TOKENS_MAX, Token, short};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::Client;
-use fs_client::connect::enrolment;
+use fs_client::connect::{client_failure, enrolment};
+use fs_client::{Client, GroupId};
+use multicast::levels::ENFORCEMENT_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use crate::since_epoch;
 
 const PREFIX: &str = "gfm1-";
 const VALID_MAX: Duration = Duration::from_hours(365 * 24);
+/// A fleet's image keeps its token.
+const FLEET_VALID_MAX: Duration = VALID_MAX.saturating_mul(10);
+/// Three heartbeats.
+const ABSENCE_MIN: Duration = Duration::from_secs(30);
 /// An ended token stays for so long, so that its holder hears why.
 const KEPT_S: u64 = 86_400;
 /// With more, a token might not fit into a terminal's line.
@@ -60,14 +65,24 @@ pub struct Plan<'a> {
     pub valid: Duration,
     /// The number of machines.
     pub uses: u32,
+    /// Its clients expire once they have been gone for so long.
+    pub absence_max: Option<Duration>,
 }
 
 /// Returns the short id of a new token, and its line.
 pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Result<(String, String)> {
     let roster = roster::of(cluster)?;
-    if plan.valid.as_secs() == 0 || plan.valid > VALID_MAX {
-        return Err(Failure::new(ErrorKind::InvalidInput, "--valid must be from 1s to 365d"));
+    let valid_max = if plan.absence_max.is_some() { FLEET_VALID_MAX } else { VALID_MAX };
+    if plan.valid.as_secs() == 0 || plan.valid > valid_max {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "--valid must be from 1s to 365d, or to 3650d with --expire-after",
+        ));
     }
+    if let Some(absence_max) = plan.absence_max {
+        check_expiry(client, absence_max).await?;
+    }
+
     let own = cluster.enrolment.as_ref().map_or(&cluster.regions[0].name, |own| &own.region);
     let mut region = &cluster.region(plan.region.unwrap_or(own))?.name;
     if let Some(old) = plan.replaces.map(|name| cluster.node(name)).transpose()? {
@@ -87,6 +102,7 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
         uses_left: plan.uses,
         attempts: 0,
         is_revoked: false,
+        absence_max_s: plan.absence_max.map(|time| time.as_secs()),
     };
     roster::change(client, cluster, |roster| add(roster, &id, &token, now)).await?;
 
@@ -106,6 +122,19 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
         servers: servers.filter_map(contact).take(CONTACTS_MAX).collect(),
     };
     Ok((invitation.id.clone(), packed::pack(PREFIX, &invitation)?))
+}
+
+async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
+    if absence_max < ABSENCE_MIN {
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("--expire-after must be at least {ABSENCE_MIN:?}")));
+    }
+
+    // An older server would write the roster back without it.
+    if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < ENFORCEMENT_LEVEL {
+        let problem = format!("--expire-after needs level {ENFORCEMENT_LEVEL}: run `globalfs upgrade finish` first");
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    Ok(())
 }
 
 fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {

@@ -83,6 +83,9 @@ pub struct Machine {
     /// The region in which it has joined. It may only read while that is a mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// A client that has been gone for longer is taken off the roster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absence_max_s: Option<u64>,
 }
 
 impl Machine {
@@ -115,6 +118,9 @@ pub struct Token {
     pub attempts: u32,
     /// `token revoke` has ended it.
     pub is_revoked: bool,
+    /// See [`Machine::absence_max_s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absence_max_s: Option<u64>,
 }
 
 impl Token {

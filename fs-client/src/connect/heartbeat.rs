@@ -1,0 +1,59 @@
+//! A client that can expire tells the servers that it is still there. All its processes share one schedule: the time of a
+//! file in its directory.
+
+use std::time::Duration;
+
+use cluster::config::home::Home;
+use cluster::config::{Cluster, Node};
+use cluster::error::Result;
+use futures::future::join_all;
+
+use super::enrolment::{self, Request};
+
+const FILE_NAME: &str = "heartbeat";
+/// Within the time after which the client would expire.
+const BEATS: u32 = 10;
+
+fn absence_max(cluster: &Cluster) -> Option<Duration> {
+    cluster.enrolment.as_ref()?.machine.absence_max_s.map(Duration::from_secs)
+}
+
+/// The time since a server has last answered.
+fn silence(cluster: &Cluster) -> Option<Duration> {
+    cluster.home().0.join(FILE_NAME).metadata().ok()?.modified().ok()?.elapsed().ok()
+}
+
+/// Records that a server has answered.
+pub fn note(home: &Home) -> Result {
+    home.write(FILE_NAME, "\n")
+}
+
+/// Whether this machine has been gone for longer than its token allows.
+pub fn may_have_expired(cluster: &Cluster) -> bool {
+    absence_max(cluster).is_some_and(|max| silence(cluster).is_none_or(|silence| silence >= max))
+}
+
+/// Tells all servers of the machine's region or, if none of those answers, all others.
+pub(super) async fn send_if_due(cluster: &Cluster) -> Result {
+    if absence_max(cluster).is_none_or(|max| silence(cluster).is_some_and(|silence| silence < max / BEATS)) {
+        return Ok(());
+    }
+
+    let endpoint = enrolment::endpoint(cluster)?;
+    let is_near = |server: &&Node| cluster.enrolment.as_ref().is_some_and(|own| own.region == server.region);
+    let (near, far): (Vec<_>, Vec<_>) = enrolment::servers(cluster).into_iter().partition(is_near);
+    let mut result = Ok(());
+    for servers in [near, far] {
+        let calls = Vec::from_iter(
+            servers.into_iter().map(|server| enrolment::call::<()>(&endpoint, server, &Request::Heartbeat)),
+        );
+        for answer in join_all(calls).await {
+            if answer.is_ok() {
+                let _may_be_read_only = note(&cluster.home());
+                return answer;
+            }
+            result = answer;
+        }
+    }
+    result
+}
