@@ -58,7 +58,7 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     let text = packed::read(io::stdin())?;
     let name = &args.name.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
     let site = &args.site.site();
-    site.learn_address()?;
+    setup::new_address::learn(site, text.is_empty())?;
 
     let token = setup::token::Invitation::parse(&text)?;
     let earlier = match &token {

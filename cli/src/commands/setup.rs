@@ -54,7 +54,7 @@ fn region_and_file(text: &str) -> std::result::Result<(String, PathBuf), &'stati
 pub fn run(args: &SetupArgs) -> Result<Exit> {
     let launch = args.site.launch(true)?;
     let site = args.site.site();
-    site.learn_address()?;
+    setup::new_address::learn(&site, args.restore.is_none())?;
 
     let progress = on_terminal(!args.site.json);
     let cluster = match (found::repeated(&site, args.restore.is_some(), &progress)?, &args.restore) {

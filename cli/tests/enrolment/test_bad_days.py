@@ -260,3 +260,16 @@ def test_server_that_has_moved_while_it_was_stopped_starts_at_its_new_address(cl
     second.start("join", *IN_PLACE, "--address", new)
     assert second.ready()["listen"] == new
     cluster.operator.insist("group list")
+
+
+def test_sole_server_moves_to_a_new_address(cluster):
+    server = cluster.set_up("us", *on_folder(cluster, "us"))
+    with cluster.visit("us") as mount, writer(mount, "/work") as written:
+        pass
+    server.kill()
+
+    new = cluster.site.address()
+    server.start("join", *IN_PLACE, "--address", new)
+    assert server.ready()["listen"] == new
+    eventually("the address to be published", lambda: new in (server.folder / "us-1/topology").read_text())
+    read_anew(cluster, "us", written)

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::demand::DemandPoll;
-use crate::{DEADLINE, as_operator, chores, expiry, recovery};
+use crate::{DEADLINE, as_operator, chores, expiry, new_address, recovery};
 
 /// The pause after a round that has changed something, that waits for something, and that has found nothing to do.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -87,6 +87,13 @@ impl Autopilot {
         let mut saved_edition = None;
         loop {
             let cluster = &self.present.borrow_and_update().clone();
+            if let Err(failure) = Box::pin(new_address::publish(cluster)).await {
+                tracing::warn!(
+                    problem = failure.message(),
+                    "cannot publish this server's new address yet; `globalfs join --address` corrects a wrong one"
+                );
+            }
+
             if cluster.roster.is_some() && saved_edition != Some(cluster.recovery_edition()) {
                 let updated = recovery::update(cluster).await;
                 let updated = updated.inspect_err(|failure| {

@@ -10,15 +10,14 @@ use cluster::config::{self, Cluster};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::paths::absolute;
 use datastore::{Bucket, BucketConfig};
-use fs_client::connect::{ClientOptions, topology};
 use multicast::node_clocks::SKEW_MS_MAX;
 
-use crate::files;
-use crate::{DEADLINE, since_epoch};
+use crate::since_epoch;
 
 const PORT: u16 = 4400;
 
 /// The options that `setup` and `join` share.
+#[derive(Clone)]
 pub struct Site {
     /// The machine's directory, absolute.
     pub home: Home,
@@ -60,6 +59,16 @@ impl Site {
     /// A server's address, and the one that it binds, which must be free. By default the first is this machine's on the
     /// way to `peer`.
     pub(crate) fn addresses(&self, peer: SocketAddr) -> Result<[String; 2]> {
+        let (address, listen) = self.resolve_address(peer)?;
+        let bound = UdpSocket::bind(listen).and_then(|_| TcpListener::bind(listen));
+        bound.or_kind_with(ErrorKind::Conflict, || {
+            format!("cannot listen on {listen}; choose another port with --address")
+        })?;
+        Ok([address, listen.to_string()])
+    }
+
+    /// The same for a server that may be running.
+    pub(crate) fn resolve_address(&self, peer: SocketAddr) -> Result<(String, SocketAddr)> {
         let port = self.listen.map_or(PORT, |listen| listen.port());
         let address = match &self.address {
             Some(whole) if config::check_address(whole).is_ok() => whole.clone(),
@@ -86,30 +95,7 @@ impl Site {
         } else {
             SocketAddr::new(any_ip(resolved), resolved.port())
         });
-        let bound = UdpSocket::bind(listen).and_then(|_| TcpListener::bind(listen));
-        bound.or_kind_with(ErrorKind::Conflict, || {
-            format!("cannot listen on {listen}; choose another port with --address")
-        })?;
-        Ok([address, listen.to_string()])
-    }
-
-    /// A server that was stopped during `node set` does not know its new address, so this asks the others.
-    pub fn learn_address(&self) -> Result {
-        let Some(given) = &self.address else { return Ok(()) };
-        let Some(cluster) = files::existing(&self.home)? else { return Ok(()) };
-        let Ok(node) = cluster.node(cluster.own_name()) else { return Ok(()) };
-
-        let saved = Topology::load(&node.data);
-        let known = cluster.clone().with_topology(&saved);
-        if known.node(&node.name).is_ok_and(|node| is_same_address(given, &node.address)) {
-            return Ok(());
-        }
-
-        let newest = topology::fetch_blocking(&cluster, &ClientOptions::tool(&cluster, None, DEADLINE)?);
-        if let Some(newer) = newest.ok().filter(|newest| newest.rank() > saved.rank()) {
-            newer.save(&node.data)?;
-        }
-        Ok(())
+        Ok((address, listen))
     }
 
     /// Fails if the options contradict what the machine is already.
@@ -150,7 +136,7 @@ impl Site {
 }
 
 /// `given` may lack the port.
-fn is_same_address(given: &str, address: &str) -> bool {
+pub(crate) fn is_same_address(given: &str, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     [address, host, host.trim_matches(['[', ']'])].contains(&given)
 }

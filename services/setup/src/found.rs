@@ -23,7 +23,7 @@ use crate::{recovery_keys, rehearsal};
 
 const NAME: &str = "globalfs";
 /// An address for documentation, which lies behind the default route.
-const FAR_AWAY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9);
+pub(crate) const FAR_AWAY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9);
 
 /// The cluster, if the command is a repetition.
 pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Option<Cluster>> {

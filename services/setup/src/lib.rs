@@ -13,6 +13,7 @@ mod expiry;
 mod files;
 pub mod found;
 pub mod join;
+pub mod new_address;
 mod reception;
 pub mod recovery;
 mod recovery_keys;

@@ -169,7 +169,11 @@ pub async fn set_address(
         Ok(())
     };
     topology::change(operator.client, file, publish).await?;
+    write_address(file, node, address, listen)
+}
 
+/// Changes a node's address in the file alone.
+pub fn write_address(file: &Cluster, node: &Node, address: &str, listen: Option<&str>) -> Result {
     let _lock = lock(&file.file)?;
     let text = config_file::edited(file, |document| {
         if let Some(entry) = config_file::entry(document, "node", &node.name) {

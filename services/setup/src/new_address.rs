@@ -1,0 +1,77 @@
+//! `node set` needs a quorum, and a cluster may have none without the very server whose address has changed.
+//!
+//! Only then does a repeated `setup` or `join` accept a new address. The server publishes it once it has reached itself
+//! there, so a mistyped one changes nothing in the cluster.
+
+use std::fs;
+
+use admin::nodes;
+use admin::operator::Operator;
+use cluster::config::Cluster;
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Result};
+use cluster::process;
+use cluster::progress::Progress;
+use fs_client::connect::enrolment::{self, Request};
+use fs_client::connect::{ClientOptions, topology};
+
+use crate::checks::is_same_address;
+use crate::{DEADLINE, Site, agreed_topology, as_operator, files};
+
+/// Has the address that is yet to be published, and the one to bind.
+const PENDING: &str = "new-address.json";
+
+/// Handles an `--address` that a server does not know: one that `node set` has given it while it was stopped or, if the
+/// command `may_move` it, a new one.
+pub fn learn(site: &Site, may_move: bool) -> Result {
+    let Some(given) = &site.address else { return Ok(()) };
+    let Some(file) = files::existing(&site.home)? else { return Ok(()) };
+    let Ok(node) = file.node(file.own_name()) else { return Ok(()) };
+
+    let known = || file.clone().with_topology(&Topology::load(&node.data));
+    let is_known = || known().node(&node.name).is_ok_and(|node| is_same_address(given, &node.address));
+    if is_known() {
+        return Ok(());
+    }
+
+    let newest = topology::fetch_blocking(&file, &ClientOptions::tool(&file, None, DEADLINE)?);
+    if let Some(newer) = newest.ok().filter(|newest| newest.rank() > Topology::load(&node.data).rank()) {
+        newer.save(&node.data)?;
+    }
+
+    // The file's own address is that of the first command, which a script may repeat at every start.
+    if !may_move || is_known() || is_same_address(given, &node.address) {
+        return Ok(());
+    }
+    let agreed = process::runtime()?.block_on(as_operator(&known(), agreed_topology));
+    if !agreed.is_err_and(|failure| failure.kind == ErrorKind::Unavailable) {
+        return Ok(());
+    }
+
+    Site { address: None, ..site.clone() }.check_repetition(&file)?;
+    let (address, listen) = site.resolve_address(crate::found::FAR_AWAY)?;
+    site.home.write(PENDING, serde_json::to_vec(&(&address, listen))?)?;
+    nodes::write_address(&file, node, &address, Some(&listen.to_string()))
+}
+
+/// Publishes this server's new address, if it has one.
+pub(crate) async fn publish(cluster: &Cluster) -> Result {
+    let home = cluster.home();
+    let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else { return Ok(()) };
+
+    // The topology overrides the file if the server has had this address before.
+    let mut moved = cluster.clone();
+    for own in moved.nodes.iter_mut().filter(|node| node.name == cluster.own_name()) {
+        own.address.clone_from(&address);
+    }
+    let own = moved.node(moved.own_name())?;
+    enrolment::call::<serde_json::Value>(&enrolment::endpoint(&moved)?, own, &Request::Holders).await?;
+
+    let file = Cluster::load(&cluster.file)?;
+    as_operator(&moved, async |client| {
+        let operator = Operator { cluster: &moved, client, timeout: DEADLINE, progress: &Progress::default() };
+        nodes::set_address(&operator, &file, own, &address, Some(&listen)).await
+    })
+    .await?;
+    Ok(fs::remove_file(home.0.join(PENDING))?)
+}
