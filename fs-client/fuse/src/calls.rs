@@ -30,6 +30,15 @@ use crate::takeover::Kernel;
 use crate::writing::{FileOffset, refuse_write};
 use crate::{FuseFilesystem, errno, timing};
 
+/// A mount that is ending takes no change that its last commit could miss.
+macro_rules! refuse_if_ending {
+    ($filesystem:ident, $reply:ident) => {
+        if $filesystem.gate.refuses_changes() {
+            return $reply.error(errno(fs_client::Errno::EROFS));
+        }
+    };
+}
+
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let missing = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
@@ -99,6 +108,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::SetAttr, req, ino);
+        refuse_if_ending!(self, reply);
         let fence = match self.fence(ino, fh) {
             Ok(fence) => fence.filter(|_| size.is_some()),
             Err(error) => return reply.error(errno(error)),
@@ -128,6 +138,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, name);
+        refuse_if_ending!(self, reply);
         match new_node(mode, rdev) {
             Ok(node) => self.make(req, parent, name, new_entry(node, mode, umask, owner), reply),
             Err(error) => reply.error(errno(error)),
@@ -146,6 +157,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, name);
+        refuse_if_ending!(self, reply);
         let node = NewNode::Directory { placement: None };
         self.make(req, parent, name, new_entry(node, mode, umask, owner), reply);
     }
@@ -153,12 +165,14 @@ impl Filesystem for FuseFilesystem {
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Remove, req, parent, name);
+        refuse_if_ending!(self, reply);
         self.remove(req, parent, name, false, reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Remove, req, parent, name);
+        refuse_if_ending!(self, reply);
         self.remove(req, parent, name, true, reply);
     }
 
@@ -173,6 +187,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, link_name);
+        refuse_if_ending!(self, reply);
         let node = NewNode::Symlink { target: to_name(target.as_os_str()) };
         self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
     }
@@ -191,6 +206,7 @@ impl Filesystem for FuseFilesystem {
         let parent = self.number(parent);
         let newparent = self.number(newparent);
         let _span = self.begin_at(RequestKind::Rename, req, parent, name);
+        refuse_if_ending!(self, reply);
         match rename_mode(flags, owner) {
             Ok(mode) => self.rename_entry(
                 req,
@@ -206,6 +222,7 @@ impl Filesystem for FuseFilesystem {
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let newparent = self.number(newparent);
         let _span = self.begin(RequestKind::Link, req, ino);
+        refuse_if_ending!(self, reply);
         self.link_inode(req, ino, newparent, newname, reply);
     }
 
@@ -228,6 +245,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Create, req, parent, name);
+        refuse_if_ending!(self, reply);
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
         self.create_file(req, KernelName { parent, name }, entry, flags, caller, reply);
@@ -246,6 +264,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let parent = self.number(parent);
         let _span = self.begin(RequestKind::Create, req, parent);
+        refuse_if_ending!(self, reply);
         self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
     }
 
@@ -283,6 +302,11 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::Write, req, ino);
         timing::note_bytes(data.len());
         let mapped = self.mapped_write(ino, write_flags);
+        // What the kernel writes back from a mapping was accepted long ago.
+        if mapped.is_none() {
+            refuse_if_ending!(self, reply);
+        }
+
         match self.begin_write(req, ino, fh, offset, write_flags, flags) {
             Ok(request) => self.write_and_reply(request, mapped, data, reply),
             Err(error) => refuse_write(mapped, error, reply),
@@ -390,6 +414,7 @@ impl Filesystem for FuseFilesystem {
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
+        refuse_if_ending!(self, reply);
         let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
         let work = async move {
             let _request = request;
@@ -457,6 +482,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino);
+        refuse_if_ending!(self, reply);
         self.allocate(req, FileOffset { ino, fh, offset }, length, mode, reply);
     }
 
@@ -479,6 +505,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyWrite,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino_out);
+        refuse_if_ending!(self, reply);
         self.copy_range(
             req,
             FileOffset { ino: ino_in, fh: fh_in, offset: offset_in },

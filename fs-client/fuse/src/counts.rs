@@ -41,6 +41,12 @@ impl RequestKind {
         !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
     }
 
+    /// True if such a request may be answered before its change is committed.
+    pub fn may_be_buffered(self) -> bool {
+        use RequestKind::{Create, Link, Make, Remove, Rename, SetAttr, Write};
+        matches!(self, SetAttr | Create | Make | Remove | Rename | Link | Write)
+    }
+
     /// True if executing such a request a second time does no harm.
     pub fn is_repeatable(self) -> bool {
         use RequestKind::{Flush, Fsync, GetAttr, Lock, Lookup, Open, OpenDir, Read, ReadDir, Release};

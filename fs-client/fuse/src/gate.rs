@@ -1,4 +1,4 @@
-//! Counts and records the requests under way, and stops taking new ones for a handover.
+//! Counts and records the requests under way, and stops taking new ones for a handover, or new changes at the end.
 //!
 //! fuser cannot pause its threads, which block in read(2). So each stops after its next request, and the mount makes
 //! requests itself until all have stopped. Later ones wait in the kernel.
@@ -28,6 +28,9 @@ pub(crate) struct Gate {
     /// Lock requests may wait for ever, so they are counted apart.
     pending_locks: AtomicUsize,
     pending_others: AtomicUsize,
+    /// A change is counted before it looks at the flag, so it is either refused or awaited.
+    pending_changes: AtomicUsize,
+    refuses_changes: AtomicBool,
 }
 
 /// A request without a reply.
@@ -60,6 +63,9 @@ impl Gate {
         // A request that was under way in two crashes may be their cause.
         let is_repeatable = kind.is_repeatable() && (id & RESENT == 0 || matches!(kind, RequestKind::Lock));
         self.pending(kind).fetch_add(1, Ordering::AcqRel);
+        if kind.may_be_buffered() {
+            self.pending_changes.fetch_add(1, Ordering::SeqCst);
+        }
         let recorded = self.handover.record(Record::Request { id, is_repeatable });
         Some((Pending { gate: self.clone(), kind, recorded }, Passage(self)))
     }
@@ -87,6 +93,18 @@ impl Gate {
         paused
     }
 
+    pub fn refuses_changes(&self) -> bool {
+        self.refuses_changes.load(Ordering::SeqCst)
+    }
+
+    /// Refuses changes for good, and returns once those that were taken are answered. Safe to cancel.
+    pub async fn end_changes(&self) {
+        self.refuses_changes.store(true, Ordering::SeqCst);
+        while self.pending_changes.load(Ordering::SeqCst) > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     fn has_stopped(&self) -> bool {
         *self.stopped_threads.lock() == self.threads
     }
@@ -96,6 +114,9 @@ impl Drop for Pending {
     fn drop(&mut self) {
         self.recorded = Recorded::default();
         self.gate.pending(self.kind).fetch_sub(1, Ordering::AcqRel);
+        if self.kind.may_be_buffered() {
+            self.gate.pending_changes.fetch_sub(1, Ordering::SeqCst);
+        }
     }
 }
 

@@ -147,10 +147,11 @@ impl Mount {
         }
     }
 
-    /// Commits everything, and waits for that up to `wait`. No change is answered early until
-    /// [`fs_client::UNMOUNT_WINDOW`] after that. Safe to cancel.
+    /// Refuses further changes for good, and commits all earlier ones. Each step waits up to `wait`. Safe to cancel.
     pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
-        self.client.fs().writes().commit_for_unmount(wait).await
+        let has_pending = tokio::time::timeout(wait, self.filesystem.served.gate.end_changes()).await.is_err();
+        let left = self.client.fs().writes().commit_for_unmount(wait).await;
+        left.or(has_pending.then(|| Uncommitted { cause: fs_client::Cause::Waiting, count: 0, paths: Vec::new() }))
     }
 
     /// The longest wait for [`Mount::commit`] that is worthwhile.
