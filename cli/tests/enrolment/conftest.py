@@ -23,7 +23,7 @@ class Store:
         self.clock_error = 0
         self.denies_missing = False
         self._app = create_backend_app("s3")
-        self._turn = threading.Lock()
+        self.turn = threading.Lock()
         self.server = make_server("127.0.0.1", 0, self._serve, threaded=True)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
@@ -55,7 +55,7 @@ class Store:
             respond(status, [(name, wrong if name.lower() == "last-modified" else value) for name, value in headers])
 
         # Otherwise its conditional puts are not atomic.
-        with self._turn:
+        with self.turn:
             if self.denies_missing:
                 return self._app(request, respond_denying)
             return self._app(request, respond_late if self.clock_error else respond)

@@ -16,7 +16,6 @@ use crate::interrupts::signalled;
 use crate::kernel_cache::KernelCaches;
 use crate::name_leases::{DirectoryRequest, Place};
 use crate::pages::Pages;
-use crate::signals::interrupted;
 use crate::{FuseFilesystem, errno, timing};
 
 /// No lease: the kernel asks again each time.
@@ -74,11 +73,12 @@ impl FuseFilesystem {
         work: impl Future<Output = FsResult<T>> + Send + 'static,
     ) -> impl Future<Output = FsResult<T>> + Send + 'static {
         let (thread, interrupt) = (asker.pid(), self.interrupts.watch(asker));
+        let interrupts = self.interrupts.clone();
         async move {
             tokio::select! {
                 biased;
                 result = asked_by(thread, work) => result,
-                () = interrupted(thread) => Err(Errno::EINTR),
+                () = interrupts.interrupted(thread) => Err(Errno::EINTR),
                 () = signalled(interrupt.as_ref()) => Err(Errno::EINTR),
             }
         }

@@ -2,7 +2,9 @@
 //! when the last reference to a handle is gone, and no application waits for that.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use fs_client::Errno;
 use fs_client::fs::{Fs, asked_by};
 use fs_client::handover::Record;
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
@@ -11,6 +13,9 @@ use metadata::wire::types::InodeId;
 use crate::FuseFilesystem;
 use crate::answers::reply_empty;
 use crate::opening::{OpenHandle, note_closed};
+
+/// How long close(2) waits without progress, right after a signal has interrupted the program.
+const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
 
 impl FuseFilesystem {
     /// FLUSH: commits the file's data, then releases the owner's fcntl(2) locks.
@@ -43,6 +48,13 @@ impl FuseFilesystem {
             }
             None => Ok(()),
         };
+        if !locks && self.interrupts.is_cleaning_up(req.pid()) {
+            // Not EINTR, which many programs take for a successful close.
+            let work = async move {
+                fs.writes().unless_stalled(CLEANUP_PATIENCE, flush(&fs)).await.unwrap_or(Err(Errno::ETIMEDOUT))
+            };
+            return self.answer_to(req, work, done);
+        }
         if !locks {
             // The flush runs in a task of its own, so an interrupt does not cancel it.
             return self.answer_to(req, async move { flush(&fs).await }, done);

@@ -3,14 +3,22 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use fuser::{Request, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The pending requests of invisible callers.
+/// A program that cleans up after a signal closes its files within this time.
+const CLEANUP_WINDOW: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
-pub(super) struct Interrupts(Mutex<HashMap<RequestId, Arc<Notify>>>);
+pub(super) struct Interrupts {
+    /// The pending requests of invisible callers.
+    watched: Mutex<HashMap<RequestId, Arc<Notify>>>,
+    /// When visible threads were last interrupted. Once a handler has run, nothing else shows their signals.
+    recent: Mutex<HashMap<u32, Instant>>,
+}
 
 /// Watches one request for an interrupt, until it is dropped.
 #[derive(Debug)]
@@ -27,13 +35,27 @@ impl Interrupts {
             return None;
         }
         let (request, signalled) = (request.request_id(), Arc::new(Notify::new()));
-        self.0.lock().insert(request, signalled.clone());
+        self.watched.lock().insert(request, signalled.clone());
         Some(InterruptWatch { interrupts: self.clone(), request, signalled })
+    }
+
+    /// Returns once a visible thread has a signal that asks it to end.
+    pub(super) async fn interrupted(&self, thread: u32) {
+        crate::signals::interrupted(thread).await;
+
+        let mut recent = self.recent.lock();
+        recent.retain(|_, at| at.elapsed() < CLEANUP_WINDOW);
+        recent.insert(thread, Instant::now());
+    }
+
+    /// Whether such a signal has just ended a wait of this thread.
+    pub(super) fn is_cleaning_up(&self, thread: u32) -> bool {
+        self.recent.lock().get(&thread).is_some_and(|at| at.elapsed() < CLEANUP_WINDOW)
     }
 
     /// The request's caller has a signal.
     pub(super) fn signal(&self, request: RequestId) {
-        if let Some(signalled) = self.0.lock().get(&request) {
+        if let Some(signalled) = self.watched.lock().get(&request) {
             signalled.notify_one();
         }
     }
@@ -41,7 +63,7 @@ impl Interrupts {
 
 impl Drop for InterruptWatch {
     fn drop(&mut self) {
-        self.interrupts.0.lock().remove(&self.request);
+        self.interrupts.watched.lock().remove(&self.request);
     }
 }
 

@@ -12,10 +12,10 @@ use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, Wri
 use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
-use crate::interrupts::{InterruptWatch, signalled};
+use crate::interrupts::{InterruptWatch, Interrupts, signalled};
 use crate::opening::{Caller, OpenHandle};
 use crate::pages::{Outdated, Pages, extending};
-use crate::signals::{interrupted, killed};
+use crate::signals::killed;
 use crate::{FuseFilesystem, errno};
 
 /// A write request without its data.
@@ -38,6 +38,7 @@ pub(super) struct WriteRequest {
     thread: u32,
     /// Signals of a caller that is not visible from here.
     interrupt: Option<InterruptWatch>,
+    interrupts: Arc<Interrupts>,
     recipient: ErrorRecipient,
     fence: Option<Fence>,
 }
@@ -99,6 +100,7 @@ impl FuseFilesystem {
             other,
             thread: req.pid(),
             interrupt: self.interrupts.watch(req),
+            interrupts: self.interrupts.clone(),
             recipient: self.recipient(fh),
             fence,
         })
@@ -242,7 +244,7 @@ impl WriteRequest {
             WriteOutcome::FlushFirst => tokio::select! {
                 biased;
                 taken = self.take(&bytes) => taken?,
-                () = interrupted(self.thread) => return Err(Errno::EINTR),
+                () = self.interrupts.interrupted(self.thread) => return Err(Errno::EINTR),
                 () = signalled(self.interrupt.as_ref()) => return Err(Errno::EINTR),
             },
             taken => taken,
@@ -265,7 +267,7 @@ impl WriteRequest {
             match is_synchronous && append {
                 true => killed(thread).await,
                 false => tokio::select! {
-                    () = interrupted(thread) => {}
+                    () = self.interrupts.interrupted(thread) => {}
                     () = signalled(interrupt.as_ref()) => {}
                 },
             }

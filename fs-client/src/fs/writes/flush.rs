@@ -46,6 +46,7 @@ const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
 /// uploads are spared. Shorter than [`crate::fs::attrs::inode::FLUSH_PATIENCE`], the time for which operations wait for the name.
 const NAME_FIRST: Duration = Duration::from_millis(500);
 
+const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the end of a client waits for fetched blobs to reach the disk cache.
 const CACHING_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -114,13 +115,32 @@ impl<'a> Writes<'a> {
         if !file.is_unsaved() {
             return Ok(());
         }
+        let is_queued = writer.is_some() && self.with_state(file, |state| state.is_flushing());
         let (fs, file) = (self.fs.clone(), file.clone());
         let flush = origin::written_by(writer, async move { fs.writes().flush_now(&file).await });
-        let flushed = tokio::spawn(flush).await.unwrap_or(Err(Errno::EIO));
+        let flush = tokio::spawn(flush);
+        let flushed = match is_queued {
+            true => Box::pin(self.await_queued(flush)).await,
+            false => flush.await.unwrap_or(Err(Errno::EIO)),
+        };
         if flushed.is_ok() {
             note_progress();
         }
         flushed
+    }
+
+    /// A flush behind another one begins its deadline late. Its caller's runs from the arrival, if the bucket has failed.
+    async fn await_queued(self, mut flush: JoinHandle<FsResult<()>>) -> FsResult<()> {
+        let mut patience = self.fs.deadline;
+        loop {
+            if let Some(flushed) = self.unless_stalled(patience, &mut flush).await {
+                return flushed.unwrap_or(Err(Errno::EIO));
+            }
+            match self.state.bucket_errno.load(Ordering::Relaxed) {
+                0 => patience = QUEUED_POLL_INTERVAL,
+                errno => return Err(Errno(errno)),
+            }
+        }
     }
 
     /// Flushes in a task of its own: a flush that was cancelled half-way would neither commit nor restore its batch.
