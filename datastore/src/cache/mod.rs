@@ -13,6 +13,7 @@ pub(crate) mod lru;
 pub(crate) mod memory;
 mod policy;
 pub(crate) mod shared;
+mod slow_reads;
 pub(crate) mod write_behind;
 
 use std::collections::HashMap;
@@ -22,7 +23,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -111,6 +112,7 @@ struct CacheInner {
     lock: Mutex<LockFile>,
     /// The latest insert has failed.
     is_failing: AtomicBool,
+    overdue_reads: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -151,6 +153,7 @@ impl Cache {
                 }),
                 lock: Mutex::new(lock),
                 is_failing: AtomicBool::new(false),
+                overdue_reads: AtomicUsize::new(0),
             }),
         };
         cache.rebuild_index();
@@ -309,7 +312,7 @@ impl Cache {
     /// Whether blobs that are fetched long before their use would last until then.
     pub(crate) fn has_room(&self) -> bool {
         let index = self.shared.index.lock();
-        !self.is_failing() && index.policy.has_room(self.bytes_max(), index.opened_at.elapsed())
+        !self.is_failing() && !self.is_stalled() && index.policy.has_room(self.bytes_max(), index.opened_at.elapsed())
     }
 
     /// A range of a blob. `None` if the blob is not kept, or turns out to be damaged.

@@ -426,3 +426,30 @@ fn direct_write_keeps_every_byte_at_any_address_and_length() {
         assert!(cache.read(&blob, 3..blob.len_bytes).unwrap() == data[3..]);
     }
 }
+
+#[tokio::test]
+async fn read_that_hangs_is_a_miss_and_stalls_the_cache_until_it_ends() {
+    let folder = tempfile::tempdir().unwrap();
+    let cache = Cache::open(config(folder.path())).unwrap();
+    let (blob, data) = blob(0, 1, 1000);
+    cache.insert(&blob, &data).unwrap();
+
+    // The read hangs for as long as another thread has the index.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (lock, locked) = tokio::sync::oneshot::channel();
+    let shared = cache.shared.clone();
+    std::thread::spawn(move || {
+        let _index = shared.index.lock();
+        lock.send(()).unwrap();
+        released.recv()
+    });
+    locked.await.unwrap();
+    assert_eq!(cache.read_in_time((&blob).into(), 0..1000).await, None);
+    assert!(cache.is_stalled());
+
+    drop(release);
+    while cache.is_stalled() {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(cache.read_in_time((&blob).into(), 0..1000).await.unwrap(), data);
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::block::has_blocks;
-use crate::cache::Purpose;
+use crate::cache::{Cache, Purpose};
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, Part};
 
@@ -51,20 +51,23 @@ impl StoreInner {
         if let Some(data) = self.try_read_part(part, range.clone()) {
             return Some(data);
         }
-        let cache = self.cache.as_ref().filter(|cache| cache.contains(part))?.clone();
-        // A runtime that shuts down has no threads for it any more; the fetch will say so.
-        tokio::task::spawn_blocking(move || cache.read(part, range)).await.ok().flatten()
+        Box::pin(self.disk().filter(|cache| cache.contains(part))?.read_in_time(part, range)).await
+    }
+
+    /// The disk cache, unless it hangs.
+    fn disk(&self) -> Option<&Cache> {
+        self.cache.as_ref().filter(|cache| !cache.is_stalled())
     }
 
     fn try_read_part(&self, part: Part, range: Range<u32>) -> Option<Bytes> {
         let in_memory = self.memory.lock().get(&part, range.clone());
-        let Some(cache) = &self.cache else { return in_memory };
+        let Some(cache) = self.disk() else { return in_memory };
         let offset = range.start;
         in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(|| cache.try_read(part, range))
     }
 
     pub(crate) fn is_cached(&self, part: Part) -> bool {
-        self.cache.as_ref().is_some_and(|cache| cache.contains(part)) || self.memory.lock().contains(&part)
+        self.disk().is_some_and(|cache| cache.contains(part)) || self.memory.lock().contains(&part)
     }
 
     /// Caches a verified blob.
@@ -96,7 +99,7 @@ impl StoreInner {
     /// Caches verified parts on disk, or failing that in memory.
     pub(crate) fn cache_parts(&self, mut parts: Vec<(Part, Bytes)>, purpose: Purpose) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Some(cache) = &self.cache {
+            if let Some(cache) = self.disk() {
                 parts = self.write_behind.write(cache, parts, purpose).await;
             }
             for (part, data) in parts {
