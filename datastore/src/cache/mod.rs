@@ -62,8 +62,10 @@ pub(crate) enum Purpose {
 pub struct CacheConfig {
     /// Its folder; created when missing, used by one process at a time.
     pub folder: PathBuf,
-    /// Bytes of blobs kept. Default 10 GiB.
+    /// The room that its files may take. Default 10 GiB.
     pub bytes_max: u64,
+    /// Each file takes a multiple of this. Default 4 KiB, as on ext4 and XFS.
+    pub block_bytes: u32,
     /// Blobs and blocks kept, whatever their size. Each costs about 300 bytes of memory. Default 200,000 (60 MiB).
     pub blobs_max: usize,
     /// Files kept open. Default 256.
@@ -74,7 +76,13 @@ impl CacheConfig {
     /// The defaults, in a folder.
     #[must_use]
     pub fn new(folder: impl Into<PathBuf>) -> CacheConfig {
-        CacheConfig { folder: folder.into(), bytes_max: 10 << 30, blobs_max: 200_000, open_files_max: 256 }
+        CacheConfig {
+            folder: folder.into(),
+            bytes_max: 10 << 30,
+            block_bytes: 4096,
+            blobs_max: 200_000,
+            open_files_max: 256,
+        }
     }
 }
 
@@ -120,6 +128,7 @@ struct Index {
     blobs: HashMap<PartId, Entry>,
     policy: Policy,
     opened_at: Instant,
+    block_bytes: u32,
     open: Lru<PartId, Arc<File>>,
     status: CacheStatus,
 }
@@ -139,6 +148,7 @@ impl Cache {
         lock.acquire().map_err(cannot(&config, "lock it"))?;
         directory.clean().map_err(cannot(&config, "clean it"))?;
         let capacity = config.bytes_max.min((config.blobs_max as u64).saturating_mul(BLOB_LEN_BYTES_MAX.into()));
+        let block_bytes = config.block_bytes;
         let cache = Cache {
             shared: Arc::new(CacheInner {
                 config,
@@ -148,6 +158,7 @@ impl Cache {
                     blobs: HashMap::new(),
                     policy: Policy::new(),
                     opened_at: Instant::now(),
+                    block_bytes,
                     open: Lru::new(),
                     status: CacheStatus::default(),
                 }),
@@ -165,10 +176,11 @@ impl Cache {
         self.with_index(|index, victims| {
             index.open = Lru::new();
             index.policy = Policy::new();
-            index.status.bytes -= index.blobs.drain().map(|(_, entry)| u64::from(entry.part.len_bytes())).sum::<u64>();
+            let forgotten = index.blobs.drain().map(|(_, entry)| u64::from(footprint(&entry.part, index.block_bytes)));
+            index.status.bytes -= forgotten.sum::<u64>();
             index.status.torn += torn;
             for part in found.iter().map(Part::from) {
-                index.status.bytes += u64::from(part.len_bytes());
+                index.status.bytes += u64::from(footprint(&part, index.block_bytes));
                 index.add(Entry { part, checksums: None }, Queue::Probation, &self.shared.config, victims);
             }
         });
@@ -222,7 +234,8 @@ impl Cache {
     }
 
     fn insert_once(&self, part: &Part, data: &[u8], purpose: Purpose) -> io::Result<()> {
-        let (config, len) = (&self.shared.config, u64::from(part.len_bytes()));
+        let config = &self.shared.config;
+        let len = u64::from(footprint(part, config.block_bytes));
         let queue = self.with_index(|index, victims| {
             if index.entry(part).is_some_and(|entry| entry.checksums.is_some()) {
                 return None;
@@ -305,7 +318,7 @@ impl Cache {
         let mut index = self.shared.index.lock();
         let now = index.opened_at.elapsed();
         if index.entry(part).is_some() {
-            index.policy.insert(part.id(), part.len_bytes(), Queue::Protected, now);
+            index.policy.insert(part.id(), footprint(part, self.shared.config.block_bytes), Queue::Protected, now);
         }
     }
 
@@ -451,10 +464,10 @@ impl Index {
         let part = entry.part;
         // Another thread may have inserted the blob meanwhile: count its file once.
         if let Some(twin) = self.blobs.insert(part.id(), entry) {
-            self.status.bytes -= u64::from(twin.part.len_bytes());
+            self.status.bytes -= u64::from(footprint(&twin.part, self.block_bytes));
             victims.extend(Some(twin.part).filter(|twin| *twin != part));
         }
-        self.policy.insert(part.id(), part.len_bytes(), queue, self.opened_at.elapsed());
+        self.policy.insert(part.id(), footprint(&part, self.block_bytes), queue, self.opened_at.elapsed());
         self.make_room(config, 0, queue, victims);
     }
 
@@ -485,7 +498,7 @@ impl Index {
         self.open.remove(id);
         if let Some(entry) = self.blobs.remove(id) {
             self.policy.remove(id);
-            self.status.bytes -= u64::from(entry.part.len_bytes());
+            self.status.bytes -= u64::from(footprint(&entry.part, self.block_bytes));
             victims.push(entry.part);
         }
     }
@@ -504,6 +517,11 @@ impl Index {
             self.open.pop_oldest();
         }
     }
+}
+
+/// The bytes that a part's file takes from the disk.
+fn footprint(part: &Part, block_bytes: u32) -> u32 {
+    part.len_bytes().checked_next_multiple_of(block_bytes).unwrap_or(part.len_bytes())
 }
 
 fn cannot(config: &CacheConfig, step: &'static str) -> impl FnOnce(io::Error) -> Error {

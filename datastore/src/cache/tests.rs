@@ -13,7 +13,7 @@ use crate::BlobRef;
 use crate::testing::blob;
 
 fn config(folder: &Path) -> CacheConfig {
-    CacheConfig { bytes_max: 1 << 20, blobs_max: 1000, open_files_max: 4, ..CacheConfig::new(folder) }
+    CacheConfig { bytes_max: 1 << 20, blobs_max: 1000, block_bytes: 1, open_files_max: 4, ..CacheConfig::new(folder) }
 }
 
 fn disk_bytes(folder: &Path) -> u64 {
@@ -452,4 +452,19 @@ async fn read_that_hangs_is_a_miss_and_stalls_the_cache_until_it_ends() {
         tokio::task::yield_now().await;
     }
     assert_eq!(cache.read_in_time((&blob).into(), 0..1000).await.unwrap(), data);
+}
+
+#[test]
+fn small_blobs_count_as_whole_blocks_also_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = || Cache::open(CacheConfig { bytes_max: 10 * 8192, ..CacheConfig::new(folder.path()) }).unwrap();
+    let cache = open();
+    for sequence in 1..=30 {
+        let (blob, data) = blob(0, sequence, 4097);
+        cache.insert(&blob, &data).unwrap();
+    }
+    assert_eq!(disk_bytes(folder.path()), 10 * 4097);
+
+    drop(cache);
+    assert_eq!(open().status().bytes, 10 * 8192);
 }

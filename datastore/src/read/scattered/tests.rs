@@ -67,7 +67,11 @@ async fn reads_fetch_their_blocks_until_the_blob_is_popular() {
         stored.read(&store, 0..LEN).await;
         assert_eq!(traffic(&store), (5, 5 * BLOCK_BYTES - 1000 + LEN));
     }
-    assert_eq!((cache.status().blobs, cache.status().bytes), (1, LEN.into()), "the blob replaces its blocks");
+    assert_eq!(
+        (cache.status().blobs, cache.status().bytes),
+        (1, LEN.next_multiple_of(4096).into()),
+        "the blob replaces its blocks"
+    );
 }
 
 #[tokio::test(start_paused = true)]

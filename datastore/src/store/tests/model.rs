@@ -72,7 +72,8 @@ impl Run {
         // Drops the caches first: a folder is used by one at a time.
         self.stores.clear();
         for (region, folder) in (0..).map(Region).zip(&self.folders) {
-            let cache = Cache::open(CacheConfig { bytes_max: 8000, ..CacheConfig::new(folder.path()) }).unwrap();
+            let cache = Cache::open(CacheConfig { bytes_max: 8000, block_bytes: 1, ..CacheConfig::new(folder.path()) })
+                .unwrap();
             self.stores.push(self.world.store_with(region, Some(cache), Arc::new(Direct), limits()));
         }
     }
