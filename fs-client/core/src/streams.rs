@@ -29,6 +29,8 @@ const EXAMPLES_MIN: usize = 3;
 const COVERED_SHARE: u64 = 3;
 /// A sequential stream reads at least one in so many of the bytes that it passes.
 const SPARSENESS_MAX: u64 = 4;
+/// See [`Backoff`].
+const WRONG_GUESSES_MAX: u8 = 4;
 
 /// The streams of one open file.
 #[derive(Debug, Default)]
@@ -39,6 +41,37 @@ pub struct Streams {
     /// The bytes that streams in the middle of the file have read.
     scattered_bytes: u64,
     has_wanted_rest: bool,
+    /// See [`Backoff`].
+    is_cautious: bool,
+    /// The bytes that were read, and the most that a reader from the start has got, or would have.
+    read_bytes: u64,
+    guessed_bytes: u64,
+}
+
+/// A reader at a file's start is taken to want all of it, which is wrong for a program that looks at each file's header.
+/// After a few such files, a client fetches no further ahead than was read, until the guess would have been right again.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    wrong_guesses: u8,
+}
+
+impl Backoff {
+    /// Call it before a read at a file's start.
+    pub fn prepare(&self, streams: &mut Streams) {
+        streams.is_cautious = self.wrong_guesses >= WRONG_GUESSES_MAX;
+    }
+
+    /// Learns from a file that has been closed.
+    pub fn learn(&mut self, streams: &Streams) {
+        if streams.guessed_bytes <= FROM_START_BYTES {
+            return;
+        }
+
+        self.wrong_guesses = match streams.read_bytes.saturating_mul(SPARSENESS_MAX) >= streams.guessed_bytes {
+            true => self.wrong_guesses.saturating_sub(2),
+            false => WRONG_GUESSES_MAX.min(self.wrong_guesses + 1),
+        };
+    }
 }
 
 #[derive(Debug, Default)]
@@ -81,12 +114,18 @@ impl Streams {
         };
         (stream.start, stream.end) = (stream.start.min(read.start), stream.end.max(read.end));
         stream.bytes = stream.bytes.saturating_add(read.end - read.start);
-        stream.is_expected_whole |= is_expected_whole || size <= SMALL_FILE_BYTES;
+        stream.is_expected_whole |= is_expected_whole;
+        self.read_bytes = self.read_bytes.saturating_add(read.end - read.start);
         stream.last_read = self.reads;
         self.reads += 1;
 
         let is_dense = stream.bytes.saturating_mul(SPARSENESS_MAX) >= stream.end - stream.start;
-        let is_from_start = stream.start == 0 && (stream.is_expected_whole || stream.bytes >= FROM_START_BYTES);
+        let is_guess = stream.start == 0 && (size <= SMALL_FILE_BYTES || stream.bytes >= FROM_START_BYTES);
+        if is_guess {
+            self.guessed_bytes = size.min(window);
+        }
+
+        let is_from_start = (stream.start == 0 && stream.is_expected_whole) || (is_guess && !self.is_cautious);
         let usual_bytes = self.usual_bytes(&stream);
         let expected_end = usual_bytes
             .filter(|bytes| *bytes > SHORT_BYTES)
@@ -211,5 +250,21 @@ mod tests {
         let mut streams = Streams::default();
         let mut finishes = |at: u64| streams.read(at * KIB..(at + 1) * KIB, 3 * KIB, MIB, false).finishes_file;
         assert_eq!([1, 2, 0, 2].map(&mut finishes), [false, false, true, false]);
+    }
+
+    #[test]
+    fn reader_of_headers_gets_nothing_ahead_until_it_reads_a_file_whole() {
+        for (size, header) in [(MIB, 4 * KIB), (99 * MIB, 256 * KIB)] {
+            let mut backoff = Backoff::default();
+            let gets_ahead = [header, header, header, header, header, size, header].map(|len| {
+                let mut streams = Streams::default();
+                backoff.prepare(&mut streams);
+                let first = streams.read(0..header, size, 12 * MIB, false);
+                streams.read(header..len, size, 12 * MIB, false);
+                backoff.learn(&streams);
+                first.is_sequential || !first.ahead.is_empty()
+            });
+            assert_eq!(gets_ahead, [true, true, true, true, false, false, true]);
+        }
     }
 }

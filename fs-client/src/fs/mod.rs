@@ -336,6 +336,7 @@ impl Fs {
         if let Some(file) = file.filter(|file| !is_kept(file)) {
             self.writes().end_draft(&file);
             self.writes().close_file(&file);
+            self.reads().close_file(&file);
         }
         if let Some(other) = closed.stood_for {
             self.close_handle(other);

@@ -48,6 +48,9 @@ impl Reads<'_> {
         let window = store.window_bytes(&first, self.fs.limits.read_ahead_blobs as usize);
         let is_expected_whole = read.start == 0 && self.begin_file(store, map, &first, window);
         let mut streams = file.streams.lock();
+        if read.start == 0 {
+            self.state.backoff.lock().prepare(&mut streams);
+        }
         let step = streams.read(read.clone(), size, window, is_expected_whole);
         let behind = map.pieces(step.ahead.start, map.known_to().min(size).max(step.ahead.start));
         for piece in behind.take_while(|piece| !step.ahead.is_empty() && piece.offset < step.ahead.end) {
@@ -78,6 +81,12 @@ impl Reads<'_> {
             self.detect(|detector, now| detector.finished(dir, size, now));
         }
         if step.is_sequential { Access::Sequential } else { Access::Scattered }
+    }
+
+    /// The last handle of a file is closed.
+    pub(in crate::fs) fn close_file(self, file: &OpenFile) {
+        let streams = file.streams.lock();
+        self.state.backoff.lock().learn(&streams);
     }
 
     /// Fetches all blobs of the map, for as long as the file is open and they cost nothing.

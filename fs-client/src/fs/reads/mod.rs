@@ -21,11 +21,16 @@ pub(super) struct State {
     missed: content::FailedFetches,
     /// `None` if the mount does not prefetch for directories.
     scans: Option<ahead::Scans>,
+    backoff: parking_lot::Mutex<client_core::streams::Backoff>,
 }
 
 impl State {
     pub(super) fn new(config: &ClientConfig) -> State {
-        State { missed: content::FailedFetches::default(), scans: config.prefetch.then(ahead::Scans::new) }
+        State {
+            missed: content::FailedFetches::default(),
+            scans: config.prefetch.then(ahead::Scans::new),
+            backoff: Default::default(),
+        }
     }
 }
 
