@@ -50,6 +50,7 @@ struct Shared {
     /// The tunnels that peers have opened, by the addresses under which QUIC knows them.
     accepted: RwLock<HashMap<SocketAddr, Arc<Outbox>>>,
     is_ipv6: bool,
+    logins: proxy::Logins,
     runtime: Handle,
 }
 
@@ -71,6 +72,7 @@ impl TunnelSocket {
             identity: identity.into(),
             inbox: sender,
             accepted: RwLock::default(),
+            logins: proxy::Logins::default(),
             is_ipv6: udp.local_addr()?.is_ipv6(),
             runtime: Handle::current(),
         });

@@ -2,20 +2,63 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
+const LOGIN_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The proxy for a node, by `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
 pub(super) fn find(node: SocketAddr) -> Option<Intercept> {
     let proxy = Matcher::from_env().intercept(&format!("https://{node}").parse().ok()?);
-    proxy.filter(|_| !node.ip().is_loopback())
+
+    // The library applies `*` only to host names.
+    let exempt = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")).unwrap_or_default();
+    proxy.filter(|_| !node.ip().is_loopback() && exempt.split(',').all(|entry| entry.trim() != "*"))
 }
 
-pub(super) async fn connect(proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
+/// Its URL for messages. The library leaves the tail of a password with `@` in it.
+pub(super) fn shown(proxy: &Intercept) -> String {
+    let uri = proxy.uri();
+    let server = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+    format!("{}://{}/", uri.scheme_str().unwrap_or_default(), server.unwrap_or_default())
+}
+
+/// A proxy may lock an account after many wrong passwords, so a refused login is repeated ever more rarely.
+#[derive(Debug, Default)]
+pub(super) struct Logins(Mutex<Option<Refusals>>);
+
+#[derive(Debug)]
+struct Refusals {
+    first: Instant,
+    retry_at: Instant,
+    answer: String,
+}
+
+impl Logins {
+    pub(super) async fn connect(&self, proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
+        if let Some(refusals) = self.0.lock().as_ref().filter(|refusals| Instant::now() < refusals.retry_at) {
+            return Err(io::Error::other(refusals.answer.clone()));
+        }
+
+        let opened = connect(proxy, node).await;
+        let mut refusals = self.0.lock();
+        let first = refusals.as_ref().map_or_else(Instant::now, |refusals| refusals.first);
+        let refusal = opened.as_ref().err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied);
+        *refusals = refusal.map(|error| Refusals {
+            first,
+            retry_at: Instant::now() + first.elapsed().min(LOGIN_PAUSE_MAX),
+            answer: error.to_string(),
+        });
+        opened
+    }
+}
+
+async fn connect(proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
     let uri = proxy.uri();
     let Some(host) = uri.host().filter(|_| uri.scheme_str() == Some("http")) else {
         return Err(io::Error::other("its URL must begin with http://"));
@@ -40,6 +83,41 @@ pub(super) async fn connect(proxy: &Intercept, node: SocketAddr) -> io::Result<T
     let status = response.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(stream),
+        Some("407") => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it answered {status:?}"))),
         _ => Err(io::Error::other(format!("it answered {status:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_login_is_repeated_rarely_and_its_password_is_not_shown() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let matcher = Matcher::builder().all(format!("http://user:pass@word@{address}")).build();
+        let proxy = matcher.intercept(&"https://node".parse().unwrap()).unwrap();
+        assert_eq!(shown(&proxy), format!("http://{address}/"));
+
+        let mut refused = Vec::new();
+        let refuse = async {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                stream.write_all(b"HTTP/1.1 407 Denied\r\n\r\n").await.unwrap();
+                refused.push(stream);
+            }
+        };
+        let dial = async {
+            let logins = Logins::default();
+            for _ in 0..200 {
+                assert!(logins.connect(&proxy, address).await.unwrap_err().to_string().contains("407"));
+            }
+        };
+        tokio::select! {
+        () = refuse => unreachable!(),
+        () = dial => {}
+        }
+        assert!((1..30).contains(&refused.len()), "{}", refused.len());
     }
 }

@@ -170,13 +170,13 @@ impl Route {
         let direct = || async { self.secure(TcpStream::connect(address).await?).await };
         let Some(proxy) = proxy::find(address) else { return direct().await };
 
-        let proxied = async { self.secure(proxy::connect(&proxy, address).await?).await };
+        let proxied = async { self.secure(self.shared.logins.connect(&proxy, address).await?).await };
 
         let error = tokio::select! {
             Ok(stream) = direct() => return Ok(stream),
             opened = proxied => match opened {
                 Ok(stream) => return Ok(stream),
-                Err(error) => io::Error::other(format!("proxy {}: {error}", proxy.uri())),
+                Err(error) => io::Error::other(format!("proxy {}: {error}", proxy::shown(&proxy))),
             },
         };
 
