@@ -90,7 +90,10 @@ impl Launch {
 
         match (self.mode, &self.mount) {
             (Mode::Foreground, None) => return serve(cluster, program, on_ready),
-            (Mode::Foreground, Some(point)) => return Err(mount(point).arg("--foreground").exec().into()),
+            (Mode::Foreground, Some(point)) => {
+                program.progress.notice(format!("this machine is {}, a client", cluster.own_name()));
+                return Err(mount(point).arg("--foreground").exec().into());
+            }
             (Mode::Background, Some(point)) if is_new || mounts::ours_at(point).is_err() => {
                 drop(run(&mut mount(point))?)
             }
