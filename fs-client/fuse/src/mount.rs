@@ -160,9 +160,9 @@ impl Mount {
         self.client.fs().writes().commit_patience()
     }
 
-    /// Sleeps for [`Mount::commit_patience`], and for as long as uploads move.
-    pub async fn exhaust_patience(&self) {
-        self.client.fs().writes().unless_stalled(self.commit_patience(), std::future::pending::<()>()).await;
+    /// Sleeps for `limit`, and for as long as uploads move.
+    pub async fn exhaust_patience(&self, limit: Duration) {
+        self.client.fs().writes().unless_stalled(limit, std::future::pending::<()>()).await;
     }
 
     /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and

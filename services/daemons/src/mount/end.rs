@@ -81,7 +81,7 @@ pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<
         };
         tokio::select! {
             now = again => left = now,
-            () = &mut give_up => return mount.commit(BRIEF).await,
+            () = &mut give_up => return mount.commit(BRIEF / 4).await,
         }
     }
     left

@@ -249,7 +249,8 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             if has_journals && unmounted.is_some() {
                 ended().await;
             }
-            mount.exhaust_patience().await;
+            // Without a margin, because closing makes another attempt.
+            mount.exhaust_patience(plan.client_options.deadline).await;
         };
         let left = end::commit(&mount, give_up).await;
         program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
