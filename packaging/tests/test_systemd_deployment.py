@@ -141,5 +141,5 @@ def test_writer_sees_no_error_and_the_recovery_file_brings_all_back(network):
     (network.host("new").root / "recovery").write_text(saved)
     network.follow("All servers lost")
     network.type_in("new", "globalfs token client")
-    network.type_in("app", "globalfs join --mount /mnt/globalfs")
+    network.type_in("app", "globalfs join --mount /mnt/new/../globalfs")
     assert app.sh(DIGEST) == digest

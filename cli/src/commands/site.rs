@@ -85,7 +85,7 @@ impl SiteArgs {
     /// The checked way of starting the machine.
     pub fn launch(&self, is_server: bool) -> Result<Launch> {
         self.parent.bind()?;
-        let launch = Launch { mode: self.mode(), mount: self.mount.as_deref().map(absolute) };
+        let mut launch = Launch { mode: self.mode(), mount: self.mount.as_deref().map(absolute) };
         launch.check(is_server).map(|()| launch)
     }
 

@@ -50,7 +50,7 @@ pub struct Launch {
 
 impl Launch {
     /// Fails if the start would, so that no token is spent on it.
-    pub fn check(&self, is_server: bool) -> Result {
+    pub fn check(&mut self, is_server: bool) -> Result {
         let invalid = |problem| Err(Failure::new(ErrorKind::InvalidInput, problem));
         match (self.mode, is_server, &self.mount) {
             (Mode::Background, true, _) => return invalid("a server with --dir needs --foreground"),
@@ -62,6 +62,12 @@ impl Launch {
             }
             (Mode::Systemd, ..) => check_system(is_server || self.mount.is_some())?,
             _ => {}
+        }
+
+        // systemd refuses a path with `..`, which can be resolved only once its directories exist.
+        if let Some(point) = &mut self.mount {
+            point.parent().map_or(Ok(()), fs::create_dir_all).with_context(|| point.display().to_string())?;
+            *point = cluster::paths::absolute(point);
         }
 
         match &self.mount {
