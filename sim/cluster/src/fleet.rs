@@ -140,7 +140,15 @@ impl Fleet {
             self.install_node(&host, "--initialise")?.await_ready()?;
         } else {
             let token = self.operator().insist("token server")?.expect(&[0])?.stdout;
-            host.start(&format!("join {} {join_option}", site(&host)), &token).await_ready()?;
+            let join = || host.start(&format!("join {} {join_option}", site(&host)), &token);
+            let mut server = join();
+
+            // A voter that the operator has chosen is replaced only once its groups are the planner's again.
+            if !server.becomes_ready()? && server.process.output().stderr.contains("`globalfs group auto ") {
+                self.operator().insist("group auto")?.expect(&[0])?;
+                server = join();
+            }
+            server.await_ready()?;
         }
         self.adopt(host)
     }

@@ -138,3 +138,8 @@ fn region_returns_after_a_failover_has_discarded_the_removal_of_its_server() {
 fn tree_with_its_parents_policy_needs_no_line_in_the_listing() {
     expect_pass("--seed 1798888618055628");
 }
+
+#[test]
+fn voter_that_was_chosen_by_hand_is_replaced_after_group_auto() {
+    expect_pass("--seed 1798893836037664");
+}
