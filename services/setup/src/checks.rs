@@ -16,6 +16,9 @@ use crate::since_epoch;
 
 const PORT: u16 = 4400;
 
+/// Runs the unit of the node with this name, which is to use this bucket, until it is ready or has failed.
+pub type RunUnit = fn(&str, &BucketConfig) -> Result;
+
 /// The options that `setup` and `join` share.
 #[derive(Clone)]
 pub struct Site {
@@ -32,7 +35,7 @@ pub struct Site {
     /// What the server binds.
     pub listen: Option<SocketAddr>,
     /// Set if systemd is to run the server.
-    pub run_unit: Option<crate::rehearsal::RunUnit>,
+    pub run_unit: Option<RunUnit>,
 }
 
 impl Site {

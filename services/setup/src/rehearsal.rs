@@ -10,16 +10,12 @@ use admin::init::FILE_NAME;
 use cluster::config::home::Home;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
-use datastore::BucketConfig;
 
 use crate::Site;
 use crate::candidate::Candidate;
 
 const REQUEST: &str = "rehearsal.json";
 const ANSWER: &str = "rehearsal-answer.json";
-
-/// Runs the unit of the node with this name, which is to use this bucket, until it is ready or has failed.
-pub type RunUnit = fn(&str, &BucketConfig) -> Result;
 
 /// Does nothing if no unit will run the server.
 pub(crate) fn ask(site: &Site, node: &str, candidate: &Candidate) -> Result {
