@@ -30,11 +30,11 @@ use crate::takeover::Kernel;
 use crate::writing::{FileOffset, refuse_write};
 use crate::{FuseFilesystem, errno, timing};
 
-/// A mount that is ending takes no change that its last commit could miss.
+/// A mount that is ending takes no change that its last commit could miss. The error is that of a mount that has ended.
 macro_rules! refuse_if_ending {
     ($filesystem:ident, $reply:ident) => {
         if $filesystem.gate.refuses_changes() {
-            return $reply.error(errno(fs_client::Errno::EROFS));
+            return $reply.error(errno(fs_client::Errno(libc::ENOTCONN)));
         }
     };
 }
