@@ -211,7 +211,7 @@ start_lints() { # function of ./x
   } >/dev/null &
 }
 
-# Runs a sixteenth of the full tier's Rust tests and at most one file of the long Python tests, and adds to the caller's `parts`.
+# Runs a sixteenth of the full tier's Rust tests and of the files with long Python tests, and adds to the caller's `parts`.
 run_slice() { # number from 0 to 15
   say "slice $1 of the full tier and of the long scenarios"
   parts+=(slice)
@@ -219,17 +219,18 @@ run_slice() { # number from 0 to 15
   GLOBALFS_TEST_FULL=1 rust_part slice 'not (test(_empty_debian_tree) or package(sim-cluster))' \
     --ignore-default-filter --partition "hash:$(($1 + 1))/16"
 
-  local tests files
+  local tests files at chosen=()
   tests=$(run_pytest --collect-only --quiet -m long "${python_suites[@]}")
   mapfile -t files < <(sed -n 's|^\([a-z_/]*\.py\)::.*|cli/tests/\1|p' <<<"$tests" | LC_ALL=C sort -u)
-  if [ ${#files[@]} -eq 0 ] || [ ${#files[@]} -gt 16 ]; then
-    say "${#files[@]} files have long Python tests, but run_slice in scripts/tests.sh expects 1 to 16"
+  if [ ${#files[@]} -eq 0 ]; then
+    say "run_slice in scripts/tests.sh finds no file with long Python tests"
     exit 1
   fi
 
-  [ "$1" -lt ${#files[@]} ] || return 0
+  for ((at = $1; at < ${#files[@]}; at += 16)); do chosen+=("${files[at]}"); done
+  [ ${#chosen[@]} -gt 0 ] || return 0
   parts+=(python-slice)
-  python_part python-slice -m long "${files[$1]}"
+  python_part python-slice -m long "${chosen[@]}"
 }
 
 slice_number() { # --slice N
