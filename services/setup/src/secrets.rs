@@ -73,9 +73,7 @@ pub(crate) async fn publish(
     recovery::update(cluster).await?;
     progress.notice(format!("the recovery file has changed: save {} again", recovery::path(cluster).display()));
 
-    let is_removed = |name: &String| cluster.removed_regions.iter().any(|region| region.name == *name);
-    let machines =
-        roster::of(cluster)?.machines.values().filter(|machine| !machine.region.as_ref().is_some_and(is_removed));
+    let machines = roster::of(cluster)?.machines.values();
     let mut lacking =
         Vec::from_iter(machines.filter(|machine| home::is_for(Kind::Client, path) || machine.kind == Kind::Server));
     let counter = progress.count("machines");
