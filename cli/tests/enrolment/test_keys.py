@@ -62,3 +62,10 @@ def test_file_of_keys_can_allow_its_http_endpoint(cluster, store):
     with writer(cluster.new_mount("app", "us", "cache_size=0"), "/work") as written:
         pass
     read_anew(cluster, "us", written)
+
+
+def test_repeated_change_counts_a_client_that_has_joined_since(cluster, store):
+    cluster.set_up("us", *store.bucket("old"))
+    cluster.operator.run("region set", "us", "--keys", store.keys("new"))
+    cluster.new_mount("app", "us", "cache_size=0")
+    assert cluster.operator.ask("region set", "us", "--keys", store.keys("new"))["lacking"] == []

@@ -55,13 +55,15 @@ pub(crate) async fn publish(
     let path = &secret.path.clone();
     let known = roster::of(cluster)?.secrets.get(path).copied().unwrap_or(0);
 
-    // A repeated command makes no new version. Master keys are edited in place, so they always seem unchanged.
-    let is_repeated = path != MASTER_KEYS
+    // Clients report their keys only after a new version. But keys that another region has replaced are known by their
+    // version, so they keep it for as long as they are unchanged.
+    let is_replaced = roster::of(cluster)?.replaced_keys.values().any(|shared| shared.get(path) == Some(&known));
+    let keeps_version = is_replaced
         && cluster
             .home()
             .secrets(Kind::Client, &Versions::new())?
             .contains(&Secret { version: known, ..secret.clone() });
-    secret.version = if is_repeated { known } else { secret.version.max(known + 1) };
+    secret.version = if keeps_version { known } else { secret.version.max(known + 1) };
     let version = secret.version;
     let mut holders = spread(client, cluster, &[secret]).await?;
 
