@@ -13,6 +13,11 @@ setupOptions: []
 # Overrules a refused upgrade once. The refusal names the number.
 confirm: 0
 
+# For servers and driver, each as in a pod's or a service account's manifest.
+imagePullSecrets: []
+env: []
+serviceAccountAnnotations: {}
+
 servers:
   # With 0, the driver uses a cluster that runs elsewhere. Drain and remove a server before you lower this.
   count: 3
@@ -28,6 +33,11 @@ servers:
   resources: { requests: { cpu: 250m, memory: 1536Mi } }
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
+  # Choose the user before the first start. Pod Security `restricted` accepts:
+  #   { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch, seccompProfile: { type: RuntimeDefault } }
+  podSecurityContext: {}
+  # Refuses a rollback to fewer servers. That needs cluster-wide rights, so by default it is on only with the driver.
+  rollbackGuard: null
 
 driver:
   enabled: true

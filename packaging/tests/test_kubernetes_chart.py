@@ -22,6 +22,11 @@ from machines import eventually, run
 
 MANUAL = (REPOSITORY / "docs/kubernetes.md").read_text()
 UPGRADE = "helm upgrade -n globalfs globalfs packaging/kubernetes --reuse-values"
+EXTRAS = {
+    "imagePullSecrets": [{"name": "registry"}],
+    "env": [{"name": "TZ", "value": "UTC"}],
+    "serviceAccountAnnotations": {"example.com/role": "storage"},
+}
 
 
 class Site(Kubernetes):
@@ -33,10 +38,12 @@ class Site(Kubernetes):
 
         # All servers share one small machine.
         servers = {"topologyKey": "", "tolerations": [{"key": "gpu"}], "resources": {"requests": {"cpu": "100m"}}}
-        self.write("values.json", {"servers": servers})
-        for number in range(12):
-            disk = {"path": f"/var/lib/disks/{number}", "type": "DirectoryOrCreate"}
-            spec = {"hostPath": disk, "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "50Gi"}}
+        self.write("values.json", {"servers": servers} | EXTRAS)
+        for number in range(14):
+            # Such volumes ignore fsGroup.
+            disk = {"path": f"/var/lib/disks/{number}"}
+            run("install", "--directory", "--mode=777", disk["path"])
+            spec = {"hostPath": disk, "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "100Gi"}}
             self.create("PersistentVolume", f"disk-{number}", **spec)
 
     def shell(self, line, code=0):
@@ -50,6 +57,13 @@ class Site(Kubernetes):
     def follow(self, title):
         section = MANUAL.split(f"# {title}\n")[1].split("\n#")[0].replace("\\\n", "")
         assert [self.shell(line) for line in re.findall(r"(?m)^\$ (.*)", section)]
+
+    def follow_advice(self, output, word):
+        self.shell(re.search(rf"(kubectl|helm) [^`\n]*{word}[^`\n]*", output)[0])
+
+    def scale(self, count):
+        revision = json.loads(self.shell("helm history -n globalfs globalfs -o json").stdout)[-1]["revision"]
+        return self.shell(f"{UPGRADE} --set servers.count={count},confirm={revision + 1}").stdout
 
     def await_servers(self, namespace=OURS):
         command = [namespace, "rollout", "status", "statefulset/globalfs", "--timeout=20s"]
@@ -96,6 +110,15 @@ def test_three_servers_come_up_and_a_pod_writes(site):
         assert "1.0G" in sh("df -h .")
 
 
+def test_every_pod_has_the_pull_secrets_the_environment_and_the_role(site):
+    pods = [pod["spec"] for pod in json.loads(site.kubectl(OURS, "get", "pods", "-ojson"))["items"]]
+    assert len(pods) == 5
+    for pod in pods:
+        assert pod["imagePullSecrets"] == EXTRAS["imagePullSecrets"]
+        assert EXTRAS["env"][0] in pod["containers"][0]["env"]
+        assert "example.com/role" in site.kubectl(OURS, "get", "serviceaccount", pod["serviceAccountName"], "-ojson")
+
+
 def test_first_server_is_replaced_after_the_loss_of_its_volume(site):
     with site.writer():
         site.follow("A lost server")
@@ -115,6 +138,37 @@ def test_no_write_fails_during_an_upgrade(site):
     images = site.kubectl(OURS, "get", "pods", "-l", "app=globalfs-server", "-o", "jsonpath={..containers[*].image}")
     assert set(images.split()) == {"localhost/globalfs:2"}
     assert worker() != before
+
+
+def test_rollback_and_changes_of_scale_keep_the_quorum(site):
+    with site.writer():
+        site.scale(4)
+        site.await_servers()
+
+        refusal = site.shell("helm rollback -n globalfs globalfs", code=1).stderr
+        assert site.kubectl(OURS, "get", "statefulset/globalfs", "-ojsonpath={.spec.replicas}") == "4"
+        site.follow_advice(refusal, "rollback")
+
+        site.globalfs("node", "drain", "us-5")
+        site.globalfs("node", "remove", "us-5")
+        assert "pvc/data-globalfs-3" in site.scale(3)
+        site.await_state("pod/globalfs-3", "delete", OURS)
+
+        site.follow_advice(site.scale(4), "delete")
+        site.await_servers()
+    assert "us-6" in site.globalfs("token", "list")
+
+
+def test_size_changes_without_a_restart(site):
+    pods = [OURS, "get", "pods", "-l", "app=globalfs-server", "-ojsonpath={.items[*].metadata.uid}"]
+    before = site.kubectl(*pods)
+    assert "--cascade=orphan" in site.shell(f"{UPGRADE} --set servers.size=100Gi", code=1).stderr
+
+    site.follow("More, fewer or larger servers")
+    site.await_servers()
+    site.shell(f"{UPGRADE} --set servers.size=102400Mi")
+    site.shell("helm rollback -n globalfs globalfs")
+    assert site.kubectl(*pods) == before
 
 
 def test_recovery_file_brings_the_volume_back(site):
@@ -153,12 +207,18 @@ def test_upgrade_with_a_harmful_value_is_refused(site, value, word):
 
 
 def test_second_installation_joins_as_a_region(site):
+    """It begins with a typo, and runs under the strictest Pod Security."""
+    advised = re.search(r"{ runAsNonRoot.*", (REPOSITORY / "packaging/kubernetes/values.yaml").read_text())[0]
+    site.write("restricted.yaml", f"servers: {{ podSecurityContext: {advised} }}")
     site.write("token", site.globalfs("token", "server"))
     site.shell("kubectl create namespace eu")
+    site.shell("kubectl label namespace eu pod-security.kubernetes.io/enforce=restricted")
     site.shell("kubectl -n eu create secret generic globalfs-setup --from-file keys=eu.keys --from-file token")
-    values = "image=localhost/globalfs:1,region=eu,servers.count=1,driver.enabled=false"
+    values = "image=localhost/globalfs:1,region=eu,servers.count=1,driver.enabled=false,setupOptions={--tpyo}"
     with site.writer():
-        site.shell(f"helm install -n eu globalfs packaging/kubernetes --set {values}")
+        site.shell(f"helm install -n eu globalfs packaging/kubernetes --set {values} --values restricted.yaml")
+        eventually("a refusal", lambda: "'--tpyo'" in site.kubectl("--namespace=eu", "get", "pods", "-ojson"), 120)
+        site.shell("helm upgrade -n eu globalfs packaging/kubernetes --reuse-values --set-json setupOptions=[]")
         site.await_servers("--namespace=eu")
 
     assert site.voters()["eu"] == {"eu-1"}

@@ -10,6 +10,14 @@ data:
   GLOBALFS_MEMORY: {{ quote .Values.driver.memory }}
   OPTIONS: {{ quote .Values.driver.options }}
 
+{{- $annotations := .Values.serviceAccountAnnotations }}
+{{- if $annotations }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: globalfs-mount, namespace: {{ quote .Release.Namespace }}, annotations: {{ toJson $annotations }} }
+{{- end }}
+
 {{- $text := .Files.Get "globalfs.yaml" | replace "\r" "" }}
 {{- $text = replace "namespace: globalfs" (printf "namespace: %q" .Release.Namespace) $text }}
 {{- $text = replace "image: globalfs" (printf "image: %q" $image) $text }}
@@ -20,6 +28,14 @@ data:
     {{- $mount := set (first $pod.containers) "resources" $.Values.driver.resources }}
     {{- $unpack := dict "name" "unpack" "command" (list "bash" "-c" ($.Files.Get "scripts/unpack")) }}
     {{- $_ := set $pod "initContainers" (list (merge $unpack (pick $mount "image" "securityContext" "volumeMounts"))) }}
+    {{- if $annotations }}{{ $_ := set $pod "serviceAccountName" "globalfs-mount" }}{{ end }}
+  {{- end }}
+  {{- if eq $object.kind "DaemonSet" }}
+    {{- $pod := set $object.spec.template.spec "imagePullSecrets" ($.Values.imagePullSecrets | default list) }}
+    {{- $ours := first $pod.containers }}
+    {{- range $.Values.env }}{{ $_ := set $ours "env" (append ($ours.env | default list) .) }}{{ end }}
+  {{- else if and $annotations (eq $object.kind "ServiceAccount") }}
+    {{- $_ := set $object.metadata "annotations" $annotations }}
   {{- end }}
   {{- /* Uninstalling a namespace would delete the servers' volumes. */}}
   {{- if ne $object.kind "Namespace" }}

@@ -6,7 +6,18 @@
   {{- $confirm := printf "--set confirm=%d" .Release.Revision }}
   {{- if lt (int .Values.servers.count) $count }}
     {{- fail (printf "servers.count was %d: run `globalfs node drain` and `node remove` for the last pods' servers, then add %s" $count $confirm) }}
-  {{- else if lt $ready $count }}
+  {{- else if and (lt $ready $count) (include "globalfs.isFounded" .) }}
     {{- fail (printf "%d of %d servers are ready, so a restart may stop all writes: wait for them, or add %s" $ready $count $confirm) }}
+  {{- end }}
+{{- end }}
+
+{{- /* Kubernetes would refuse these only after Helm has changed the other objects. */}}
+{{- if and $running (int .Values.servers.count) }}
+  {{- $claim := (first $running.spec.volumeClaimTemplates).spec }}
+  {{- $size := $claim.resources.requests.storage }}
+  {{- $class := $claim.storageClassName | default "" }}
+  {{- $isSameSize := eq (include "globalfs.bytes" $size) (include "globalfs.bytes" .Values.servers.size) }}
+  {{- if not (and $isSameSize (eq $class (.Values.servers.storageClass | default ""))) }}
+    {{- fail (printf "servers.size was %s and servers.storageClass %q, and a StatefulSet cannot change them: run `kubectl -n %s delete statefulset globalfs --cascade=orphan`, which keeps the servers running, and repeat this command with no other change. It affects only new volumes" $size $class .Release.Namespace) }}
   {{- end }}
 {{- end }}

@@ -2,6 +2,8 @@
 {{- $servers := .Values.servers }}
 {{- $namespace := quote .Release.Namespace }}
 {{- $image := required "set image to the image of packaging/Containerfile in your registry" .Values.image | quote }}
+{{- $env := .Values.env | default list }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace "globalfs" }}
 apiVersion: v1
 kind: Service
 metadata: { name: globalfs, namespace: {{ $namespace }} }
@@ -21,7 +23,15 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: { name: globalfs, namespace: {{ $namespace }} }
+metadata:
+  name: globalfs
+  namespace: {{ $namespace }}
+  # See rollback.yaml.
+  annotations:
+    globalfs.io/revision: {{ quote .Release.Revision }}
+    {{- if lt (int $servers.count) (int (dig "spec" "replicas" 0 $running)) }}
+    globalfs.io/scales-down-generation: {{ quote $running.metadata.generation }}
+    {{- end }}
 spec:
   selector: { matchLabels: { app: globalfs-server } }
   serviceName: globalfs
@@ -41,6 +51,8 @@ spec:
       annotations: { kubectl.kubernetes.io/default-container: server }
     spec:
       serviceAccountName: globalfs-server
+      imagePullSecrets: {{ .Values.imagePullSecrets | default list | toJson }}
+      securityContext: {{ $servers.podSecurityContext | default dict | toJson }}
       # Their names would look like the program's own variables.
       enableServiceLinks: false
       nodeSelector: {{ toJson $servers.nodeSelector }}
@@ -55,12 +67,8 @@ spec:
         - name: enrol
           image: {{ $image }}
           command: [bash, /scripts/enrol]
-          args: {{ toStrings .Values.setupOptions | toJson }}
-          env:
-            - { name: REGION, value: {{ required "set region to the name of this region" .Values.region | quote }} }
-            - { name: BUCKET, value: {{ required "set bucket to the URL of an empty bucket" .Values.bucket | quote }} }
-            - { name: SECRET, value: {{ quote .Values.secret }} }
-            - { name: DOMAIN, value: {{ $servers.domain | default (printf "globalfs.%s.svc" .Release.Namespace) | quote }} }
+          env: {{ toJson $env }}
+          envFrom: [{ configMapRef: { name: globalfs-enrol } }]
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: &unprivileged { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           volumeMounts:
@@ -72,7 +80,7 @@ spec:
           image: {{ $image }}
           command: [sh, -c, 'exec globalfs node --name "$(jq -r .machine.name /data/machine/machine.json)" "$@"', sh]
           args: {{ toStrings $servers.options | toJson }}
-          env: &config [{ name: GLOBALFS_CONFIG, value: /data/machine/cluster.toml }]
+          env: &config {{ append $env (dict "name" "GLOBALFS_CONFIG" "value" "/data/machine/cluster.toml") | toJson }}
           # An upgrade or a drain goes on to the next server only after this.
           startupProbe:
             exec: { command: [bash, /scripts/caught-up] }
@@ -93,6 +101,17 @@ spec:
         - { name: scripts, configMap: { name: globalfs-scripts } }
         - { name: setup, secret: { secretName: {{ quote .Values.secret }}, defaultMode: 256, optional: true } }
 ---
+# A StatefulSet replaces its last pod first, and that waits for the first one. So a correction must need no new pod.
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: globalfs-enrol, namespace: {{ $namespace }} }
+data:
+  REGION: {{ required "set region to the name of this region" .Values.region | quote }}
+  BUCKET: {{ required "set bucket to the URL of an empty bucket" .Values.bucket | quote }}
+  SECRET: {{ quote .Values.secret }}
+  DOMAIN: {{ $servers.domain | default (printf "globalfs.%s.svc" .Release.Namespace) | quote }}
+  SETUP_OPTIONS: {{ toStrings .Values.setupOptions | toJson | quote }}
+---
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: globalfs-scripts, namespace: {{ $namespace }} }
@@ -111,7 +130,10 @@ metadata:
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: { name: globalfs-server, namespace: {{ $namespace }} }
+metadata:
+  name: globalfs-server
+  namespace: {{ $namespace }}
+  annotations: {{ .Values.serviceAccountAnnotations | default dict | toJson }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
