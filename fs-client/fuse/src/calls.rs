@@ -228,6 +228,11 @@ impl Filesystem for FuseFilesystem {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _drops_privileges: bool, reply: ReplyOpen) {
         let _span = self.begin(RequestKind::Open, req, ino);
+        // It could map pages that the kernel still has, and change them without a request.
+        if flags.0 & libc::O_ACCMODE == libc::O_RDWR {
+            refuse_if_ending!(self, reply);
+        }
+
         self.open_file(req, ino, flags, reply);
     }
 
@@ -283,6 +288,12 @@ impl Filesystem for FuseFilesystem {
         if let Err(error) = self.check_handle(ino, fh) {
             return reply.error(errno(error));
         }
+
+        // A mapping would change this page after its last write-back.
+        if self.gate.refuses_changes() && self.file(ino).is_ok_and(|file| file.kernel_view.may_be_mapped()) {
+            refuse_if_ending!(self, reply);
+        }
+
         // Only reads that bypass the page cache name an owner.
         self.read_file(req, ino, offset, size, lock_owner.is_none(), reply);
     }
@@ -394,6 +405,7 @@ impl Filesystem for FuseFilesystem {
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::Xattr, req, ino);
+        refuse_if_ending!(self, reply);
         self.set_xattr(req, ino, name, value, xattr_condition(flags), reply);
     }
 

@@ -13,6 +13,7 @@ use metadata::wire::types::InodeId;
 use crate::FuseFilesystem;
 use crate::answers::reply_empty;
 use crate::opening::{OpenHandle, note_closed};
+use crate::signals::may_be_exiting;
 
 /// How long close(2) waits without progress, right after a signal has interrupted the program.
 const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
@@ -31,7 +32,14 @@ impl FuseFilesystem {
         let file = self.fs.table().file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.locks().holds_locks(self.fs.node(ino).ino, lock_owner.0);
         let (fs, intact) = (self.fs.clone(), self.handles.check(fh));
-        let done = move |flushed| {
+        let thread = req.pid();
+        let done = move |flushed: Result<(), Errno>| {
+            if flushed.is_err()
+                && let Some(file) = fs.table().file(ino)
+            {
+                file.note_close_error(!may_be_exiting(thread));
+            }
+
             fs.locks().note_descriptor_closed(ino, fh.0);
             reply_empty(intact.and(flushed), reply);
         };
@@ -49,9 +57,15 @@ impl FuseFilesystem {
             None => Ok(()),
         };
         if !locks && self.interrupts.is_cleaning_up(req.pid()) {
-            // Not EINTR, which many programs take for a successful close.
+            let interrupts = self.interrupts.clone();
             let work = async move {
-                fs.writes().unless_stalled(CLEANUP_PATIENCE, flush(&fs)).await.unwrap_or(Err(Errno::ETIMEDOUT))
+                let flushed = fs.writes().unless_stalled(CLEANUP_PATIENCE, flush(&fs)).await;
+                if flushed.is_none() {
+                    interrupts.note_cleanup(thread);
+                }
+
+                // Not EINTR, which many programs take for a successful close.
+                flushed.unwrap_or(Err(Errno::ETIMEDOUT))
             };
             return self.answer_to(req, work, done);
         }

@@ -42,7 +42,11 @@ impl Interrupts {
     /// Returns once a visible thread has a signal that asks it to end.
     pub(super) async fn interrupted(&self, thread: u32) {
         crate::signals::interrupted(thread).await;
+        self.note_cleanup(thread);
+    }
 
+    /// The thread is likely to close further files next.
+    pub(super) fn note_cleanup(&self, thread: u32) {
         let mut recent = self.recent.lock();
         recent.retain(|_, at| at.elapsed() < CLEANUP_WINDOW);
         recent.insert(thread, Instant::now());

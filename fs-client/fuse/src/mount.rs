@@ -16,6 +16,7 @@ use metadata::wire::types::InodeId;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
 
 use crate::options::MountOptions;
 use crate::session::{FuseSession, Target, serve};
@@ -34,6 +35,8 @@ const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
 pub struct Mount {
     client: Client,
     filesystem: KernelMount,
+    /// Set once the client has all changes that programs have made, and no more can follow.
+    drained: OnceCell<()>,
 }
 
 /// Watches a mount from inside its process.
@@ -81,7 +84,7 @@ impl Mount {
             check_mountpoint(mountpoint)?;
         }
         let filesystem = KernelMount::start(client.fs().clone(), options, mountpoint, inherited, store).await?;
-        Ok(Mount { client, filesystem })
+        Ok(Mount { client, filesystem, drained: OnceCell::new() })
     }
 
     /// The requests to replace this process.
@@ -149,9 +152,23 @@ impl Mount {
 
     /// Refuses further changes for good, and commits all earlier ones. Each step waits up to `wait`. Safe to cancel.
     pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
-        let has_pending = tokio::time::timeout(wait, self.filesystem.served.gate.end_changes()).await.is_err();
+        let has_pending = tokio::time::timeout(wait, self.drained.get_or_init(|| self.drain())).await.is_err();
         let left = self.client.fs().writes().commit_for_unmount(wait).await;
         left.or(has_pending.then(|| Uncommitted { cause: fs_client::Cause::Waiting, count: 0, paths: Vec::new() }))
+    }
+
+    async fn drain(&self) {
+        let FuseSession { gate, pages, .. } = &self.filesystem.served;
+        gate.end_changes().await;
+        pages.recall_mappings(self.client.fs()).await;
+        // The kernel may not have waited for the replies to its writes.
+        gate.end_changes().await;
+    }
+
+    /// False while the kernel may have changes that [`Mount::commit`] has not seen.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.drained.initialized()
     }
 
     /// The longest wait for [`Mount::commit`] that is worthwhile.

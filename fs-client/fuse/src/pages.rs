@@ -180,6 +180,13 @@ impl Pages {
         }
     }
 
+    /// Makes the kernel write back what programs have changed in their mappings, and take the pages from them.
+    pub async fn recall_mappings(self: &Arc<Self>, fs: &Fs) {
+        for file in fs.table().files().iter().filter(|file| file.kernel_view.may_be_mapped()) {
+            self.outdated(file, 0).invalidate().await;
+        }
+    }
+
     /// Begins to invalidate a file's pages from an offset on.
     pub fn outdated(self: &Arc<Self>, file: &Arc<OpenFile>, from: u64) -> Outdated {
         Outdated { pages: self.clone(), file: file.clone(), from, padded: file.kernel_view.begin_drop() }

@@ -14,6 +14,7 @@ use crate::device::Device;
 use crate::gate::Gate;
 use crate::name_leases::{self, NameLeases};
 use crate::notify::notify_of_changes;
+use crate::pages::Pages;
 use crate::takeover::{self, Inherited, Kernel};
 use crate::timing::Requests;
 use crate::{FuseFilesystem, MountOptions, REQUEST_BYTES_MAX, Reloads, linux, mounts, pruning};
@@ -31,6 +32,7 @@ pub(crate) struct FuseSession {
     /// True once the kernel has ended the session.
     pub ended: tokio::sync::watch::Receiver<bool>,
     pub gate: Arc<Gate>,
+    pub pages: Arc<Pages>,
     pub reloads: Arc<Reloads>,
     pub kernel: Kernel,
     /// Limitations of this kernel, for the user.
@@ -160,11 +162,12 @@ pub(crate) fn serve(
     store(session.as_fd())?;
     handover.discard_inherited();
     pruning::start(fs, device()?, options.inode_bytes_max)?;
-    notify_of_changes(fs, pages)?;
+    notify_of_changes(fs, pages.clone())?;
     let (over, ended) = tokio::sync::watch::channel(false);
     let served = FuseSession {
         ended,
         gate,
+        pages,
         reloads,
         kernel,
         warnings: warnings(missing, fs),

@@ -87,6 +87,11 @@ pub fn is_at_rest(thread: u32) -> bool {
     state.is_some_and(|state| b"STtZX".contains(state))
 }
 
+/// False if the thread is known to get the result of its call. One that exits gives up its memory before its files.
+pub fn may_be_exiting(thread: u32) -> bool {
+    status_of(thread).is_none_or(|status| !status.contains("\nVmSize:"))
+}
+
 /// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.
 pub fn user_of(thread: u32) -> Option<u32> {
     let status = status_of(thread)?;

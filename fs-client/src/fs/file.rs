@@ -32,6 +32,8 @@ pub struct OpenFile {
     pub(super) streams: Mutex<Streams>,
     /// The file was created by this open and has not been flushed yet: most such files are written next.
     pub is_new: AtomicBool,
+    /// No program has got the error of the latest close that has failed.
+    is_close_error_unseen: AtomicBool,
     /// The pages and size that the kernel may have cached.
     pub kernel_view: KernelView,
     /// What other regions must still get before `close` or `fsync` returns.
@@ -67,6 +69,7 @@ impl OpenFile {
             ino,
             work: tokio::sync::Mutex::new(()),
             streams: Mutex::default(),
+            is_close_error_unseen: AtomicBool::new(false),
             is_new: AtomicBool::new(false),
             kernel_view: KernelView::default(),
             unsynced: Mutex::new(Unsynced::new(ino, handover)),
@@ -121,6 +124,15 @@ impl OpenFile {
         } else if state.is_dirty() {
             self.losses.note_heard(self.ino);
         }
+
+        if self.is_close_error_unseen.load(Ordering::Relaxed) {
+            self.losses.note_unheard(self.ino);
+        }
+    }
+
+    /// A close has failed. Its error `is_seen` by no program if the kernel has closed the descriptor at an exit.
+    pub fn note_close_error(&self, is_seen: bool) {
+        self.is_close_error_unseen.store(!is_seen, Ordering::Relaxed);
     }
 
     /// True if there are uncommitted data, or an update is in doubt.

@@ -171,6 +171,14 @@ impl Losses {
         self.put(ino, Loss { is_heard: true, ..Loss::new(Errno::EIO, self.next()) });
     }
 
+    /// No program has got the error of `close`, so only that of an `fsync` counts.
+    pub(super) fn note_unheard(&self, ino: InodeId) {
+        self.change(ino, |loss| {
+            loss.is_heard &= loss.exempt_from.is_some();
+            Some(())
+        });
+    }
+
     /// The file's last handle is closed. If the file goes with it, nobody can miss its data.
     pub(super) fn note_closed(&self, ino: InodeId, is_removed: bool) {
         self.change(ino, |loss| {

@@ -254,9 +254,10 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         };
         let left = end::commit(&mount, give_up).await;
         program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
+        let is_drained = mount.is_drained();
         let closed = mount.unmount().await;
-        // Closing makes a last attempt.
-        if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err()) {
+        // Closing makes a last attempt, but only for what has reached the client.
+        if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err() || !is_drained) {
             return Err(end::last_words(&plan.point, &left));
         }
         unmounted.transpose()?;
