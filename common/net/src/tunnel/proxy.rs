@@ -1,5 +1,6 @@
 //! Opens a TCP connection through the HTTP proxy that the environment names.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,6 +12,8 @@ use tokio::net::TcpStream;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
 const LOGIN_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Short, because the node may be back at any time.
+const NODE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The proxy for a node, by `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
 pub(super) fn find(node: SocketAddr) -> Option<Intercept> {
@@ -28,9 +31,17 @@ pub(super) fn shown(proxy: &Intercept) -> String {
     format!("{}://{}/", uri.scheme_str().unwrap_or_default(), server.unwrap_or_default())
 }
 
-/// A proxy may lock an account after many wrong passwords, so a refused login is repeated ever more rarely.
+/// A proxy may lock an account after many wrong passwords, so a refused login is repeated ever more rarely. So is
+/// the request for a node that the proxy does not reach.
 #[derive(Debug, Default)]
-pub(super) struct Logins(Mutex<Option<Refusals>>);
+pub(super) struct Logins(Mutex<HashMap<Subject, Refusals>>);
+
+/// What a proxy has refused.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Subject {
+    Login,
+    Node(SocketAddr),
+}
 
 #[derive(Debug)]
 struct Refusals {
@@ -41,19 +52,25 @@ struct Refusals {
 
 impl Logins {
     pub(super) async fn connect(&self, proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
-        if let Some(refusals) = self.0.lock().as_ref().filter(|refusals| Instant::now() < refusals.retry_at) {
-            return Err(io::Error::other(refusals.answer.clone()));
+        let subjects = [Subject::Login, Subject::Node(node)];
+        for subject in &subjects {
+            if let Some(refusals) = self.0.lock().get(subject).filter(|refusals| Instant::now() < refusals.retry_at) {
+                return Err(io::Error::other(refusals.answer.clone()));
+            }
         }
 
         let opened = connect(proxy, node).await;
-        let mut refusals = self.0.lock();
-        let first = refusals.as_ref().map_or_else(Instant::now, |refusals| refusals.first);
-        let refusal = opened.as_ref().err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied);
-        *refusals = refusal.map(|error| Refusals {
-            first,
-            retry_at: Instant::now() + first.elapsed().min(LOGIN_PAUSE_MAX),
-            answer: error.to_string(),
-        });
+        let mut all = self.0.lock();
+        let [of_login, of_node] = subjects.map(|subject| all.remove(&subject));
+        if let Err(error) = &opened {
+            let (subject, earlier, pause_max) = match error.kind() {
+                io::ErrorKind::PermissionDenied => (Subject::Login, of_login, LOGIN_PAUSE_MAX),
+                _ => (Subject::Node(node), of_node, NODE_PAUSE_MAX),
+            };
+            let first = earlier.map_or_else(Instant::now, |refusals| refusals.first);
+            let retry_at = Instant::now() + first.elapsed().min(pause_max);
+            all.insert(subject, Refusals { first, retry_at, answer: error.to_string() });
+        }
         opened
     }
 }
@@ -83,7 +100,7 @@ async fn connect(proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
     let status = response.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(stream),
-        Some("407") => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it answered {status:?}"))),
+        Some("401" | "407") => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it answered {status:?}"))),
         _ => Err(io::Error::other(format!("it answered {status:?}"))),
     }
 }
@@ -95,6 +112,12 @@ mod tests {
 
     #[tokio::test]
     async fn refused_login_is_repeated_rarely_and_its_password_is_not_shown() {
+        for code in ["407", "503"] {
+            check_backoff(code).await;
+        }
+    }
+
+    async fn check_backoff(code: &str) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let matcher = Matcher::builder().all(format!("http://user:pass@word@{address}")).build();
@@ -104,14 +127,14 @@ mod tests {
         let mut refused = Vec::new();
         let refuse = async {
             while let Ok((mut stream, _)) = listener.accept().await {
-                stream.write_all(b"HTTP/1.1 407 Denied\r\n\r\n").await.unwrap();
+                stream.write_all(format!("HTTP/1.1 {code} Denied\r\n\r\n").as_bytes()).await.unwrap();
                 refused.push(stream);
             }
         };
         let dial = async {
             let logins = Logins::default();
             for _ in 0..200 {
-                assert!(logins.connect(&proxy, address).await.unwrap_err().to_string().contains("407"));
+                assert!(logins.connect(&proxy, address).await.unwrap_err().to_string().contains(code));
             }
         };
         tokio::select! {
