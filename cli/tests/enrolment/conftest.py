@@ -22,6 +22,7 @@ class Store:
         self.valid = set()
         self.clock_error = 0
         self.denies_missing = False
+        self.before_request = lambda request: None
         self._app = create_backend_app("s3")
         self.turn = threading.Lock()
         self.server = make_server("127.0.0.1", 0, self._serve, threaded=True)
@@ -42,6 +43,7 @@ class Store:
         return ["--bucket", table, "--keys", self.keys(key)]
 
     def _serve(self, request, respond):
+        self.before_request(request)
         key = re.search(r"Credential=([^/]+)", request.get("HTTP_AUTHORIZATION", ""))
         if key and key[1] not in self.valid:
             respond("403 Forbidden", [])

@@ -1,8 +1,11 @@
 """Keys are read once, tried where they will be used, and only then committed."""
 
+import threading
+import time
 import tomllib
 
 import pytest
+from lifetime.services import Node
 
 from .common import grow, read_anew, refusal, writer
 
@@ -13,7 +16,7 @@ def test_machines_get_the_needed_lines_of_piped_keys(cluster, store):
     others = "# was: private\nDB_PASSWORD=private\n[payroll]\naws_secret_access_key = private\n"
     *options, file = store.bucket("old")
     old = file.read_text()
-    file.write_text(old + others)
+    file.write_text("aws_secret_access_key = private\n" + old.replace("\n", " # private\n") + others)
     cluster.set_up("us", *options, file)
     mount = cluster.new_mount("app", "us", "cache_size=0")
     assert (mount.folder / "keys/us.0").read_text() == old
@@ -28,11 +31,17 @@ def test_machines_get_the_needed_lines_of_piped_keys(cluster, store):
 
 
 def test_old_keys_can_be_deleted_only_when_no_region_has_them(cluster, store):
-    cluster.set_up("us", *store.bucket("old"))
+    *bucket, file = store.bucket("old")
+    cluster.set_up("us", *bucket, file)
     grow(cluster, 1, "--region", "eu", *store.bucket("old"))
     run = cluster.operator.run
+    run("region set", "us", *bucket, store.keys("interim"), codes=(6,))
     for _ in range(2):
         assert "region eu uses them" in run("region set", "us", "--keys", store.keys("new"), codes=(6,)).stdout
+
+    reworded = "\n".join(reversed(store.keys("old").read_text().splitlines()))
+    run("region set", "eu", "--keys", "/dev/stdin", stdin=reworded)
+    run("region set", "us", "--keys", store.keys("new"), codes=(6,))
     for region in ["eu", "us"]:
         assert "can be deleted" in run("region set", region, "--keys", store.keys("new")).stdout
 
@@ -69,3 +78,46 @@ def test_repeated_change_counts_a_client_that_has_joined_since(cluster, store):
     cluster.operator.run("region set", "us", "--keys", store.keys("new"))
     cluster.new_mount("app", "us", "cache_size=0")
     assert cluster.operator.ask("region set", "us", "--keys", store.keys("new"))["lacking"] == []
+
+
+def test_of_two_founders_one_wins_without_conditional_puts(cluster, store):
+    both = threading.Barrier(2, timeout=30)
+
+    def race(request):
+        request.pop("HTTP_IF_NONE_MATCH", None)
+        if request["REQUEST_METHOD"] == "PUT" and request["PATH_INFO"].endswith("globalfs-bucket"):
+            time.sleep(0.4 * both.wait())
+
+    store.before_request = race
+    options = ["--region", "us", *store.bucket("us")]
+    rivals = [cluster.blank(Node) for _ in range(2)]
+    for node in rivals:
+        node.start("setup", *cluster.place(), *options)
+    loser, winner = sorted(rivals, key=Node.has_started)
+    assert loser.process.returncode == 9
+    assert not (loser.folder / "cluster.toml").exists()
+    cluster.adopt(winner)
+
+
+def test_new_keys_keep_their_endpoint_and_cannot_lead_to_a_copy(cluster, store):
+    bucket, copy = (tomllib.loads(f"bucket = {store.bucket('old')[1]}")["bucket"] for _ in range(2))
+    alias = bucket["endpoint"].replace("127.0.0.1", "localhost")
+    file = store.keys("old")
+    file.write_text(f"{file.read_text()}aws_endpoint = {bucket['endpoint']}\nallow_http = true\n")
+    server = cluster.set_up("us", "--bucket", bucket["url"], "--keys", file)
+
+    def copy_only_the_stamp(request):
+        if request["HTTP_HOST"] in alias and "globalfs-bucket" not in request["PATH_INFO"]:
+            for part in ["PATH_INFO", "RAW_URI", "REQUEST_URI"]:
+                request[part] = request[part].replace(*(one["url"].removeprefix("s3://") for one in [bucket, copy]))
+
+    change = ["region set", "us", "--keys", "/dev/stdin"]
+    moved = f"{store.keys('new').read_text()}aws_endpoint = {alias}\n"
+    store.before_request = copy_only_the_stamp
+    assert "only a copy" in cluster.operator.run(*change, stdin=moved, codes=(3,)).stderr
+
+    store.before_request = lambda request: None
+    cluster.operator.run(*change, stdin=moved)
+    # Should the endpoint get lost, the request still stays on this machine.
+    cluster.operator.run(*change, stdin=store.keys("newer").read_text(), variables={"HTTPS_PROXY": alias})
+    assert alias in (server.folder / "keys/us.0").read_text()

@@ -22,7 +22,7 @@ const INVISIBLE: [char; 5] = ['\u{200b}', '\u{200e}', '\u{200f}', '\u{2060}', '\
 pub(crate) struct Pair {
     pub(crate) key: String,
     pub(crate) value: String,
-    /// As the file has it.
+    /// Without its comment, unless the value needs its quotes.
     pub(super) line: String,
 }
 
@@ -137,7 +137,8 @@ impl<'a> Pairs<'a> {
                 if let Some(flaw) = flaw_of(&key, &value) {
                     return Err(refused(&flaw));
                 }
-                pairs.push(Pair { key, value, line: line.into() });
+                let line = if value_of(&key, &value) == value { format!("{key} = {value}") } else { line.into() };
+                pairs.push(Pair { key, value, line });
             }
         }
 

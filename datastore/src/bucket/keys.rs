@@ -21,6 +21,8 @@ pub struct BucketKeys {
     pub allows_http: bool,
     /// What the store knows them by.
     identity: Option<String>,
+    /// The lines that say where an S3 bucket is, by their settings.
+    location: Vec<(S3Key, String)>,
 }
 
 impl BucketKeys {
@@ -44,8 +46,8 @@ impl BucketKeys {
                 serde_json::from_str(&text).map_err(|_| unreadable("it is not the JSON key of a service account"))?;
             return Ok(BucketKeys {
                 text,
-                allows_http: false,
                 identity: key["private_key"].as_str().map(str::to_owned),
+                ..BucketKeys::default()
             });
         }
 
@@ -59,20 +61,30 @@ impl BucketKeys {
 
         pairs.require_for_s3()?;
         let identity = pairs.value(S3Key::AccessKeyId);
-        Ok(BucketKeys::of::<S3Key>(bucket, pairs, identity))
+        let line = |key: S3Key| Some((key, format!("{} = {}\n", key.as_ref(), pairs.value(key)?)));
+        let location = [S3Key::Endpoint, S3Key::Region].into_iter().filter_map(line).collect();
+        Ok(BucketKeys { location, ..BucketKeys::of::<S3Key>(bucket, pairs, identity) })
     }
 
     fn of<K: FromStr>(bucket: &BucketConfig, pairs: Pairs<'_>, identity: Option<String>) -> BucketKeys {
         let text = bucket.profile.as_ref().map(|profile| format!("[{profile}]\n")).unwrap_or_default();
-        let mut keys = BucketKeys { text, allows_http: false, identity };
-        for Pair { key, value, line } in pairs.into_pairs() {
+        let mut keys = BucketKeys { text, identity, ..BucketKeys::default() };
+        let pairs = pairs.into_pairs();
+        for (index, Pair { key, value, line }) in pairs.iter().enumerate() {
+            let is_overridden = pairs[index + 1..].iter().any(|later| later.key == *key);
             if ["allow_http", "aws_allow_http", "azure_allow_http"].contains(&key.as_str()) {
                 keys.allows_http = value.eq_ignore_ascii_case("true");
-            } else if K::from_str(&key).is_ok() {
-                keys.text.extend([&line, "\n"]);
+            } else if K::from_str(key).is_ok() && !is_overridden {
+                keys.text.extend([line, "\n"]);
             }
         }
         keys
+    }
+
+    /// Keeps the endpoint and region of the keys that these replace. Without an endpoint they would go to Amazon.
+    pub fn inherit_location(&mut self, old: &BucketKeys) {
+        let lacking = old.location.iter().filter(|(key, _)| self.location.iter().all(|(own, _)| own != key));
+        self.text.extend(lacking.map(|(_, line)| line.as_str()));
     }
 
     /// Whether deleting these at the store would end the others too.

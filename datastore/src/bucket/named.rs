@@ -103,6 +103,17 @@ impl Bucket {
         self.check_step("read from it", look).await
     }
 
+    /// Whether `other` sees what is written here, as a mere copy does not. Writes and deletes a small object.
+    pub async fn is_visible_through(&self, other: &Bucket) -> Result<bool> {
+        let name = format!("{}/{:032x}", super::PROBE_FOLDER, rand::random::<u128>());
+        let path = Path::from(name.as_str());
+        self.check_step("write to it", async || self.put_over(&path, Bytes::from_static(b"probe")).await).await?;
+
+        let is_visible = other.has_object(&name).await;
+        let _harmless = self.delete_one(&path).await;
+        is_visible
+    }
+
     /// By how much this machine's clock differs from the server's, at least. Writes and deletes a small object.
     pub async fn clock_error(&self) -> Result<Duration> {
         let path = Path::from(format!("{}/{:032x}", super::PROBE_FOLDER, rand::random::<u128>()));

@@ -11,10 +11,13 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::paths::absolute;
 use datastore::{Bucket, BucketConfig};
 use multicast::node_clocks::SKEW_MS_MAX;
+use tokio::time::{Instant, sleep};
 
 use crate::since_epoch;
 
 const PORT: u16 = 4400;
+/// How much longer than this founder another may need to stamp the bucket.
+const RIVAL_MARGIN: Duration = Duration::from_secs(1);
 
 /// Runs the unit of the node with this name, which is to use this bucket, until it is ready or has failed.
 pub type RunUnit = fn(&str, &BucketConfig) -> Result;
@@ -209,7 +212,13 @@ pub(crate) async fn stamp(cluster: &Cluster, region: &str) -> Result {
     let owner = cluster.owner_of_bucket(region)?;
     let bucket =
         Bucket::configure(&BucketConfig { create: true, ..region.bucket.clone() }).or_kind(ErrorKind::Config)?;
+    let start = Instant::now();
     let checked = bucket.clone().owned_by(owner.clone()).check().await;
+
+    // A store without conditional puts lets a rival that has also found no stamp overwrite this one.
+    if checked.is_ok() && !region.bucket.is_folder() {
+        sleep(start.elapsed() + RIVAL_MARGIN).await;
+    }
 
     // Of two founders only one finds its own.
     match bucket.stamp_id(&owner).await {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use admin::operator::Operator;
 use admin::roster;
-use cluster::config::roster::{Roster, Versions};
+use cluster::config::roster::Roster;
 use cluster::config::{self, Cluster, Node, Region, home, template};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{Bucket, BucketKeys};
@@ -27,19 +27,24 @@ pub struct Rotated {
     pub lacking: Vec<String>,
     /// The other regions whose buckets have the old ones.
     pub sharing: Vec<String>,
+    /// The region had the same keys before.
+    pub is_repetition: bool,
 }
 
 /// Tries new keys on a region's bucket, and gives them to all machines.
 pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path) -> Result<Rotated> {
-    let Operator { client, cluster, progress, .. } = *operator;
+    let cluster = operator.cluster;
     let Some((path, _)) = secret_of(cluster, roster::of(cluster)?, region) else {
         let problem =
             format!("the cluster keeps no keys for the bucket of {}: name the bucket with --bucket too", region.name);
         return Err(Failure::new(ErrorKind::Config, problem));
     };
 
-    let keys = read_keys(&region.bucket, file)?;
-    let tried = try_everywhere(operator, region, &Candidate::with_keys(&region.bucket, &keys)?, true).await;
+    let mut keys = read_keys(&region.bucket, file)?;
+    keys.inherit_location(&keys_of(region).unwrap_or_default());
+
+    let candidate = Candidate::with_keys(&region.bucket, &keys)?;
+    let tried = try_everywhere(operator, region, &candidate, true).await;
     tried.map_err(|failure| {
         Failure::new(
             failure.kind,
@@ -47,9 +52,46 @@ pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path) -> Re
         )
     })?;
 
+    refuse_copy(operator, region, &candidate).await?;
+    commit(operator, region, path, keys).await
+}
+
+fn keys_of(region: &Region) -> Option<BucketKeys> {
+    read_keys(&region.bucket, region.bucket.credentials_file.as_ref()?).ok()
+}
+
+/// A copy of the bucket at another endpoint has its stamp too, but not what was written since.
+async fn refuse_copy(operator: &Operator<'_>, Region { name, bucket, .. }: &Region, new: &Candidate) -> Result {
+    if bucket.server() == new.config.server() {
+        return Ok(());
+    }
+
+    let probe = async { Bucket::configure(&new.config)?.is_visible_through(&Bucket::configure(bucket)?).await };
+    match probe.await {
+        Ok(true) => {}
+        Ok(false) => {
+            let problem = format!(
+                "nothing was changed, because the keys' endpoint has only a copy of the bucket of {name}: to move to \
+                 another store, name an empty bucket there with --bucket"
+            );
+            return Err(Failure::new(ErrorKind::Config, problem));
+        }
+        Err(error) => operator.progress.warn(format!(
+            "the new endpoint may have only an older copy of the bucket of {name}, and the old one cannot tell \
+             ({error}): run `globalfs data scrub` before you delete anything"
+        )),
+    }
+    Ok(())
+}
+
+/// Replaces the keys at `path` with ones that were tried.
+async fn commit(operator: &Operator<'_>, region: &Region, path: &str, keys: BucketKeys) -> Result<Rotated> {
+    let Operator { client, cluster, progress, .. } = *operator;
     let sharing = record_sharing(operator, region, path, &keys).await?;
-    let lacking = secrets::publish(client, cluster, checks::secret(path.clone(), keys.text.into()), progress).await?;
-    Ok(Rotated { lacking, sharing })
+    let is_repetition = keys_of(region).is_some_and(|old| old.is_same_key(&keys));
+
+    let lacking = secrets::publish(client, cluster, checks::secret(path.into(), keys.text.into()), progress).await?;
+    Ok(Rotated { lacking, sharing, is_repetition })
 }
 
 /// The path and version of a region's keys.
@@ -62,38 +104,34 @@ async fn record_sharing(operator: &Operator<'_>, region: &Region, path: &str, ne
     let Operator { client, cluster, .. } = *operator;
     enrolment::refresh(cluster).await?;
     let roster = roster::of(cluster)?;
-    let keys_of = |region: &Region| read_keys(&region.bucket, region.bucket.credentials_file.as_ref()?).ok();
 
-    let shared = match keys_of(region).filter(|old| !old.is_same_key(new)) {
-        Some(old) => {
-            let users =
-                cluster.regions.iter().filter(|other| keys_of(other).is_some_and(|keys| keys.is_same_key(&old)));
-            let secrets =
-                users.filter_map(|other| secret_of(cluster, roster, other)).filter(|(other, _)| *other != path);
-            let shared = Versions::from_iter(secrets.map(|(path, version)| (path.clone(), *version)));
-            roster::note(client, cluster, |roster| _ = roster.replaced_keys.insert(path.into(), shared.clone()))
-                .await?;
-            shared
-        }
-        None => roster.replaced_keys.get(path).cloned().unwrap_or_default(),
-    };
+    let mut shared = roster.replaced_keys.get(path).cloned().unwrap_or_default();
+    if let Some(old) = keys_of(region).filter(|old| !old.is_same_key(new)) {
+        let users = cluster.regions.iter().filter(|other| keys_of(other).is_some_and(|keys| keys.is_same_key(&old)));
+        let secrets = users.filter_map(|other| secret_of(cluster, roster, other)).filter(|(other, _)| *other != path);
+        shared.extend(secrets.map(|(path, version)| (path.clone(), *version)));
+        let record = |roster: &mut Roster| roster.replaced_keys.entry(path.into()).or_default().extend(shared.clone());
+        roster::note(client, cluster, record).await?;
+    }
 
     let is_unchanged = |other: &&Region| {
         secret_of(cluster, roster, other).is_some_and(|(path, version)| shared.get(path) == Some(version))
+            && !keys_of(other).is_some_and(|keys| keys.is_same_key(new))
     };
     Ok(cluster.regions.iter().filter(is_unchanged).map(|other| other.name.clone()).collect())
 }
 
-/// Tries a region's next bucket, and gives its keys to all machines. Returns the option `--bucket` that names them.
+/// Tries a region's next bucket, and gives its keys to all machines. Returns the option `--bucket` that names them,
+/// and more if only the keys change.
 pub async fn prepare_bucket(
     operator: &Operator<'_>,
     region: &Region,
     option: &str,
     keys: Option<&Path>,
-) -> Result<String> {
+) -> Result<(String, Option<Rotated>)> {
     let Operator { client, cluster, progress, .. } = *operator;
     if cluster.roster.is_none() && keys.is_none() {
-        return Ok(option.into());
+        return Ok((option.into(), None));
     }
     roster::of(cluster)?;
 
@@ -113,11 +151,14 @@ pub async fn prepare_bucket(
         region.bucket
             == datastore::BucketConfig { credentials_file, create: region.bucket.create, ..candidate.config.clone() }
     });
-    let path = in_place.unwrap_or_else(|| unused_path(cluster, region));
+    let path = in_place.clone().unwrap_or_else(|| unused_path(cluster, region));
 
-    let (bucket, Some(secret)) = candidate.shared(path) else { return Ok(option.into()) };
-    secrets::publish(client, cluster, secret, progress).await?;
-    Ok(template::inline_table(&bucket))
+    let (bucket, Some(secret)) = candidate.shared(path) else { return Ok((option.into(), None)) };
+    let rotated = match in_place.zip(candidate.config.credentials_file.as_ref()) {
+        Some((path, file)) => Some(commit(operator, region, &path, read_keys(&bucket, file)?).await?),
+        None => secrets::publish(client, cluster, secret, progress).await.map(|_| None)?,
+    };
+    Ok((template::inline_table(&bucket), rotated))
 }
 
 /// For the keys of a region's next bucket. A restore may have given that path to the present one.

@@ -81,15 +81,27 @@ fn show_setting(Region { name, .. }: &Region, key: &str, value: &Value, json: bo
 }
 
 async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, json: bool) -> Result<Exit> {
-    let Rotated { lacking, sharing } = rotation::rotate(operator, region, keys).await?;
+    let rotated = rotation::rotate(operator, region, keys).await?;
+    let Rotated { lacking, sharing, .. } = &rotated;
     let name = &region.name;
-    let exit = if lacking.is_empty() && sharing.is_empty() { Exit::Done } else { Exit::Partly };
-    if json {
-        say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }));
-        return Ok(exit);
+    match json {
+        true => {
+            say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }))
+        }
+        false => show_rotation(name, &rotated),
     }
+    Ok(exit_after(&rotated))
+}
 
+fn exit_after(Rotated { lacking, sharing, .. }: &Rotated) -> Exit {
+    if lacking.is_empty() && sharing.is_empty() { Exit::Done } else { Exit::Partly }
+}
+
+fn show_rotation(name: &str, Rotated { lacking, sharing, is_repetition }: &Rotated) {
     match (lacking.is_empty(), sharing.is_empty()) {
+        (true, true) if *is_repetition => {
+            say!("{name} had these keys already, and all machines use them; only earlier ones can be deleted")
+        }
         (true, true) => say!("all machines have the new keys of {name}; the old ones can be deleted"),
         (true, false) => say!("all machines have the new keys of {name}"),
         (false, _) => say!(
@@ -100,7 +112,6 @@ async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, json: b
     for other in sharing {
         say!("keep the old keys: region {other} uses them until `globalfs region set {other} --keys FILE`");
     }
-    Ok(exit)
 }
 
 async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Access, json: bool) -> Result<Exit> {
@@ -126,10 +137,14 @@ async fn set_bucket(
     region: &Region,
     args: &SetArgs,
 ) -> Result<Exit> {
-    let bucket = match &args.bucket {
+    let prepared = match &args.bucket {
         Some(bucket) => Some(rotation::prepare_bucket(operator, region, bucket, args.keys.as_deref()).await?),
         None => None,
     };
+    let (bucket, rotated) = prepared.unzip();
+    let rotated = rotated.flatten();
+    let exit = rotated.as_ref().filter(|rotated| !rotated.is_repetition).map_or(Exit::Done, exit_after);
+
     let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
     let Switched { regions: names, bucket, copied, requested, fate } =
         set::bucket(operator, file, client_options, region, &new).await?;
@@ -142,7 +157,10 @@ async fn set_bucket(
                 "requested_blobs": requested,
             })
         );
-        return Ok(Exit::Done);
+        return Ok(exit);
+    }
+    if let Some(rotated) = &rotated {
+        show_rotation(name, rotated);
     }
     say!("the bucket of {} is {}; {} copied there", names.join(", "), shown(&bucket), counted(copied, "blob"));
     if requested > 0 {
@@ -161,5 +179,5 @@ async fn set_bucket(
              this command"
         );
     }
-    Ok(Exit::Done)
+    Ok(exit)
 }
