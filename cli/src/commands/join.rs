@@ -61,9 +61,10 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     setup::new_address::learn(site, text.is_empty())?;
 
     let token = setup::token::Invitation::parse(&text)?;
+    let repeated = |token| process::runtime()?.block_on(setup::join::repeated(site, token));
     let earlier = match &token {
-        Some(token) => setup::join::repeated(site, Some(token))?,
-        None if text.is_empty() && site.home.0.join(ENROLMENT).exists() => setup::join::repeated(site, None)?,
+        Some(token) => repeated(Some(token))?,
+        None if text.is_empty() && site.home.0.join(ENROLMENT).exists() => repeated(None)?,
         None => None,
     };
     if let Some(cluster) = earlier {

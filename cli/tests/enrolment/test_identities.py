@@ -1,6 +1,7 @@
 """One machine has one identity, and loses it when it is revoked or gone."""
 
 import os
+import shutil
 import time
 
 import pytest
@@ -65,3 +66,20 @@ def test_client_expires_only_while_it_is_gone_and_can_join_again(cluster):
     gone.run("join", "--dir", ".", "--name", "gone", stdin=token)
     gone.boot()
     assert not is_locked_out(gone)
+
+
+def test_repeated_join_spares_a_running_clone_and_undoes_no_revocation(cluster):
+    cluster.set_up("us", *on_folder(cluster, "us"))
+    token = cluster.operator.run("token client", "--uses", 9, "--expire-after", "1h").stdout
+    join = ["join", "--dir", ".", "--name", "image"]
+    first, clone = (cluster.blank(Mount, "image", "us") for _ in range(2))
+    first.run(*join, stdin=token)
+    shutil.copytree(first.folder, clone.folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("heartbeat"))
+
+    clone.run(*join, stdin=token)
+    assert len({(machine.folder / "tls/client.image.key").read_text() for machine in [first, clone]}) == 1
+
+    assert "token revoke" in cluster.operator.run("identity revoke", "image").stderr
+    eventually("a refusal", lambda: "was revoked" in clone.run(*join, stdin=token, codes=(0, 7)).stderr)
+    assert clients(cluster) == []
+    clone.run(*join, stdin=cluster.operator.run("token client").stdout)

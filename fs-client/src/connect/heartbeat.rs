@@ -24,13 +24,8 @@ fn silence(cluster: &Cluster) -> Option<Duration> {
 }
 
 /// Records that a server has answered.
-pub fn note(home: &Home) -> Result {
+fn note(home: &Home) -> Result {
     home.write(FILE_NAME, "\n")
-}
-
-/// Whether this machine has been gone for longer than its token allows.
-pub fn may_have_expired(cluster: &Cluster) -> bool {
-    absence_max(cluster).is_some_and(|max| silence(cluster).is_none_or(|silence| silence >= max))
 }
 
 /// Tells all servers of the machine's region or, if none of those answers, all others.

@@ -386,6 +386,7 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         ));
     }
     warn_of_namesakes(&known, &revoked, progress);
+    warn_of_open_tokens(&known, &revoked, progress);
 
     let file = record(cluster, if is_only_unlisted { &[] } else { &revoked })?;
     if let Err(failure) = &published {
@@ -397,6 +398,21 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         ));
     }
     Ok(Revocation { revoked, file, is_published: published.is_ok() })
+}
+
+/// Whoever has a revoked machine may also have its token.
+fn warn_of_open_tokens(cluster: &Cluster, revoked: &[(Serial, String)], progress: &Progress) {
+    let Some(roster) = &cluster.roster else { return };
+    let used = revoked.iter().filter_map(|(serial, _)| roster.machines.get(&serial.to_string())?.token.as_ref());
+    let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+
+    for short in BTreeSet::from_iter(used) {
+        if roster.tokens.iter().any(|(id, token)| id.starts_with(short) && token.end(now_s).is_none()) {
+            progress.warn(format!(
+                "the machine's token still admits whoever has it: `globalfs token revoke {short}` ends that"
+            ));
+        }
+    }
 }
 
 /// A client whose name was taken has joined as `NAME-c2`, and may be the machine that the operator means.

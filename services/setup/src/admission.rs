@@ -33,6 +33,9 @@ pub struct Application {
     /// False for older releases, which would expire while they run.
     #[serde(default)]
     pub sends_heartbeats: bool,
+    /// It has joined with this token before, as a fleet's machine does again at each boot.
+    #[serde(default)]
+    pub reuses_token: bool,
 }
 
 /// The requests of a join, in their order. Each comes with the [`Application`].
@@ -107,6 +110,11 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
         (Kind::Client, None) => {
             let old = application.succession.as_ref().and_then(|succession| succession.verify(&application.key));
             if let (Some(old), Some(roster)) = (old.map(|id| id.to_string()), &mut topology.roster) {
+                if application.reuses_token && topology.revoked.contains(&old) {
+                    let problem =
+                        "this machine was revoked: to admit it again, make a token with `globalfs token client`";
+                    return Err(Failure::new(ErrorKind::NotPermitted, problem));
+                }
                 roster.machines.retain(|id, machine| *id != old || machine.kind != Kind::Client);
             }
 
@@ -276,6 +284,7 @@ mod tests {
             is_replacement: false,
             succession: None,
             sends_heartbeats: true,
+            reuses_token: false,
         }
     }
 

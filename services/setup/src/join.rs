@@ -12,12 +12,12 @@ use anyhow::Context;
 use cluster::config::home::{ENROLMENT, Home, bucket_keys};
 use cluster::config::roster::{Kind, Versions};
 use cluster::config::topology::Topology;
-use cluster::config::{Cluster, Node, denied};
+use cluster::config::{Cluster, Node, contacts, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Progress;
 use datastore::Bucket;
 use fs_client::connect::enrolment::{self, Files, Request};
-use fs_client::connect::heartbeat;
+
 use futures::future::{join_all, select_ok};
 use net::{
     Connection, Denied, Denylist, Endpoint, EndpointConfig, Identity, Listed, PeerName, PrivateKey, Role, Succession,
@@ -60,13 +60,15 @@ pub struct Plan<'a> {
     pub progress: &'a Progress,
 }
 
-/// The cluster, if the command is a repetition. A client joins anew with another token, or if it may have expired.
-pub fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
+/// The cluster, if the command is a repetition. A client joins anew with another token, or if it is locked out.
+pub async fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
     let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
     let own = cluster.enrolment.as_ref().map(|own| &own.machine);
-    match token.filter(|token| {
-        heartbeat::may_have_expired(&cluster) || own.is_none_or(|own| own.token.as_ref() != Some(&token.id))
-    }) {
+    let is_repetition = match token {
+        Some(token) => has_joined_with(&cluster, token) && (cluster.is_server() || !is_locked_out(&cluster).await),
+        None => true,
+    };
+    match token.filter(|_| !is_repetition) {
         Some(token) if token.kind == Kind::Client && !cluster.is_server() => Ok(None),
         Some(_) => {
             let problem = format!(
@@ -80,11 +82,26 @@ pub fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluste
     }
 }
 
+fn has_joined_with(cluster: &Cluster, token: &Invitation) -> bool {
+    cluster.enrolment.as_ref().is_some_and(|own| own.machine.token.as_ref() == Some(&token.id))
+}
+
+/// Only the servers know: a clone of this machine may have kept its identity alive. While none answers, it stays valid.
+async fn is_locked_out(file: &Cluster) -> bool {
+    let known = contacts::with_saved(file);
+    let Ok(endpoint) = enrolment::endpoint(&known) else { return true };
+    let request = Request::Fetch { has: file.home().versions(), renews: false };
+    let answers = join_all(known.nodes.iter().map(|node| enrolment::call::<Files>(&endpoint, node, &request))).await;
+
+    let mut failures = answers.iter().filter_map(|answer| answer.as_ref().err());
+    answers.iter().all(Result::is_err) && failures.any(|failure| failure.kind == ErrorKind::NotPermitted)
+}
+
 /// Joins, or finishes an interrupted join, and returns the machine's configuration.
 pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
     let home = &plan.site.home;
     let _lock = files::claim(home)?;
-    if let Some(cluster) = repeated(plan.site, Some(plan.token))? {
+    if let Some(cluster) = repeated(plan.site, Some(plan.token)).await? {
         return Ok(cluster);
     }
 
@@ -214,6 +231,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         wants_copies: plan.wants_copies,
         is_replacement: plan.is_replacement,
         sends_heartbeats: true,
+        reuses_token: files::existing(&site.home)?.is_some_and(|cluster| has_joined_with(&cluster, token)),
         succession: former_key(&site.home).map(|old| Succession::sign(&old, &key.public())).transpose()?,
     };
 
@@ -366,6 +384,6 @@ async fn move_in(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
     for path in certificates.chain([ENROLMENT.into(), DRAFT.into()]) {
         home.write(&path, fs::read(pending.0.join(&path))?)?;
     }
-    heartbeat::note(home)?;
+
     files::complete(home)
 }
