@@ -273,3 +273,35 @@ def test_sole_server_moves_to_a_new_address(cluster):
     assert server.ready()["listen"] == new
     eventually("the address to be published", lambda: new in (server.folder / "us-1/topology").read_text())
     read_anew(cluster, "us", written)
+
+
+def move(cluster, server):
+    new = cluster.site.address()
+    server.start("join", *IN_PLACE, "--address", new)
+    assert server.ready()["listen"] == new
+    return new
+
+
+def test_other_region_follows_the_only_voter_to_its_new_address(cluster):
+    server = cluster.set_up("us", *on_folder(cluster, "us"))
+    [other] = grow(cluster, 1, "--region", "eu", *on_folder(cluster, "eu"))
+    server.kill()
+    new = move(cluster, server)
+    eventually("the other region to learn", lambda: new in (other.folder / "eu-1/topology").read_text())
+
+
+def test_all_servers_get_a_new_address(cluster):
+    servers = [cluster.set_up("us", *on_folder(cluster, "us")), *grow(cluster, 1), *grow(cluster, 1)]
+    eventually("three voters", lambda: len(cluster.members("voter")["global"]) == 3)
+    old = [server.ready()["listen"] for server in servers]
+    for server in servers:
+        server.kill()
+    new = [move(cluster, server) for server in servers]
+
+    file = servers[-1].folder / "cluster.toml"
+    file.write_text(file.read_text().replace(old[0], new[0]).replace(old[1], new[1]))
+    topologies = [server.folder / server.name / "topology" for server in servers]
+    eventually("all to learn", lambda: all(address in one.read_text() for address in new for one in topologies), 150)
+    with cluster.visit("us") as mount, writer(mount, "/work") as written:
+        pass
+    read_anew(cluster, "us", written)

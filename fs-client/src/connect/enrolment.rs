@@ -38,6 +38,8 @@ pub enum Request {
     Heartbeat,
     /// Asks for how long each such client has been silent, by the id of its key.
     Silences,
+    /// The sender is a server, and has this address now.
+    Moved { address: String },
 }
 
 /// A bucket that is not committed yet.

@@ -74,10 +74,12 @@ impl Autopilot {
     /// Works until the process ends. Also keeps the server's recovery file up to date.
     pub async fn run(self) {
         let expiring = expiry::run(self.present.clone(), self.leads.clone());
+        let announcing = new_address::announce(self.present.clone());
         tokio::select! {
         biased;
         () = self.plan_for_ever() => {}
         () = Box::pin(expiring) => {}
+        () = Box::pin(announcing) => {}
         }
     }
 

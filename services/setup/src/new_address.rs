@@ -1,25 +1,31 @@
 //! `node set` needs a quorum, and a cluster may have none without the very server whose address has changed.
 //!
 //! Only then does a repeated `setup` or `join` accept a new address. The server publishes it once it has reached itself
-//! there, so a mistyped one changes nothing in the cluster.
+//! there, so a mistyped one changes nothing in the cluster. It also tells the other servers directly, because they may
+//! get the topology from nobody else.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::time::Duration;
 
 use admin::nodes;
 use admin::operator::Operator;
-use cluster::config::Cluster;
 use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Result};
 use cluster::process;
 use cluster::progress::Progress;
 use fs_client::connect::enrolment::{self, Request};
 use fs_client::connect::{ClientOptions, topology};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::checks::is_same_address;
 use crate::{DEADLINE, Site, agreed_topology, as_operator, files};
 
 /// Has the address that is yet to be published, and the one to bind.
 const PENDING: &str = "new-address.json";
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Handles an `--address` that a server does not know: one that `node set` has given it while it was stopped or, if the
 /// command `may_move` it, a new one.
@@ -65,7 +71,7 @@ pub(crate) async fn publish(cluster: &Cluster) -> Result {
         own.address.clone_from(&address);
     }
     let own = moved.node(moved.own_name())?;
-    enrolment::call::<serde_json::Value>(&enrolment::endpoint(&moved)?, own, &Request::Holders).await?;
+    ping(&moved, own).await?;
 
     let file = Cluster::load(&cluster.file)?;
     as_operator(&moved, async |client| {
@@ -74,4 +80,52 @@ pub(crate) async fn publish(cluster: &Cluster) -> Result {
     })
     .await?;
     Ok(fs::remove_file(home.0.join(PENDING))?)
+}
+
+async fn ping(cluster: &Cluster, server: &Node) -> Result {
+    enrolment::call::<serde_json::Value>(&enrolment::endpoint(cluster)?, server, &Request::Holders).await.map(drop)
+}
+
+fn has_ever_moved(cluster: &Cluster) -> bool {
+    let Ok(own) = cluster.node(cluster.own_name()) else { return false };
+    cluster.home().0.join(PENDING).exists()
+        || Topology::load(&own.data)
+            .nodes
+            .iter()
+            .any(|entry| entry.name == own.name && !entry.former_addresses.is_empty())
+}
+
+/// Tells each server this one's address, once after each start. Never returns.
+pub(crate) async fn announce(present: watch::Receiver<Cluster>) {
+    if !has_ever_moved(&present.borrow()) {
+        return std::future::pending().await;
+    }
+
+    let mut told = BTreeSet::new();
+    loop {
+        let cluster = present.borrow().clone();
+        for server in enrolment::servers(&cluster) {
+            if !told.contains(&server.id) && tell(&cluster, server).await.is_ok() {
+                told.insert(server.id);
+            }
+        }
+        sleep(ANNOUNCEMENT_PAUSE).await;
+    }
+}
+
+async fn tell(cluster: &Cluster, server: &Node) -> Result {
+    let address = cluster.node(cluster.own_name())?.address.clone();
+    enrolment::call(&enrolment::endpoint(cluster)?, server, &Request::Moved { address }).await
+}
+
+/// Writes another server's address into this one's file, if it answers only there. An operator may have chosen the other.
+pub(crate) async fn follow(cluster: &Cluster, name: &str, address: String) -> Result {
+    let known = cluster.node(name)?;
+    if known.address == address || ping(cluster, known).await.is_ok() {
+        return Ok(());
+    }
+
+    let moved = Node { address, ..known.clone() };
+    ping(cluster, &moved).await?;
+    nodes::record_address(&Cluster::load(&cluster.file)?, &moved)
 }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::admission::{Admission, Application, Offer, Stage, admit, open_token, predecessor};
 use crate::autopilot::directories;
 use crate::expiry::LastHeard;
-use crate::{agreed_topology, as_operator, checks, files, rotation, secrets, since_epoch};
+use crate::{agreed_topology, as_operator, checks, files, new_address, rotation, secrets, since_epoch};
 
 const REQUESTS_AT_ONCE: usize = 64;
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -98,6 +98,9 @@ impl Reception {
             (Request::Holders, Kind::Server) => Ok(json!(*self.holders.borrow())),
             (Request::Try { region, candidate, is_same_bucket }, Kind::Server) => {
                 Ok(json!(rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?))
+            }
+            (Request::Moved { address }, Kind::Server) => {
+                new_address::follow(cluster, &machine.name, address).await.map(|()| Value::Null)
             }
             (Request::Heartbeat, Kind::Client) => {
                 self.last_heard.borrow_mut().note(key.id().to_string());

@@ -184,6 +184,20 @@ pub fn write_address(file: &Cluster, node: &Node, address: &str, listen: Option<
     replace(&file.file, &text?)
 }
 
+/// As [`write_address`], also for a server that has joined after the file was written.
+pub fn record_address(file: &Cluster, node: &Node) -> Result {
+    let Node { id, name, region, address, .. } = node;
+    if file.node(name).is_ok() {
+        return write_address(file, node, address, None);
+    }
+
+    let _lock = lock(&file.file)?;
+    let mut text = std::fs::read_to_string(&file.file)?;
+    let _ = writeln!(text, "\n[[node]]\nnumber = {}\nname = {name:?}\nregion = {region:?}", id.0);
+    let _ = writeln!(text, "address = {address:?}\ndata = {name:?}");
+    replace(&file.file, &text)
+}
+
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
     // If the global group is down, the checks below have the better advice, so they fail first.
