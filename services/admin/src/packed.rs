@@ -40,6 +40,8 @@ pub fn bodies<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t st
 
 /// The document at the start of a body. gzip knows where it ends, and ignores the rest.
 pub fn unpack<T: DeserializeOwned>(body: &str) -> Option<T> {
+    // A password manager's export escapes the line ends.
+    let body = body.replace("\\n", "").replace("\\r", "");
     let mut digits = Vec::from_iter(body.bytes().filter(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)));
     digits.resize(digits.len().next_multiple_of(4), b'A');
 

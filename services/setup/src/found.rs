@@ -93,6 +93,16 @@ pub async fn restore(
         recovery_keys::require(&draft, known.as_ref()).await?;
     }
 
+    // A bucket that fails here too is lost, which the restore itself judges.
+    let node = &draft.nodes[0];
+    if site.run_unit.is_some()
+        && let Ok(region) = known.as_ref().unwrap_or(&draft).region(&node.region)
+        && let Ok(candidate) = Candidate::read(region.bucket.clone())
+        && candidate.check(None).await.is_ok()
+    {
+        rehearsal::ask(site, &node.name, &candidate)?;
+    }
+
     let restored = backup::restore(&draft, plan, accepts_loss, progress).await?;
     restored.old_tls.map(fs::remove_dir_all).transpose()?;
     Ok((complete(&Cluster::load(&draft.file)?)?, restored.findings))

@@ -77,6 +77,8 @@ pub async fn verify(
     let recovery = Recovery::load(saved)?;
     let scratch = tempfile::tempdir()?;
     let draft = recovery.unpack(&Home(scratch.path().into()), None, ["127.0.0.1:1"; 2])?;
+    crate::recovery_keys::warn_of_lacking(&draft, progress).await;
+
     let Some(cluster) = running.filter(|cluster| cluster.is_server() && !cluster.is_topology_unknown) else {
         return backup::verify(&draft, plan, progress).await;
     };

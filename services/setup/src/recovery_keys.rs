@@ -98,6 +98,13 @@ fn secret_path<'a>(draft: &Cluster, region: &'a Region) -> Option<&'a str> {
     path.to_str().filter(|path| home::is_for(Kind::Client, path))
 }
 
+/// For a check of a recovery file, whose other findings would not name the keys as their cause.
+pub(crate) async fn warn_of_lacking(draft: &Cluster, progress: &Progress) {
+    if let Err(refusal) = require(draft, None).await {
+        progress.warn(format!("`setup --restore` would say: {}", refusal.message()));
+    }
+}
+
 /// Fails if a bucket has no keys here, or refuses them. `known` is the result of [`install`].
 pub(crate) async fn require(draft: &Cluster, known: Option<&Cluster>) -> Result {
     let mut lacking = Vec::new();

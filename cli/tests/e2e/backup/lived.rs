@@ -80,6 +80,8 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
 
     fs::write(&file, first_file).unwrap();
     both_name(&cluster, &["--keys", first_keys.to_str().unwrap()], "lacks the master key");
+    let (_, said) = outcome(&cluster, &[&RESTORE[..], &["--keys", first_keys.to_str().unwrap()]].concat());
+    assert!(!said.contains("--accept-loss"), "{said}");
     let away = cluster.folder().join("away");
     fs::rename(cluster.bucket("next"), &away).unwrap();
     both_name(&cluster, &[], "buckets/next");

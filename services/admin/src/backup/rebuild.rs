@@ -94,6 +94,8 @@ pub struct GroupFindings {
 /// The groups at the chosen moment.
 pub(super) struct Rebuilt {
     pub findings: Findings,
+    /// Those of the losses that a newer file of master keys avoids.
+    pub missing_keys: Vec<String>,
     pub target: Target,
     /// The lost cluster, with the buckets that the file names.
     pub lost: Cluster,
@@ -136,7 +138,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     };
     let (lost, access) = (file.clone().with_topology(&old), access_of(&global)?);
     findings.losses.extend(bucket_losses(&lost, &old, &sources));
-    findings.losses.extend(key_losses(&lost, access.as_ref(), &sources, plan));
+    let missing_keys = key_losses(&lost, access.as_ref(), &sources, plan);
+    findings.losses.extend(missing_keys.clone());
     let (mut states, mut replayed) = (BTreeMap::new(), BTreeMap::from([(GroupId::GLOBAL, of_global)]));
     for group in lost.groups.iter().filter(|group| group.id != GroupId::GLOBAL) {
         let mut state = scratch.state(group.id).map_err(scratch_failure)?;
@@ -212,6 +215,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
     let _scratch = (scratch, folder);
     Ok(Rebuilt {
+        missing_keys,
         findings,
         target,
         lost,
@@ -263,7 +267,7 @@ fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: 
     let describe = |key: KeyId| {
         format!(
             "{} lacks the master key {key}, so the files that were encrypted with it cannot be read: pass the key file \
-             of after the last `globalfs key add` with --keys",
+             of after the last `globalfs key add` with --keys, or the recovery file of that time to `setup --restore`",
             plan.key_file(lost).display()
         )
     };

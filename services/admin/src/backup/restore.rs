@@ -83,6 +83,11 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     if !running.is_empty() {
         return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
     }
+    if !accepts_loss && !rebuilt.missing_keys.is_empty() {
+        let problem =
+            format!("nothing was changed, because keys are missing:\n  {}", rebuilt.missing_keys.join("\n  "));
+        return Err(Failure::new(ErrorKind::Damaged, problem));
+    }
     if !accepts_loss && !rebuilt.findings.losses.is_empty() {
         let Findings { losses, damage, time, .. } = &rebuilt.findings;
         let problem = format!(
