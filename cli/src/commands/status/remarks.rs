@@ -8,6 +8,7 @@ use cluster::config::{Cluster, Region};
 use cluster::text::counted;
 use cluster::units::{ByteSize, TimeSpan};
 use health::names::{node_name, region_name};
+use health::promises::Verdict;
 use health::status::alarms::Alarm;
 use health::status::lag::Lag;
 use health::status::{
@@ -233,9 +234,13 @@ pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
         format!("\n{}\n{action}\n", if is_problem { red(&what) } else { yellow(&what) })
     };
     let kept = assessment.promises.iter().filter(|one| one.findings.is_empty()).count();
+    let repairing = assessment.promises.iter().filter(|one| Verdict::of(&one.findings) == Verdict::Repairing).count();
     let summary = match assessment.promises.len() {
         _ if assessment.registry.is_none() => "the promises cannot be read".to_owned(),
         0 => "file contents without a data policy have one copy".to_owned(),
+        all if repairing > 0 => {
+            format!("{kept} of {all} promises are kept, and the nodes are checking or repairing {repairing}")
+        }
         all => format!("{kept} of {all} promises are kept"),
     };
     String::from_iter(assessment.alarms().into_iter().map(alarm)) + &format!("\n{summary}: see `globalfs doctor`\n")
