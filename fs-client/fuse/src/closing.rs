@@ -13,7 +13,7 @@ use metadata::wire::types::InodeId;
 use crate::FuseFilesystem;
 use crate::answers::reply_empty;
 use crate::opening::{OpenHandle, note_closed};
-use crate::signals::may_be_exiting;
+use crate::signals::is_in_close;
 
 /// How long close(2) waits without progress, right after a signal has interrupted the program.
 const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ impl FuseFilesystem {
             if flushed.is_err()
                 && let Some(file) = fs.table().file(ino)
             {
-                file.note_close_error(!may_be_exiting(thread));
+                file.note_close_error(is_in_close(thread));
             }
 
             fs.locks().note_descriptor_closed(ino, fh.0);

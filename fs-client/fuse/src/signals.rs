@@ -87,9 +87,14 @@ pub fn is_at_rest(thread: u32) -> bool {
     state.is_some_and(|state| b"STtZX".contains(state))
 }
 
-/// False if the thread is known to get the result of its call. One that exits gives up its memory before its files.
-pub fn may_be_exiting(thread: u32) -> bool {
-    status_of(thread).is_none_or(|status| !status.contains("\nVmSize:"))
+/// Whether a thread that waits for a flush will get its error. `dup2`, `exec` and an exit discard it.
+pub fn is_in_close(thread: u32) -> bool {
+    let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default();
+    let number = call.split(' ').next().and_then(|number| number.parse::<libc::c_long>().ok());
+
+    // The number takes the right to trace. A thread that exits gives up its memory before its files.
+    number.is_none_or(|number| number == libc::SYS_close)
+        && status_of(thread).is_some_and(|status| status.contains("\nVmSize:"))
 }
 
 /// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.

@@ -130,7 +130,7 @@ impl OpenFile {
         }
     }
 
-    /// A close has failed. Its error `is_seen` by no program if the kernel has closed the descriptor at an exit.
+    /// A close has failed. Its error `is_seen` by no program if the kernel has closed the descriptor implicitly.
     pub fn note_close_error(&self, is_seen: bool) {
         self.is_close_error_unseen.store(!is_seen, Ordering::Relaxed);
     }
