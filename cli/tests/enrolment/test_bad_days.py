@@ -285,9 +285,17 @@ def move(cluster, server):
 def test_other_region_follows_the_only_voter_to_its_new_address(cluster):
     server = cluster.set_up("us", *on_folder(cluster, "us"))
     [other] = grow(cluster, 1, "--region", "eu", *on_folder(cluster, "eu"))
+    first = server.ready()["listen"]
     server.kill()
     new = move(cluster, server)
-    eventually("the other region to learn", lambda: new in (other.folder / "eu-1/topology").read_text())
+    eventually("the other region to learn", lambda: f'"address":"{new}"' in (other.folder / "eu-1/topology").read_text())
+
+    other.kill()
+    server.kill()
+    server.start("join", *IN_PLACE, "--address", first)
+    server.ready()
+    other.boot()
+    eventually("the way back", lambda: f'"address":"{first}"' in (other.folder / "eu-1/topology").read_text())
 
 
 def test_all_servers_get_a_new_address(cluster):

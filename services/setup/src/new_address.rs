@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use admin::nodes;
 use admin::operator::Operator;
+use cluster::config::home::{Home, NEW_ADDRESSES};
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Result};
@@ -57,25 +58,42 @@ pub fn learn(site: &Site, may_move: bool) -> Result {
     Site { address: None, ..site.clone() }.check_repetition(&file)?;
     let (address, listen) = site.resolve_address(crate::found::FAR_AWAY)?;
     site.home.write(PENDING, serde_json::to_vec(&(&address, listen))?)?;
+    override_topology(&site.home, &node.name, &address)?;
     nodes::write_address(&file, node, &address, Some(&listen.to_string()))
+}
+
+fn override_topology(home: &Home, node: &str, address: &str) -> Result {
+    let mut addresses = home.new_addresses();
+    addresses.insert(node.into(), address.into());
+    home.write(NEW_ADDRESSES, serde_json::to_vec(&addresses)?)
+}
+
+/// Ends the overrides with which this server's saved topology has caught up.
+fn end_overrides(cluster: &Cluster) -> Result {
+    let mut addresses = cluster.home().new_addresses();
+    let count = addresses.len();
+    if count == 0 {
+        return Ok(());
+    }
+
+    let saved = Topology::load(&cluster.node(cluster.own_name())?.data);
+    addresses.retain(|name, address| saved.nodes.iter().any(|entry| entry.name == *name && entry.address != *address));
+    if addresses.len() < count {
+        cluster.home().write(NEW_ADDRESSES, serde_json::to_vec(&addresses)?)?;
+    }
+    Ok(())
 }
 
 /// Publishes this server's new address, if it has one.
 pub(crate) async fn publish(cluster: &Cluster) -> Result {
     let home = cluster.home();
-    let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else { return Ok(()) };
-
-    // The topology overrides the file if the server has had this address before.
-    let mut moved = cluster.clone();
-    for own in moved.nodes.iter_mut().filter(|node| node.name == cluster.own_name()) {
-        own.address.clone_from(&address);
-    }
-    let own = moved.node(moved.own_name())?;
-    ping(&moved, own).await?;
+    let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else { return end_overrides(cluster) };
+    let own = cluster.node(cluster.own_name())?;
+    ping(cluster, &Node { address: address.clone(), ..own.clone() }).await?;
 
     let file = Cluster::load(&cluster.file)?;
-    as_operator(&moved, async |client| {
-        let operator = Operator { cluster: &moved, client, timeout: DEADLINE, progress: &Progress::default() };
+    as_operator(cluster, async |client| {
+        let operator = Operator { cluster, client, timeout: DEADLINE, progress: &Progress::default() };
         nodes::set_address(&operator, &file, own, &address, Some(&listen)).await
     })
     .await?;
@@ -127,5 +145,6 @@ pub(crate) async fn follow(cluster: &Cluster, name: &str, address: String) -> Re
 
     let moved = Node { address, ..known.clone() };
     ping(cluster, &moved).await?;
+    override_topology(&cluster.home(), name, &moved.address)?;
     nodes::record_address(&Cluster::load(&cluster.file)?, &moved)
 }

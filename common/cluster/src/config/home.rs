@@ -1,5 +1,6 @@
 //! The directory of a machine that `setup` or `join` has made. Its node, mounts and commands all write there, some as root.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown, lchown};
@@ -17,6 +18,8 @@ pub const ENROLMENT: &str = "machine.json";
 pub const AUTHORITY_KEY: &str = "tls/ca.key";
 /// The other one.
 pub const MASTER_KEYS: &str = "tls/content.keys";
+/// By node: an address in `cluster.toml` that is newer than the topology, even if the node has had it before.
+pub const NEW_ADDRESSES: &str = "new-addresses.json";
 const BUCKET_KEYS: &str = "keys/";
 const VERSIONS: &str = "secrets.json";
 
@@ -95,6 +98,11 @@ impl Home {
             File::open(folder)?.sync_all()
         };
         Ok(write().with_context(|| target.display().to_string())?)
+    }
+
+    /// See [`NEW_ADDRESSES`].
+    pub fn new_addresses(&self) -> BTreeMap<String, String> {
+        self.read(NEW_ADDRESSES).ok().flatten().unwrap_or_default()
     }
 
     /// The versions of the secrets that are here. What is missing or unknown is fetched again.

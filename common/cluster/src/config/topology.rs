@@ -354,8 +354,12 @@ impl NodeEntry {
             listen: self.listen.clone(),
             data: file.file.parent().unwrap_or(Path::new("/")).join(&self.data),
         };
+        let is_outdated = |own: &Node| {
+            self.former_addresses.contains(&own.address)
+                && file.home().new_addresses().get(&own.name) != Some(&own.address)
+        };
         match file.nodes.iter().chain(&file.removed).find(|node| node.name == self.name) {
-            Some(own) if self.former_addresses.contains(&own.address) => Node { data: own.data.clone(), ..recorded },
+            Some(own) if is_outdated(own) => Node { data: own.data.clone(), ..recorded },
             Some(own) => Node { id: recorded.id, region: recorded.region, ..own.clone() },
             None => recorded,
         }
