@@ -303,8 +303,10 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
         );
         revoked.extend(joined.into_iter().filter_map(|(id, _)| Some((id.parse().ok()?, format!("{role}.{name}")))));
         if revoked.len() == before {
-            let problem =
-                format!("no matching certificate of {role}.{name} is on this machine: give its serial number");
+            let problem = format!(
+                "no matching certificate of {role}.{name} is on this machine: give its serial number. Only \
+                 `globalfs token revoke` keeps an expired client from joining again"
+            );
             return Err(Failure::new(ErrorKind::Config, problem));
         }
     }
@@ -386,7 +388,15 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
         ));
     }
     warn_of_namesakes(&known, &revoked, progress);
-    warn_of_open_tokens(&known, &revoked, progress);
+    for token in open_tokens(&known, &revoked) {
+        let problem =
+            format!("the machine's token still admits whoever has it: `globalfs token revoke {token}` ends that");
+        // Nothing tells such a machine from an expired one, so its next boot would bring it back.
+        if is_only_unlisted {
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        progress.warn(problem);
+    }
 
     let file = record(cluster, if is_only_unlisted { &[] } else { &revoked })?;
     if let Err(failure) = &published {
@@ -400,19 +410,14 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
     Ok(Revocation { revoked, file, is_published: published.is_ok() })
 }
 
-/// Whoever has a revoked machine may also have its token.
-fn warn_of_open_tokens(cluster: &Cluster, revoked: &[(Serial, String)], progress: &Progress) {
-    let Some(roster) = &cluster.roster else { return };
+/// The short ids of the tokens that these machines have joined with, and that are still valid.
+fn open_tokens<'a>(cluster: &'a Cluster, revoked: &[(Serial, String)]) -> BTreeSet<&'a String> {
+    let Some(roster) = &cluster.roster else { return BTreeSet::new() };
     let used = revoked.iter().filter_map(|(serial, _)| roster.machines.get(&serial.to_string())?.token.as_ref());
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
 
-    for short in BTreeSet::from_iter(used) {
-        if roster.tokens.iter().any(|(id, token)| id.starts_with(short) && token.end(now_s).is_none()) {
-            progress.warn(format!(
-                "the machine's token still admits whoever has it: `globalfs token revoke {short}` ends that"
-            ));
-        }
-    }
+    used.filter(|short| roster.tokens.iter().any(|(id, token)| id.starts_with(*short) && token.end(now_s).is_none()))
+        .collect()
 }
 
 /// A client whose name was taken has joined as `NAME-c2`, and may be the machine that the operator means.
