@@ -35,12 +35,14 @@ def test_old_keys_can_be_deleted_only_when_no_region_has_them(cluster, store):
     cluster.set_up("us", *bucket, file)
     grow(cluster, 1, "--region", "eu", *store.bucket("old"))
     run = cluster.operator.run
-    run("region set", "us", *bucket, store.keys("interim"), codes=(6,))
+    for _ in range(2):
+        run("region set", "us", *bucket, store.keys("interim"), codes=(6,))
     for _ in range(2):
         assert "region eu uses them" in run("region set", "us", "--keys", store.keys("new"), codes=(6,)).stdout
 
     reworded = "\n".join(reversed(store.keys("old").read_text().splitlines()))
     run("region set", "eu", "--keys", "/dev/stdin", stdin=reworded)
+    run("region set", "eu", *store.bucket("old"))
     run("region set", "us", "--keys", store.keys("new"), codes=(6,))
     for region in ["eu", "us"]:
         assert "can be deleted" in run("region set", region, "--keys", store.keys("new")).stdout
@@ -115,6 +117,9 @@ def test_new_keys_keep_their_endpoint_and_cannot_lead_to_a_copy(cluster, store):
     moved = f"{store.keys('new').read_text()}aws_endpoint = {alias}\n"
     store.before_request = copy_only_the_stamp
     assert "only a copy" in cluster.operator.run(*change, stdin=moved, codes=(3,)).stderr
+    store.valid.remove("old")
+    assert "--force" in cluster.operator.run(*change, stdin=moved, codes=(3,)).stderr
+    store.valid.add("old")
 
     store.before_request = lambda request: None
     cluster.operator.run(*change, stdin=moved)

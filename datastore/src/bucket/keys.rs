@@ -87,9 +87,9 @@ impl BucketKeys {
         self.text.extend(lacking.map(|(_, line)| line.as_str()));
     }
 
-    /// Whether deleting these at the store would end the others too.
+    /// Equal for keys that the store can only delete together. It is far too short to give a generated secret away.
     #[must_use]
-    pub fn is_same_key(&self, other: &BucketKeys) -> bool {
-        self.identity.is_some() && self.identity == other.identity
+    pub fn checksum(&self) -> Option<u32> {
+        self.identity.as_ref().map(|identity| crc32c::crc32c(identity.as_bytes()))
     }
 }

@@ -16,7 +16,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Progress;
 use datastore::{Bucket, BucketConfig, BucketKeys};
 
-use crate::candidate::Candidate;
+use crate::candidate::{Candidate, read_keys};
 use crate::checks;
 
 /// One option `--keys-of`.
@@ -82,7 +82,8 @@ impl Supplied {
     async fn try_on(&self, draft: &Cluster, region: &Region) -> Result<Secret> {
         let refusal = |why| Failure::new(ErrorKind::Config, format!("the bucket {} {why}", shown(&region.bucket)));
         let path = secret_path(draft, region).ok_or_else(|| refusal("uses no keys that the cluster keeps"))?;
-        let keys = BucketKeys::extract(&region.bucket, &self.file, &self.bytes).or_kind(ErrorKind::Config)?;
+        let mut keys = BucketKeys::extract(&region.bucket, &self.file, &self.bytes).or_kind(ErrorKind::Config)?;
+        keys.inherit_location(&read_keys(&region.bucket, &draft.home().0.join(path)).unwrap_or_default());
 
         let candidate = Candidate::with_keys(&region.bucket, &keys)?;
         let bucket = Bucket::configure(&candidate.config)?;

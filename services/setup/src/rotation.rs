@@ -1,6 +1,7 @@
 //! Wrong keys or a wrong bucket would cut a region off from its files. So a change is committed only after this command
 //! and each server that answers have tried it, and old keys count as unused only when no region has them.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub struct Rotated {
 }
 
 /// Tries new keys on a region's bucket, and gives them to all machines.
-pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path) -> Result<Rotated> {
+pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path, is_forced: bool) -> Result<Rotated> {
     let cluster = operator.cluster;
     let Some((path, _)) = secret_of(cluster, roster::of(cluster)?, region) else {
         let problem =
@@ -52,7 +53,9 @@ pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path) -> Re
         )
     })?;
 
-    refuse_copy(operator, region, &candidate).await?;
+    if !is_forced {
+        refuse_copy(region, &candidate).await?;
+    }
     commit(operator, region, path, keys).await
 }
 
@@ -61,37 +64,49 @@ fn keys_of(region: &Region) -> Option<BucketKeys> {
 }
 
 /// A copy of the bucket at another endpoint has its stamp too, but not what was written since.
-async fn refuse_copy(operator: &Operator<'_>, Region { name, bucket, .. }: &Region, new: &Candidate) -> Result {
+async fn refuse_copy(Region { name, bucket, .. }: &Region, new: &Candidate) -> Result {
     if bucket.server() == new.config.server() {
         return Ok(());
     }
 
     let probe = async { Bucket::configure(&new.config)?.is_visible_through(&Bucket::configure(bucket)?).await };
-    match probe.await {
-        Ok(true) => {}
-        Ok(false) => {
-            let problem = format!(
-                "nothing was changed, because the keys' endpoint has only a copy of the bucket of {name}: to move to \
-                 another store, name an empty bucket there with --bucket"
-            );
-            return Err(Failure::new(ErrorKind::Config, problem));
-        }
-        Err(error) => operator.progress.warn(format!(
-            "the new endpoint may have only an older copy of the bucket of {name}, and the old one cannot tell \
-             ({error}): run `globalfs data scrub` before you delete anything"
-        )),
-    }
-    Ok(())
+    let doubt = match probe.await {
+        Ok(true) => return Ok(()),
+        Ok(false) => "it lacks what is written to the present one".into(),
+        Err(error) => format!("the present one cannot be compared: {error}"),
+    };
+    let problem = format!(
+        "nothing was changed, because the keys' endpoint may have only a copy of the bucket of {name} ({doubt}). To \
+         move, name an empty bucket there with --bucket. If it has all contents, add --force"
+    );
+    Err(Failure::new(ErrorKind::Config, problem))
 }
 
 /// Replaces the keys at `path` with ones that were tried.
 async fn commit(operator: &Operator<'_>, region: &Region, path: &str, keys: BucketKeys) -> Result<Rotated> {
     let Operator { client, cluster, progress, .. } = *operator;
-    let sharing = record_sharing(operator, region, path, &keys).await?;
-    let is_repetition = keys_of(region).is_some_and(|old| old.is_same_key(&keys));
+    enrolment::refresh(cluster).await?;
+    let new = keys.checksum();
+    let old = checksum_of(region);
+    let is_repetition = old.is_some() && old == new;
+
+    // A repeated command no longer has the old keys, so the roster remembers them.
+    if let Some(old) = old.filter(|_| !is_repetition) {
+        let in_use = BTreeSet::from_iter(cluster.regions.iter().filter_map(checksum_of));
+        let record = |roster: &mut Roster| {
+            let retired = roster.retired_keys.entry(region.name.clone()).or_default();
+            retired.retain(|checksum| in_use.contains(checksum));
+            retired.insert(old);
+        };
+        roster::note(client, cluster, record).await?;
+    }
 
     let lacking = secrets::publish(client, cluster, checks::secret(path.into(), keys.text.into()), progress).await?;
-    Ok(Rotated { lacking, sharing, is_repetition })
+    Ok(Rotated { lacking, sharing: users_of_retired_keys(operator, region, new).await?, is_repetition })
+}
+
+fn checksum_of(region: &Region) -> Option<u32> {
+    keys_of(region)?.checksum()
 }
 
 /// The path and version of a region's keys.
@@ -99,30 +114,21 @@ fn secret_of<'a>(cluster: &Cluster, roster: &'a Roster, region: &Region) -> Opti
     roster.secrets.iter().find(|(path, _)| region.bucket.credentials_file == Some(cluster.home().0.join(path)))
 }
 
-/// Returns the regions that share the old keys. The roster remembers them, because a repeated command no longer has those.
-async fn record_sharing(operator: &Operator<'_>, region: &Region, path: &str, new: &BucketKeys) -> Result<Vec<String>> {
-    let Operator { client, cluster, .. } = *operator;
+/// The other regions that use keys which this one has replaced. They may have got them while this command ran.
+async fn users_of_retired_keys(operator: &Operator<'_>, region: &Region, new: Option<u32>) -> Result<Vec<String>> {
+    let cluster =
+        &Cluster::load(&operator.cluster.file)?.with_topology(&crate::agreed_topology(operator.client).await?);
     enrolment::refresh(cluster).await?;
-    let roster = roster::of(cluster)?;
+    let Some(retired) = roster::of(cluster)?.retired_keys.get(&region.name) else { return Ok(Vec::new()) };
 
-    let mut shared = roster.replaced_keys.get(path).cloned().unwrap_or_default();
-    if let Some(old) = keys_of(region).filter(|old| !old.is_same_key(new)) {
-        let users = cluster.regions.iter().filter(|other| keys_of(other).is_some_and(|keys| keys.is_same_key(&old)));
-        let secrets = users.filter_map(|other| secret_of(cluster, roster, other)).filter(|(other, _)| *other != path);
-        shared.extend(secrets.map(|(path, version)| (path.clone(), *version)));
-        let record = |roster: &mut Roster| roster.replaced_keys.entry(path.into()).or_default().extend(shared.clone());
-        roster::note(client, cluster, record).await?;
-    }
-
-    let is_unchanged = |other: &&Region| {
-        secret_of(cluster, roster, other).is_some_and(|(path, version)| shared.get(path) == Some(version))
-            && !keys_of(other).is_some_and(|keys| keys.is_same_key(new))
-    };
-    Ok(cluster.regions.iter().filter(is_unchanged).map(|other| other.name.clone()).collect())
+    let is_retired = |checksum: u32| retired.contains(&checksum) && Some(checksum) != new;
+    let users =
+        cluster.regions.iter().filter(|other| other.name != region.name && checksum_of(other).is_some_and(is_retired));
+    Ok(users.map(|other| other.name.clone()).collect())
 }
 
 /// Tries a region's next bucket, and gives its keys to all machines. Returns the option `--bucket` that names them,
-/// and more if only the keys change.
+/// and who needs the old keys if the bucket stays.
 pub async fn prepare_bucket(
     operator: &Operator<'_>,
     region: &Region,
@@ -151,13 +157,17 @@ pub async fn prepare_bucket(
         region.bucket
             == datastore::BucketConfig { credentials_file, create: region.bucket.create, ..candidate.config.clone() }
     });
-    let path = in_place.clone().unwrap_or_else(|| unused_path(cluster, region));
+    let path = in_place.unwrap_or_else(|| unused_path(cluster, region));
 
-    let (bucket, Some(secret)) = candidate.shared(path) else { return Ok((option.into(), None)) };
-    let rotated = match in_place.zip(candidate.config.credentials_file.as_ref()) {
-        Some((path, file)) => Some(commit(operator, region, &path, read_keys(&bucket, file)?).await?),
+    let (bucket, Some(secret)) = candidate.shared(path.clone()) else { return Ok((option.into(), None)) };
+    let rotated = match candidate.config.credentials_file.as_ref().filter(|_| is_same_bucket) {
+        Some(file) => Some(commit(operator, region, &path, read_keys(&bucket, file)?).await?),
         None => secrets::publish(client, cluster, secret, progress).await.map(|_| None)?,
     };
+
+    // The repetition of a move has replaced no keys.
+    let has_retired = roster::of(cluster)?.retired_keys.contains_key(&region.name);
+    let rotated = rotated.filter(|rotated| has_retired || !rotated.is_repetition);
     Ok((template::inline_table(&bucket), rotated))
 }
 

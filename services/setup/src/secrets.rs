@@ -9,14 +9,13 @@ use cluster::config::roster::{Kind, Versions};
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use datastore::BucketKeys;
+
 use fs_client::connect::enrolment::{self, Request};
 use fs_client::connect::members::Members;
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::candidate::read_keys;
 use crate::{checks, files, recovery};
 
 /// A client that runs has fetched a new secret within this time.
@@ -57,7 +56,6 @@ pub(crate) async fn publish(
     let path = &secret.path.clone();
     let known = roster::of(cluster)?.secrets.get(path).copied().unwrap_or(0);
 
-    let is_same_key = repeats_key(cluster, &secret);
     secret.version = secret.version.max(known + 1);
     let version = secret.version;
     let mut holders = spread(client, cluster, &[secret]).await?;
@@ -65,11 +63,6 @@ pub(crate) async fn publish(
     let raise = |roster: &mut config::roster::Roster| {
         roster.secrets.entry(path.into()).and_modify(|known| *known = version.max(*known)).or_insert(version);
 
-        // Keys that another region has replaced are known by their version.
-        let shared = roster.replaced_keys.values_mut().filter_map(|shared| shared.get_mut(path));
-        for recorded in shared.filter(|recorded| is_same_key && **recorded == known) {
-            *recorded = version;
-        }
         Ok(())
     };
     let cluster = &roster::change(client, cluster, raise).await?;
@@ -104,16 +97,6 @@ pub(crate) async fn publish(
         let reports = join_all(enrolment::servers(cluster).into_iter().map(ask)).await.into_iter().flatten().flatten();
         holders.extend(reports.filter(|(_, has)| has.get(path) >= Some(&version)).map(|(name, _)| name));
     }
-}
-
-/// Whether a secret has the key that its bucket uses already, perhaps in other words.
-fn repeats_key(cluster: &Cluster, secret: &Secret) -> bool {
-    let file = cluster.home().0.join(&secret.path);
-    let mut buckets = cluster.regions.iter().map(|region| &region.bucket);
-    let Some(bucket) = buckets.find(|bucket| bucket.credentials_file.as_ref() == Some(&file)) else { return false };
-
-    let new = BucketKeys::extract(bucket, &file, &secret.bytes);
-    read_keys(bucket, &file).is_ok_and(|old| new.is_ok_and(|new| new.is_same_key(&old)))
 }
 
 /// Gives this server's master keys to the others. Returns those that still lack them.

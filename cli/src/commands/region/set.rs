@@ -41,7 +41,7 @@ pub struct SetArgs {
     /// Give all machines of a cluster of `setup` these keys for the bucket
     #[arg(long, value_name = "FILE", conflicts_with_all = ["access", "bucket_of", "follow", "cloud"])]
     keys: Option<PathBuf>,
-    /// Change the bucket even if some files cannot be copied there, and so cannot be read
+    /// Change the bucket even if some files cannot be copied there, and so cannot be read; or accept any endpoint in --keys
     #[arg(long, conflicts_with_all = ["access", "follow", "cloud"])]
     force: bool,
     /// Print the result as one JSON object
@@ -66,7 +66,7 @@ pub async fn run(
     }
 
     match (args.access, &args.keys) {
-        (None, Some(keys)) if args.bucket.is_none() => set_keys(operator, region, keys, args.json).await,
+        (None, Some(keys)) if args.bucket.is_none() => set_keys(operator, region, keys, args).await,
         (Some(access), _) => set_access(operator.client, file, region, access, args.json).await,
         (None, _) => set_bucket(operator, file, client_options, region, args).await,
     }
@@ -80,11 +80,11 @@ fn show_setting(Region { name, .. }: &Region, key: &str, value: &Value, json: bo
     Exit::Done
 }
 
-async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, json: bool) -> Result<Exit> {
-    let rotated = rotation::rotate(operator, region, keys).await?;
+async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, args: &SetArgs) -> Result<Exit> {
+    let rotated = rotation::rotate(operator, region, keys, args.force).await?;
     let Rotated { lacking, sharing, .. } = &rotated;
     let name = &region.name;
-    match json {
+    match args.json {
         true => {
             say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }))
         }
@@ -143,7 +143,7 @@ async fn set_bucket(
     };
     let (bucket, rotated) = prepared.unzip();
     let rotated = rotated.flatten();
-    let exit = rotated.as_ref().filter(|rotated| !rotated.is_repetition).map_or(Exit::Done, exit_after);
+    let exit = rotated.as_ref().map_or(Exit::Done, exit_after);
 
     let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
     let Switched { regions: names, bucket, copied, requested, fate } =
@@ -154,7 +154,8 @@ async fn set_bucket(
             "{}",
             json!({
                 "schema": 1, "region": name, "regions": names, "bucket": bucket, "copied_blobs": copied,
-                "requested_blobs": requested,
+                "requested_blobs": requested, "lacking": rotated.as_ref().map(|rotated| &rotated.lacking),
+                "regions_with_old_keys": rotated.as_ref().map(|rotated| &rotated.sharing),
             })
         );
         return Ok(exit);

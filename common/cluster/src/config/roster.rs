@@ -1,7 +1,7 @@
 //! The roster: the part of the topology that only clusters of `globalfs setup` have.
 //!
 //! Each of their servers can issue certificates, and a removed one keeps that ability. So a peer is accepted only with a
-//! key that is listed here. Tenants can read the topology, so the roster has no secret, and no hash of one.
+//! key that is listed here. Tenants can read the topology, so the roster has no secret, and nothing that could prove one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,9 +29,9 @@ pub struct Roster {
     pub tokens: BTreeMap<String, Token>,
     /// A machine that has an older version fetches the secret.
     pub secrets: Versions,
-    /// For each secret whose keys were replaced: the others that had the same keys, with their versions of that time.
+    /// By region: the checksums of keys that it has replaced, and that others may still use.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub replaced_keys: BTreeMap<String, Versions>,
+    pub retired_keys: BTreeMap<String, BTreeSet<u32>>,
     /// What the servers have yet to do for `setup` and `join`, in order.
     pub chores: Vec<Chore>,
     /// The groups that are to move back, each with its returned region. Older programs would reject these as chores.
