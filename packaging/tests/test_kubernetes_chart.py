@@ -164,6 +164,11 @@ def test_size_changes_without_a_restart(site):
     before = site.kubectl(*pods)
     assert "--cascade=orphan" in site.shell(f"{UPGRADE} --set servers.size=100Gi", code=1).stderr
 
+    site.kubectl(OURS, "delete", "statefulset/globalfs", "--cascade=orphan")
+    assert "servers.count was 4" in site.shell(f"{UPGRADE} --set servers.count=1", code=1).stderr
+    site.shell(UPGRADE)
+    site.await_servers()
+
     site.follow("More, fewer or larger servers")
     site.await_servers()
     site.shell(f"{UPGRADE} --set servers.size=102400Mi")
