@@ -168,7 +168,15 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
             replica.role == ReplicaRole::Late || replica.members.iter().any(|member| member.node == node.id.0)
         });
         let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
-        let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;
+
+        // A replica that was cut off still names the voters that have left since, and those will never vote again.
+        let has_left = |node: &Node| {
+            statuses
+                .iter()
+                .any(|(id, status)| *id == node.id && status.groups.iter().all(|replica| replica.group != group.id.0))
+        };
+        let remaining = voters.iter().filter_map(|voter| node(*voter)).filter(|node| survives(node) && !has_left(node));
+        let has_quorum = remaining.count() > voters.len() / 2;
         let goes_on = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
         let silent = cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id)).collect();
         Standing { group, outside, inside, silent, has_quorum, goes_on }

@@ -143,3 +143,8 @@ fn tree_with_its_parents_policy_needs_no_line_in_the_listing() {
 fn voter_that_was_chosen_by_hand_is_replaced_after_group_auto() {
     expect_pass("--seed 1798893836037664");
 }
+
+#[test]
+fn failover_does_not_wait_for_a_voter_that_has_left_during_a_cut() {
+    expect_pass("--seed 1798907583699646");
+}
