@@ -73,13 +73,13 @@ def test_ctrl_c_ends_a_program_that_closes_its_file_while_the_bucket_is_silent(c
         assert writer.wait(20) != 0
 
 
-@pytest.mark.parametrize("end", ["pass", "os.dup2(0, 3)"])
+@pytest.mark.parametrize("end", ["pass", "os.dup2(0, 3)", "os.execlp('true', 'true')"])
 def test_exit_code_shows_the_loss_of_a_program_that_has_never_closed_its_file(cluster, store, end):
     cluster.set_up("us", *store.bucket("us"))
     mount = cluster.new_mount("app", "us", "deadline=3s")
     script = "import os, sys; os.write(os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT), bytes(range(256)) * 999)"
     with store.turn:
-        subprocess.run([sys.executable, "-c", f"{script}; {end}", mount.local("/file")], check=True)
+        assert subprocess.Popen([sys.executable, "-c", f"{script}; {end}", mount.local("/file")]).wait(40) == 0
         eventually("the loss", lambda: "data may be lost" in mount.log.read_text())
         mount.process.terminate()
         assert mount.process.wait(60) == 1

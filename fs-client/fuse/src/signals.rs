@@ -9,6 +9,7 @@ use rustix::process::{Pid, test_kill_process};
 /// The delay before the first poll, which quick requests never reach. Later polls are rarer.
 const LOOK_FIRST: Duration = Duration::from_millis(250);
 const LOOK_LAST: Duration = Duration::from_millis(500);
+const SYSCALL_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Signals that ask for termination. Others (timers, profilers, children) are no reason for a file system to fail;
 /// fatal ones appear as `SIGKILL`.
@@ -89,7 +90,12 @@ pub fn is_at_rest(thread: u32) -> bool {
 
 /// Whether a thread that waits for a flush will get its error. `dup2`, `exec` and an exit discard it.
 pub fn is_in_close(thread: u32) -> bool {
-    let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default();
+    // `exec` may hold a lock that this read needs until it has the flush's reply, so the reply must not wait for the read.
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let read = move || sender.send(std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default());
+    let _detached = std::thread::Builder::new().spawn(read);
+    let Ok(call) = receiver.recv_timeout(SYSCALL_READ_TIMEOUT) else { return false };
+
     let number = call.split(' ').next().and_then(|number| number.parse::<libc::c_long>().ok());
 
     // The number takes the right to trace. A thread that exits gives up its memory before its files.
