@@ -1,7 +1,7 @@
 //! Detects that a waiting caller was interrupted. The kernel's INTERRUPT request does not name the signal, and many
 //! signals are no reason to fail. The signal stays pending until the reply, so it can be read from `/proc`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -10,6 +10,7 @@ use rustix::process::{Pid, test_kill_process};
 const LOOK_FIRST: Duration = Duration::from_millis(250);
 const LOOK_LAST: Duration = Duration::from_millis(500);
 const SYSCALL_READ_TIMEOUT: Duration = Duration::from_millis(250);
+const SYSCALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Signals that ask for termination. Others (timers, profilers, children) are no reason for a file system to fail;
 /// fatal ones appear as `SIGKILL`.
@@ -88,19 +89,28 @@ pub fn is_at_rest(thread: u32) -> bool {
     state.is_some_and(|state| b"STtZX".contains(state))
 }
 
-/// Whether a thread that waits for a flush will get its error. `dup2`, `exec` and an exit discard it.
+/// Whether a thread that waits for a flush is known to get its error. `dup2`, `exec` and an exit discard it.
 pub fn is_in_close(thread: u32) -> bool {
     // `exec` may hold a lock that this read needs until it has the flush's reply, so the reply must not wait for the read.
     let (sender, receiver) = std::sync::mpsc::channel();
-    let read = move || sender.send(std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default());
-    let _detached = std::thread::Builder::new().spawn(read);
-    let Ok(call) = receiver.recv_timeout(SYSCALL_READ_TIMEOUT) else { return false };
+    let _detached = std::thread::Builder::new().spawn(move || sender.send(blocking_syscall(thread)));
 
-    let number = call.split(' ').next().and_then(|number| number.parse::<libc::c_long>().ok());
-
-    // The number takes the right to trace. A thread that exits gives up its memory before its files.
-    number.is_none_or(|number| number == libc::SYS_close)
+    // A thread that exits gives up its memory before its files.
+    receiver.recv_timeout(SYSCALL_READ_TIMEOUT) == Ok(Some(libc::SYS_close))
         && status_of(thread).is_some_and(|status| status.contains("\nVmSize:"))
+}
+
+/// The system call in which the thread sleeps, or soon will. `None` without the right to trace the thread.
+fn blocking_syscall(thread: u32) -> Option<libc::c_long> {
+    let began = Instant::now();
+    while began.elapsed() < SYSCALL_READ_TIMEOUT {
+        let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
+        if !call.starts_with("running") {
+            return call.split(' ').next()?.parse().ok();
+        }
+        std::thread::sleep(SYSCALL_POLL_INTERVAL);
+    }
+    None
 }
 
 /// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.
@@ -144,5 +154,18 @@ mod tests {
         assert!(has_signal(u32::MAX));
         assert_eq!(user_of(std::process::id()), Some(rustix::process::geteuid().as_raw()));
         assert_eq!(user_of(0), None);
+    }
+
+    #[test]
+    fn thread_whose_system_call_is_unknown_is_not_in_close() {
+        let thread = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
+        let observer = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(20));
+            is_in_close(thread)
+        });
+        while !observer.is_finished() {
+            std::hint::spin_loop();
+        }
+        assert_eq!(observer.join().ok(), Some(false));
     }
 }
