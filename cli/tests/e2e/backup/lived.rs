@@ -85,6 +85,7 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
     let away = cluster.folder().join("away");
     fs::rename(cluster.bucket("next"), &away).unwrap();
     both_name(&cluster, &[], "buckets/next");
+    both_name(&cluster, &["--keys", first_keys.to_str().unwrap()], "buckets/next");
     fs::rename(&away, cluster.bucket("next")).unwrap();
     cluster.globalfs_ok(&RESTORE);
     fs::remove_dir_all(cluster.bucket("us")).unwrap();

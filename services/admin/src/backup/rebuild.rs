@@ -94,8 +94,8 @@ pub struct GroupFindings {
 /// The groups at the chosen moment.
 pub(super) struct Rebuilt {
     pub findings: Findings,
-    /// Those of the losses that a newer file of master keys avoids.
-    pub missing_keys: Vec<String>,
+    /// Whether a newer file of master keys avoids some of the losses.
+    pub lacks_keys: bool,
     pub target: Target,
     /// The lost cluster, with the buckets that the file names.
     pub lost: Cluster,
@@ -139,7 +139,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let (lost, access) = (file.clone().with_topology(&old), access_of(&global)?);
     findings.losses.extend(bucket_losses(&lost, &old, &sources));
     let missing_keys = key_losses(&lost, access.as_ref(), &sources, plan);
-    findings.losses.extend(missing_keys.clone());
+    let lacks_keys = !missing_keys.is_empty();
+    findings.losses.extend(missing_keys);
     let (mut states, mut replayed) = (BTreeMap::new(), BTreeMap::from([(GroupId::GLOBAL, of_global)]));
     for group in lost.groups.iter().filter(|group| group.id != GroupId::GLOBAL) {
         let mut state = scratch.state(group.id).map_err(scratch_failure)?;
@@ -215,7 +216,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     check(&cluster, &sources, &states, time, &mut findings, &counter).await?;
     let _scratch = (scratch, folder);
     Ok(Rebuilt {
-        missing_keys,
+        lacks_keys,
         findings,
         target,
         lost,

@@ -83,19 +83,19 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     if !running.is_empty() {
         return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
     }
-    if !accepts_loss && !rebuilt.missing_keys.is_empty() {
-        let problem =
-            format!("nothing was changed, because keys are missing:\n  {}", rebuilt.missing_keys.join("\n  "));
-        return Err(Failure::new(ErrorKind::Damaged, problem));
-    }
+
     if !accepts_loss && !rebuilt.findings.losses.is_empty() {
         let Findings { losses, damage, time, .. } = &rebuilt.findings;
-        let problem = format!(
-            "nothing was changed, because the restore would lose more than the last seconds:\n  {}\nRepair that, or \
-             take what is left, as of {}, with --accept-loss",
-            [&losses[..], &damage[..]].concat().join("\n  "),
-            time.as_deref().unwrap_or("an unknown time")
-        );
+        let listed = [&losses[..], &damage[..]].concat().join("\n  ");
+        let problem = if rebuilt.lacks_keys {
+            format!("nothing was changed, because keys are missing. The restore has found:\n  {listed}")
+        } else {
+            format!(
+                "nothing was changed, because the restore would lose more than the last seconds:\n  {listed}\nRepair \
+                 that, or take what is left, as of {}, with --accept-loss",
+                time.as_deref().unwrap_or("an unknown time")
+            )
+        };
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
     let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
