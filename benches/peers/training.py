@@ -13,6 +13,7 @@ from access_patterns import KIB, Rows, pieces, read_files, verify, write_files
 from processes import run
 from s3_systems import MIB, GlobalFS, System
 
+PICTURE_BYTES = 110 * KIB
 PYTHON = "/usr/bin/python3"
 IMPORTS = "import argparse, asyncio, csv, decimal, http.server, json, multiprocessing.pool, sqlite3, tarfile, unittest"
 
@@ -47,28 +48,36 @@ def environment(system: System, _scale: float) -> Rows:
         yield "unpack and commit it with `durability=fsync`", system.measure(unpack_and_commit, "durability=fsync")
 
 
+def store_pictures(top: str, classes: int, count: int, root: Path) -> None:
+    for number in range(classes):
+        (root / f"{top}/{number}").mkdir(parents=True)
+    names = (f"{top}/{number % classes}/{number}" for number in range(count))
+    in_threads(16, partial(write_files, size=PICTURE_BYTES, root=root), names)
+
+
+def read_pictures(top: str, count: int, root: Path) -> None:
+    listed = sorted(f"{folder}/{name}" for folder, _, files in os.walk(root / top) for name in files)
+    share = random.Random(4).sample(listed, count)
+    in_threads(8, partial(read_files, ranges=pieces(0, PICTURE_BYTES), root=root), share)
+
+
 def pictures(system: System, scale: float) -> Rows:
-    size = 110 * KIB
     classes = round(100 * scale)
-    names = [f"pictures/{number % classes}/{number}" for number in range(40 * classes)]
+    count = 40 * classes
+    epoch = partial(read_pictures, "pictures", count)
+    quarter = partial(read_pictures, "pictures", count // 4)
 
-    def store(root: Path) -> None:
-        for number in range(classes):
-            (root / f"pictures/{number}").mkdir(parents=True)
-        in_threads(16, partial(write_files, size=size, root=root), names)
+    yield f"16 threads store {count:,} pictures", system.measure(partial(store_pictures, "pictures", classes, count))
+    yield "an epoch, shuffled", system.measure(epoch)
+    yield "one machine's quarter of it", system.measure(quarter)
 
-    def epoch(machines: int, root: Path) -> None:
-        listed = sorted(f"{folder}/{name}" for folder, _, files in os.walk(root / "pictures") for name in files)
-        share = random.Random(4).sample(listed, len(names) // machines)
-        in_threads(8, partial(read_files, ranges=pieces(0, size), root=root), share)
+    system.measure(partial(store_pictures, "spread", 10 * classes, count))
+    yield f"an epoch over {10 * classes:,} directories", system.measure(partial(read_pictures, "spread", count))
 
-    yield f"16 threads store {len(names):,} pictures", system.measure(store)
-    yield "an epoch, shuffled", system.measure(partial(epoch, 1))
-    yield "one machine's quarter of it", system.measure(partial(epoch, 4))
     if isinstance(system, GlobalFS):
         with system.from_another_region():
-            yield "that quarter from a far bucket", system.measure(partial(epoch, 4))
-            yield "the epoch from a far bucket", system.measure(partial(epoch, 1))
+            yield "that quarter from a far bucket", system.measure(quarter)
+            yield "the epoch from a far bucket", system.measure(epoch)
 
 
 def model(system: System, scale: float) -> Rows:

@@ -20,6 +20,7 @@ use crate::cache::Purpose;
 use crate::cache::memory::MemoryCache;
 use crate::cache::write_behind::WriteBehind;
 use crate::progress::Progress;
+use crate::read::backlog::Backlog;
 use crate::read::fetch::Flights;
 use crate::read::nearest::Locality;
 use crate::read::scattered::{BlockFlight, History};
@@ -138,6 +139,7 @@ pub(crate) struct StoreInner {
     pub(crate) link: Arc<dyn Link>,
     pub(crate) limits: StoreLimits,
     pub(crate) flights: Flights,
+    pub(crate) backlog: Mutex<Backlog>,
     pub(crate) block_flights: Mutex<Vec<BlockFlight>>,
     pub(crate) write_behind: WriteBehind,
     pub(crate) usage: Mutex<Usage>,
@@ -202,6 +204,7 @@ impl BlobStore {
                 link,
                 limits,
                 flights: Mutex::new(HashMap::new()),
+                backlog: Mutex::default(),
                 fetch_budget: Semaphore::new(fetch_budget),
                 fetches: Progress::default(),
                 block_flights: Mutex::default(),

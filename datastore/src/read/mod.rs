@@ -1,6 +1,7 @@
 //! The way of a blob from the buckets to a reader.
 
 pub(crate) mod ahead;
+pub(crate) mod backlog;
 mod cached;
 pub(crate) mod fetch;
 pub(crate) mod nearest;

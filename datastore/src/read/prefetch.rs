@@ -84,8 +84,9 @@ impl BlobStore {
         self.shared.usage.lock().unread_bytes
     }
 
-    /// Waits until the fetches that are under way have reached the cache.
+    /// Drops the queued guesses, and waits until the fetches that are under way have reached the cache.
     pub async fn settle(&self) {
+        self.shared.backlog.lock().clear();
         while !self.shared.flights.lock().is_empty() || !self.shared.block_flights.lock().is_empty() {
             tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
         }

@@ -25,6 +25,8 @@ pub(crate) struct Usage {
     recent_unread_bytes: u64,
     recent_read_bytes: u64,
     halved_at: Instant,
+    /// When a blob with unread blocks was last read.
+    pub(crate) last_read_at: Option<Instant>,
 }
 
 impl Usage {
@@ -35,6 +37,7 @@ impl Usage {
             recent_unread_bytes: 0,
             recent_read_bytes: 0,
             halved_at: Instant::now(),
+            last_read_at: None,
         }
     }
 
@@ -64,6 +67,12 @@ impl Usage {
         self.unread_bytes = self.unread_bytes.saturating_sub(bytes);
         self.recent_unread_bytes = self.recent_unread_bytes.saturating_sub(bytes);
         self.recent_read_bytes += bytes;
+        self.last_read_at = Some(Instant::now());
+    }
+
+    pub(crate) fn recent_unread_bytes(&mut self) -> u64 {
+        self.age();
+        self.recent_unread_bytes
     }
 
     /// Whether so many more bytes may stay unread.

@@ -21,6 +21,8 @@ const CHUNK_ENTRIES: usize = 256;
 const LISTING_AGE_MAX: Duration = Duration::from_secs(60);
 /// A walk has ended when it has caused no prefetch for this long.
 const WALK_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A walk that has read files in this many chunks is *wide*: it will probably read all that it has listed.
+const WIDE_CHUNKS_MIN: usize = 16;
 
 /// The part of each entry that a walk needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +81,8 @@ pub struct WalkDetector {
     numbers: BTreeMap<Key, usize>,
     /// By [`Demand`].
     last_prefetch: [Option<Duration>; 4],
+    /// The chunks in which the present walk has missed the contents of files.
+    content_chunks: usize,
 }
 
 impl WalkDetector {
@@ -113,7 +117,37 @@ impl WalkDetector {
 
     /// A read of an inode has missed the cache. Returns the chunk for which to prefetch `demand`, if any.
     pub fn inode_missed(&mut self, demand: Demand, ino: InodeId, now: Duration) -> Option<Arc<Chunk>> {
-        self.missed(demand, key_inode(ino), now)
+        let is_walking = self.is_walking(demand, now);
+        let chunk = self.missed(demand, key_inode(ino), now)?;
+        if demand == Demand::Content {
+            self.content_chunks = if is_walking { self.content_chunks + 1 } else { 1 };
+        }
+        Some(chunk)
+    }
+
+    /// If the walk is wide, returns the chunks whose contents are prefetched together with those of `missed`. They fill
+    /// it up to the size of a full chunk, so that a program does not wait once in each of many small directories.
+    pub fn widen(&mut self, missed: &Chunk) -> Option<Vec<Arc<Chunk>>> {
+        if self.content_chunks < WIDE_CHUNKS_MIN {
+            return None;
+        }
+        let position = self.numbers.get(&missed.keys().next()?)? - self.dropped;
+
+        let mut entries = missed.entries.len();
+        let mut following = Vec::new();
+        for tracked in self.chunks.range_mut(position + 1..).take(CHUNK_ENTRIES) {
+            let state = &mut tracked.states[Demand::Content as usize];
+            if *state == ChunkState::Prefetched {
+                continue;
+            }
+            entries += tracked.chunk.entries.len();
+            if entries > CHUNK_ENTRIES {
+                break;
+            }
+            *state = ChunkState::Prefetched;
+            following.push(tracked.chunk.clone());
+        }
+        Some(following)
     }
 
     /// True if a recent listing has this name.

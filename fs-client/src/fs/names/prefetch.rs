@@ -1,5 +1,6 @@
 //! Fills the cache ahead of a program that walks through directories: many reads share one round trip.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use client_core::content::Source;
@@ -25,7 +26,7 @@ const LISTED_ENTRIES_MAX: u64 = 4096;
 const SPARE_ENTRIES: u32 = 16;
 /// The map of a larger file may be long, and its blobs take longer than the round trip for it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Bytes in blobs that are prefetched for the files of one chunk. They must fit into memory until they are read.
+/// Bytes in blobs that are prefetched for the files of one chunk, unless the walk is wide and they are free.
 const BLOB_BYTES_MAX: u64 = 8 << 20;
 
 /// The state of prefetching in one [`Fs`].
@@ -34,6 +35,8 @@ pub(in crate::fs) struct Prefetcher {
     is_enabled: bool,
     detector: Mutex<WalkDetector>,
     permits: Semaphore,
+    /// Whether the last blob of a walk was [free](datastore::BlobStore::is_free), as the next ones then probably are.
+    are_blobs_free: AtomicBool,
     began: Instant,
 }
 
@@ -44,6 +47,7 @@ impl Prefetcher {
             // With the default memory, more than the 100,000 entries that du and find list before they look at any.
             detector: Mutex::new(WalkDetector::new(limits.cache_entries_max / 2)),
             permits: Semaphore::new(READS_MAX.min(limits.reads_max / 2)),
+            are_blobs_free: AtomicBool::new(false),
             began: Instant::now(),
         }
     }
@@ -90,21 +94,28 @@ impl Names<'_> {
         if let Some(chunk) =
             self.state.prefetcher.detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now))
         {
-            self.prefetch(Demand::Name, &chunk, |other, _| other == name);
+            self.prefetch(Demand::Name, &chunk, 0, |other, _| other == name);
         }
     }
 
     /// A read of a file's map or a directory's first page is about to go to a replica.
     pub(in crate::fs) fn note_inode_miss(self, demand: Demand, ino: InodeId) {
-        if let Some(chunk) = self.state.prefetcher.detect(|detector, now| detector.inode_missed(demand, ino, now)) {
-            self.prefetch(demand, &chunk, |_, other| other == ino);
+        let prefetcher = &self.state.prefetcher;
+        let Some(chunk) = prefetcher.detect(|detector, now| detector.inode_missed(demand, ino, now)) else { return };
+
+        let may_widen = demand == Demand::Content && prefetcher.are_blobs_free.load(Ordering::Relaxed);
+        let following = if may_widen { prefetcher.detector.lock().widen(&chunk) } else { None };
+        let blob_room = if following.is_some() { u64::MAX } else { BLOB_BYTES_MAX };
+        for chunk in std::iter::once(chunk).chain(following.into_iter().flatten()) {
+            self.prefetch(demand, &chunk, blob_room, |_, other| other == ino);
         }
     }
 
-    /// Reads what the cache lacks of a chunk, except for the entry that the program `is_asking` for itself.
-    fn prefetch(self, demand: Demand, chunk: &Chunk, is_asking: impl Fn(&[u8], InodeId) -> bool) {
+    /// Reads what the cache lacks of a chunk, except for the entry that the program `is_asking` for itself. Of its
+    /// files, also fetches blobs of up to `blob_room` bytes.
+    fn prefetch(self, demand: Demand, chunk: &Chunk, mut blob_room: u64, is_asking: impl Fn(&[u8], InodeId) -> bool) {
         let (cache, dir, home) = (self.fs.volume.cache(), chunk.dir, chunk.dir.home);
-        let (mut room, mut blob_room) = (LISTED_ENTRIES_MAX, BLOB_BYTES_MAX);
+        let mut room = LISTED_ENTRIES_MAX;
         for (name, node) in chunk.entries.iter().filter(|(name, node)| !is_asking(name, node.ino)) {
             let ino = node.ino;
             // An inode of another group has no size here, and is left out: its region may be far away or cut off.
@@ -149,7 +160,7 @@ impl Names<'_> {
             // Not its subdirectories: prefetching stays one level ahead of the program.
             for demand in [Demand::Name, Demand::Content] {
                 if fs.names.prefetcher.detect(|detector, now| detector.continues_in(demand, &chunk, now)) {
-                    fs.names().prefetch(demand, &chunk, |_, _| false);
+                    fs.names().prefetch(demand, &chunk, BLOB_BYTES_MAX, |_, _| false);
                 }
             }
         }));
@@ -160,12 +171,17 @@ impl Names<'_> {
             return;
         };
         for piece in map.pieces_behind(0) {
-            if let Source::Blob(range) = &piece.source
-                && let Some(left) = room.checked_sub(u64::from(range.blob_len))
-                && blobs.store.may_guess(&blob_ref(range))
-            {
-                room = left;
-                blobs.store.prefetch(&blob_ref(range));
+            let Source::Blob(range) = &piece.source else { continue };
+            let Some(left) = room.checked_sub(u64::from(range.blob_len)) else { continue };
+            room = left;
+
+            let blob = blob_ref(range);
+            let is_free = blobs.store.is_free(&blob);
+            self.state.prefetcher.are_blobs_free.store(is_free, Ordering::Relaxed);
+            if is_free {
+                blobs.store.load_later(&blob);
+            } else if blobs.store.may_guess(&blob) {
+                blobs.store.prefetch(&blob);
             }
         }
     }

@@ -4,12 +4,16 @@
 use std::sync::Arc;
 
 use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
-use datastore::{Bucket, Direct, Region, StoreLimits};
+use datastore::{Bucket, Cache, CacheConfig, Direct, Region, StoreLimits};
+use metadata::wire::op::NewNode;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 
 use super::*;
 use crate::config::ClientConfig;
-use crate::fs::Fs;
-use crate::fs::tests::{ROOT, make_file, write};
+use crate::fs::tests::{ROOT, make, make_file, node, write};
+use crate::fs::{Directory, Fs};
 use crate::testing::MemCluster;
 
 const DELAY: Duration = Duration::from_millis(10);
@@ -101,5 +105,47 @@ async fn scan_gets_the_next_files_unless_prefetch_is_off() {
         }
         assert!(expected.contains(&delays), "{delays} delays with prefetch {prefetch} and stride {stride}");
         assert_eq!(fetched_bytes(&fs), 100 * 100 * KIB);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shuffled_epoch_that_exceeds_the_memory_waits_for_few_files() {
+    const FILES: usize = 600;
+    let picture = content(0..20 * KIB);
+    for classes in [20, 300] {
+        let volume = Volume::with_files(0, 0, 1).await;
+        let writer = volume.mount(true);
+        let mut dirs = Vec::new();
+        for class in 0..classes {
+            dirs.push(node(&make(&writer, ROOT, &class.to_string(), NewNode::Directory { placement: None }).await));
+        }
+        let mut files = Vec::new();
+        for number in 0..FILES {
+            let dir = dirs[number % classes];
+            let file = make_file(&writer, dir, &number.to_string()).await.1;
+            write(&writer, &file, 0, &picture).await;
+            writer.writes().flush(&file).await.unwrap();
+            files.push(node(&writer.names().lookup(dir, &number.to_string().into()).await.unwrap()));
+        }
+
+        files.shuffle(&mut StdRng::seed_from_u64(1));
+
+        let folder = tempfile::tempdir().unwrap();
+        let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
+        let limits = StoreLimits { fetch_bytes_max: 1 << 20, memory_bytes_max: 1 << 18, ..StoreLimits::default() };
+        let buckets = [(Region(0), volume.bucket.clone())];
+        let store = BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), limits).unwrap();
+        let fs = Fs::start(volume.cluster.client(), &volume.cluster.config(), Some(store));
+        for dir in &dirs {
+            fs.names().read_dir(&Directory::new(dir.ino), 0, true).await.unwrap();
+        }
+
+        let began = tokio::time::Instant::now();
+        for file in files {
+            assert!(fs.reads().read(file, 0, picture.len() as u32).await.unwrap() == picture);
+        }
+        let delays = began.elapsed().as_millis() / DELAY.as_millis();
+        assert!(delays <= 80, "{delays} delays for {FILES} files in {classes} directories");
+        assert_eq!(fetched_bytes(&fs), (FILES * picture.len()) as u64);
     }
 }

@@ -1,0 +1,124 @@
+//! A shuffled epoch reveals thousands of blobs within its first second, far more than memory or the bucket's requests can
+//! take at once. A prefetch that was refused then would never be repeated.
+//!
+//! So [free](BlobStore::is_free) guesses wait in a queue, and a few tasks move them to the disk cache. The queue is dropped
+//! when nothing is read any more, or when unread bytes fill half of the cache.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::{BlobRef, BlobStore};
+
+/// Queued blobs, at about 40 bytes each.
+const BLOBS_MAX: usize = 65_536;
+/// The program is taken to have ended after this long without a read or a new guess.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct Backlog {
+    /// The oldest first.
+    blobs: VecDeque<BlobRef>,
+    last_queued_at: Option<Instant>,
+    /// The running tasks. There is at least one while a blob is queued.
+    loaders: usize,
+}
+
+impl Backlog {
+    pub(super) fn clear(&mut self) {
+        self.blobs = VecDeque::new();
+    }
+}
+
+impl BlobStore {
+    /// [Loads](BlobStore::load) a blob after those that were queued before it.
+    pub fn load_later(&self, blob: &BlobRef) {
+        // Fewer than would make the store busy, which stops the read-ahead of streams.
+        let loaders_max = (self.shared.limits.requests_max * 5 / 8).max(1);
+
+        let mut backlog = self.shared.backlog.lock();
+        if backlog.blobs.len() >= BLOBS_MAX {
+            return;
+        }
+        backlog.blobs.push_back(*blob);
+        backlog.last_queued_at = Some(Instant::now());
+        if backlog.loaders >= loaders_max {
+            return;
+        }
+        backlog.loaders += 1;
+        drop(backlog);
+
+        tokio::spawn(self.clone().load_backlog());
+    }
+
+    async fn load_backlog(self) {
+        while let Some(blob) = self.next_of_backlog() {
+            self.load(&blob).await;
+            // A long run of cached blobs would never yield.
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// A loader that gets `None` is no longer counted, and must end.
+    fn next_of_backlog(&self) -> Option<BlobRef> {
+        let last_read_at = self.shared.usage.lock().last_read_at;
+        let unread_bytes = self.shared.usage.lock().recent_unread_bytes();
+
+        let mut backlog = self.shared.backlog.lock();
+        let has_ended = last_read_at.max(backlog.last_queued_at).is_none_or(|at| at.elapsed() > PAUSE_MAX);
+        if has_ended || unread_bytes >= self.cache_bytes() / 2 {
+            backlog.clear();
+        }
+
+        let next = backlog.blobs.pop_front();
+        backlog.loaders -= usize::from(next.is_none());
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::faulty::{Fault, Operation, memory_bucket};
+    use crate::testing::blob;
+    use crate::{Cache, CacheConfig, Direct, Region, StoreLimits};
+
+    const LEN: u64 = 8192;
+
+    /// Queues 100 blobs for one loader, and reads none. Returns how many were fetched.
+    async fn fetched_of_100(cached_blobs_max: u64, delay: Duration) -> u64 {
+        let (bucket, faults) = memory_bucket("origin");
+        let buckets = [(Region(0), bucket)];
+        let limits = StoreLimits { requests_max: 2, ..StoreLimits::default() };
+        let writer = BlobStore::new(Region(0), buckets.clone(), None, Arc::new(Direct), limits.clone()).unwrap();
+        let blobs = Vec::from_iter((0..100).map(|number| blob(0, number, LEN as usize)));
+        for (blob, data) in &blobs {
+            writer.put(blob.id, data.clone()).await.unwrap();
+        }
+        faults.always(Operation::Get, Some(Fault::Delay(delay)));
+
+        let folder = tempfile::tempdir().unwrap();
+        let cache = Cache::open(CacheConfig { bytes_max: cached_blobs_max * LEN, ..CacheConfig::new(folder.path()) });
+        let store = BlobStore::new(Region(0), buckets, Some(cache.unwrap()), Arc::new(Direct), limits).unwrap();
+        for (blob, _) in &blobs {
+            store.load_later(blob);
+        }
+        while store.shared.backlog.lock().loaders > 0 {
+            tokio::time::sleep(delay).await;
+        }
+        store.unread_bytes() / LEN
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_guesses_stop_at_half_of_the_cache_and_without_readers() {
+        let quick = Duration::from_millis(10);
+        assert_eq!(fetched_of_100(1000, quick).await, 100);
+        assert_eq!(fetched_of_100(40, quick).await, 20);
+        assert_eq!(fetched_of_100(1000, Duration::from_millis(950)).await, 11);
+    }
+}
