@@ -54,6 +54,8 @@ usage() {
 ./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
 ./x peers gateways   measure the S3 gateway, copy and the Python package (options: ./x peers gateways --help)
 ./x peers access     measure encryption, a tenant and the audit trail (options: ./x peers access --help)
+./x peers regressions --before BINARY
+                     run those beside an earlier version, and mark what is slower (options: ./x peers regressions --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/; with micromamba also an archive and a wheel for glibc 2.28
 ./x setup [tests]    only install what building (or ./x ci) needs
@@ -317,7 +319,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | cores | updates | lines | tunnel | scale | history | gateways | access) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | cores | updates | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)

@@ -94,3 +94,18 @@ fn each_kind_of_update_has_a_rate_and_three_costs() {
         assert!(report["plain"]["unlink"][column].as_f64().unwrap() > 0.0, "{report}");
     }
 }
+
+#[test]
+fn longer_times_and_lower_rates_than_before_are_marked() {
+    let script = r#"
+import regressions as r
+def samples(*figures):
+    report = {"t": dict(zip(["a, s", "b, s", "c, MiB/s", "d, MiB/s", "e, MiB", "JuiceFS"], figures))}
+    return {label: [figure, 0, 999] for label, figure in r.figures(report)}
+rows = r.compare(r.Labels(), samples(100, 100, 100, 100, 100), samples(114, 116, 86, 200, 200, {"f, s": 1}))
+print(*(row.is_slower for row in rows.values()))
+"#;
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../benches/peers");
+    let output = Command::new("python3").args(["-B", "-c", script]).current_dir(folder).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "False True True False\n", "{output:?}");
+}
