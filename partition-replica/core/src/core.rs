@@ -265,6 +265,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header.dependencies.clone_from(order.depends_on());
         header.settled = order.executed_through();
         header.level = order.level();
+        header.generation = order.generation();
         header.locks = Locks::of(order);
         self.stalls = StallTimer::default();
         self.tick_soon(now);
@@ -596,6 +597,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header.dependencies.clone_from(order.depends_on());
         header.settled = order.executed_through();
         header.level = order.level();
+        header.generation = order.generation();
         header.primary = self.ordering.primary();
         self.published_primary = header.primary;
         if changes_locks(&entries) {

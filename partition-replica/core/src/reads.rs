@@ -5,7 +5,7 @@ use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::protocol::{Position, Reply};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use multicast::command::{Key, Mode};
-use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
+use multicast::ids::{Generation, GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::order::Contributed;
 use multicast::{Level, OrderState, Time};
 
@@ -24,6 +24,8 @@ pub struct StateHeader {
     pub locks: Locks,
     /// The group's level.
     pub level: Level,
+    /// The generation to which `applied` belongs.
+    pub generation: Generation,
     /// The last known primary.
     pub primary: Option<ReplicaId>,
     /// Reads are refused: the state has diverged, or the replica is not a member.
@@ -129,7 +131,8 @@ impl StateHeader {
         let (dependencies, settled) = (order.depends_on().clone(), order.executed_through());
         let (applied, level) = (order.applied(), order.level());
         let locks = Locks::of(order);
-        StateHeader { applied, dependencies, settled, locks, level, primary: None, is_quarantined: false }
+        let generation = order.generation();
+        StateHeader { applied, dependencies, settled, locks, level, generation, primary: None, is_quarantined: false }
     }
 
     /// The reply to every read while the state is closed to readers.

@@ -13,9 +13,10 @@ use metadata::wire::protocol::{Event, Reply, ToClient};
 use metadata::wire::types::BlobId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
+use multicast::levels::GENERATION_LEVEL;
 use multicast::{Moment, Time};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use replica::{ClientMessage, ParkedReads, StateHeader, Subscriptions, Verdict};
+use replica::{ClientMessage, OlderWaits, ParkedReads, StateHeader, Subscriptions, Verdict};
 use tokio::sync::Notify;
 
 use super::long_reads::{Job, LongReads, ROWS_AT_ONCE, RowLimitedStore};
@@ -43,6 +44,7 @@ pub struct View {
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<ParkedReads<Ticket>>,
     parked_count: AtomicUsize,
+    older_waits: Mutex<OlderWaits>,
     rows_at_once: usize,
     pub(super) long_reads: LongReads,
     /// Wakes the task that serves parked reads.
@@ -60,6 +62,7 @@ impl View {
             subscriptions: Mutex::new(Subscriptions::new(group, limits.interest_keys_max)),
             parked: Mutex::new(ParkedReads::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
+            older_waits: Mutex::default(),
             rows_at_once: ROWS_AT_ONCE,
             long_reads: LongReads::new(limits.parked_reads_max),
             progress: Notify::new(),
@@ -163,6 +166,11 @@ impl View {
     fn answer(&self, read: PendingRead, header: &StateHeader) -> Option<PendingRead> {
         if let Some(refusal) = header.refusal(self.group) {
             read.ticket.reply(refusal);
+            return None;
+        }
+        if !read.ticket.client().knows(GENERATION_LEVEL) && self.older_waits.lock().is_discarded(&read, header) {
+            let why = "a failover has discarded updates that this mount has seen: mount it again".into();
+            read.ticket.reply(Reply::Unavailable { group: self.group, why });
             return None;
         }
         let keys = read.op.keys();
@@ -461,6 +469,25 @@ pub(super) mod tests {
             }
             assert!(begun.elapsed() < HANG);
         }
+    }
+
+    #[test]
+    fn older_clients_wait_is_not_confirmed_by_the_next_generation() {
+        let Fixture { view, .. } = &fixture(&Limits::default());
+        let older = Client::test_of_level(1, multicast::Level(7));
+        let wait = |request, index| PendingRead { op: ReadOp::Usage, ..read(&older, request, index, later()) };
+        view.serve(wait(1, 4));
+
+        view.advance(|header, _| header.generation = multicast::ids::Generation { number: 1, first: LogIndex(4) });
+        advance(view, 5, &[], &[]);
+        view.serve_parked();
+        view.serve(wait(2, 4));
+        let refusals = taken(&older);
+        assert_eq!(refusals.len(), 2);
+        assert!(refusals.iter().all(|reply| reply.contains("a failover has discarded")), "{refusals:?}");
+
+        view.serve(wait(3, 5));
+        assert_eq!(taken(&older), ["read 3 at 5"]);
     }
 
     #[test]

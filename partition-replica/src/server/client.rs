@@ -59,7 +59,7 @@ enum Outlet {
     /// A client inside this node, which needs only replies.
     Local(SyncSender<Reply>),
     #[cfg(test)]
-    Test(parking_lot::Mutex<Vec<ToClient>>),
+    Test(parking_lot::Mutex<Vec<ToClient>>, Level),
 }
 
 /// A client's limits for each class of requests in flight.
@@ -143,7 +143,12 @@ impl Client {
 
     /// False if the client's program is older than this level.
     pub fn knows(&self, level: Level) -> bool {
-        !matches!(&self.outlet, Outlet::Channel { connection, .. } if connection.dialect() < level.0)
+        match &self.outlet {
+            Outlet::Channel { connection, .. } => connection.dialect() >= level.0,
+            Outlet::Local(_) => true,
+            #[cfg(test)]
+            Outlet::Test(_, newest) => *newest >= level,
+        }
     }
 
     /// True if the client has the operator certificate, which allows changing memberships.
@@ -219,7 +224,7 @@ impl Client {
                 }
             }
             #[cfg(test)]
-            Outlet::Test(messages) => {
+            Outlet::Test(messages, _) => {
                 let _held = first();
                 messages.lock().push(message.clone());
             }
@@ -240,7 +245,7 @@ impl Client {
             Outlet::Channel { sender, .. } => sender.queued(),
             Outlet::Local(_) => (0, 0),
             #[cfg(test)]
-            Outlet::Test(messages) => (messages.lock().len(), 0),
+            Outlet::Test(messages, _) => (messages.lock().len(), 0),
         }
     }
 
@@ -466,10 +471,15 @@ impl Drop for Ticket {
 impl Client {
     /// A client whose messages are kept.
     pub fn test(number: u64) -> Arc<Client> {
+        Client::test_of_level(number, Level::NEWEST)
+    }
+
+    /// The same for a release that knows no later level.
+    pub fn test_of_level(number: u64, newest: Level) -> Arc<Client> {
         Client::over(
             number,
             PeerName { role: Role::Client, name: "test".into() },
-            Outlet::Test(parking_lot::Mutex::default()),
+            Outlet::Test(parking_lot::Mutex::default(), newest),
             None,
         )
     }
@@ -477,7 +487,7 @@ impl Client {
     /// The messages pushed since the last call.
     pub fn taken(&self) -> Vec<ToClient> {
         match &self.outlet {
-            Outlet::Test(messages) => std::mem::take(&mut *messages.lock()),
+            Outlet::Test(messages, _) => std::mem::take(&mut *messages.lock()),
             Outlet::Channel { .. } | Outlet::Local(_) => Vec::new(),
         }
     }
