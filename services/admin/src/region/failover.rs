@@ -265,7 +265,8 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
             );
         }
         if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
-            let remedy = "start them, or run `globalfs group recover` if they are lost too";
+            let remedy =
+                format!("start them, or run `globalfs group recover {name} --from {}` if they are lost too", node.name);
             return refuse(
                 ErrorKind::Unavailable,
                 format!("group {name} needs voters elsewhere that are down: {remedy}"),

@@ -105,19 +105,24 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
         world.heal();
         eventually(PATIENCE, || {
             let done = world.operator().run(&line)?;
-            // Two regions may have had the quorum together. The operator then chooses a replica, and accepts its losses.
+            // Two regions may have had the quorum together. The operator then accepts the losses of a recovery.
             if regions.len() > 1
-                && let Some((group, _)) = done.stderr.split_once(" needs voters elsewhere")
+                && let Some(recovery) = advised_recovery(&done.stderr)
             {
                 world.model.lock().begin_loss("a recovery");
-                let group = group.rsplit(' ').next().unwrap_or_default();
-                world.operator().run(&format!("group recover {group} --from {} --yes", world.fleet.servers[0].name))?;
+                world.operator().run(&format!("{recovery} --yes"))?;
             }
             done.expect(&FAILED_OVER)
         })?;
     }
     world.model.lock().substitutes.extend(regions.iter().filter_map(|lost| Some((*lost, substitute?))));
     Ok(())
+}
+
+/// The command that a failover advises if `global` has lost its quorum with another region.
+fn advised_recovery(message: &str) -> Option<&str> {
+    let (_, advice) = message.split_once(" needs voters elsewhere")?;
+    advice.split('`').nth(1)?.strip_prefix("globalfs ")
 }
 
 /// `region return` lists only updates that the cluster lacks.

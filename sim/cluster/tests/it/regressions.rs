@@ -148,3 +148,8 @@ fn voter_that_was_chosen_by_hand_is_replaced_after_group_auto() {
 fn failover_does_not_wait_for_a_voter_that_has_left_during_a_cut() {
     expect_pass("--seed 1798907583699646");
 }
+
+#[test]
+fn failover_names_a_node_from_which_global_can_be_recovered() {
+    expect_pass("--seed 1798934643719094");
+}
