@@ -168,9 +168,15 @@ impl View {
             read.ticket.reply(refusal);
             return None;
         }
-        if !read.ticket.client().knows(GENERATION_LEVEL) && self.older_waits.lock().is_discarded(&read, header) {
-            let why = "a failover has discarded updates that this mount has seen: mount it again".into();
-            read.ticket.reply(Reply::Unavailable { group: self.group, why });
+        if !read.ticket.client().knows(GENERATION_LEVEL)
+            && self.older_waits.lock().refuses(self.clock.now(), &read, header)
+        {
+            // Any other refusal would only send the client to the next replica.
+            let why = format!(
+                "a failover of group {} has discarded updates that this mount has seen: mount it again",
+                self.group
+            );
+            read.ticket.reply(Reply::Invalid(why));
             return None;
         }
         let keys = read.op.keys();
@@ -476,6 +482,8 @@ pub(super) mod tests {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let older = Client::test_of_level(1, multicast::Level(7));
         let wait = |request, index| PendingRead { op: ReadOp::Usage, ..read(&older, request, index, later()) };
+        // The client has been waiting since long before this read.
+        view.older_waits.lock().refuses(Time(0), &wait(0, 4), &view.header());
         view.serve(wait(1, 4));
 
         view.advance(|header, _| header.generation = multicast::ids::Generation { number: 1, first: LogIndex(4) });
@@ -484,9 +492,9 @@ pub(super) mod tests {
         view.serve(wait(2, 4));
         let refusals = taken(&older);
         assert_eq!(refusals.len(), 2);
-        assert!(refusals.iter().all(|reply| reply.contains("a failover has discarded")), "{refusals:?}");
+        assert!(refusals.iter().all(|reply| reply.contains("has discarded updates")), "{refusals:?}");
 
-        view.serve(wait(3, 5));
+        view.serve(PendingRead { session: SessionId(2), ..wait(3, 5) });
         assert_eq!(taken(&older), ["read 3 at 5"]);
     }
 
