@@ -14,6 +14,7 @@ use client_core::fill;
 use client_core::pending::SentCommand;
 use client_core::progress::{Progress, StreamId};
 use client_core::window::{SequenceGuard, SequenceWindow};
+use metadata::execute::changed_keys::keys_with_same_content;
 use metadata::read::answer::read;
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::wire::access::{KeyVersion, Secret, Voucher};
@@ -245,12 +246,15 @@ impl State {
             namespace.decide_without_holdings();
             assert_eq!(namespace.failure(), None);
             let changes = namespace.take_changes();
+            let same_content =
+                keys_with_same_content(&[&changes.keys[..], &changes.outdated].concat(), &changes.same_content);
             let at = LogIndex(*index);
             for (session, cache, orphans, streams) in &self.clients {
                 if changes.revoked.contains(session) {
                     cache.invalidate_all(group, streams[&group], at);
                 }
-                cache.invalidate(group, streams[&group], &changes.keys, (at, LogIndex::ZERO));
+                let position = (at, LogIndex::ZERO);
+                cache.invalidate_keeping_pages(group, streams[&group], &changes.keys, &same_content, position);
                 let held = changes.orphans.iter().filter(|(holder, _)| holder == session);
                 orphans.put(group, &held.map(|(_, ino)| *ino).collect::<Vec<_>>());
             }

@@ -113,3 +113,5 @@ pub const GENERATION_LEVEL: Level = Level(8);
 pub const ENFORCEMENT_LEVEL: Level = Level(8);
 /// Groups suspend lost regions in their policies, and copy to their substitutes.
 pub const SUSPENSION_LEVEL: Level = Level(8);
+/// Clients of this dialect hear which invalidated files have kept their content.
+pub const SAME_CONTENT_LEVEL: Level = Level(8);

@@ -40,8 +40,10 @@ type CacheKey = (GroupId, Key);
 /// The scope of a change made by other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalidation {
-    /// The data under this key have changed.
+    /// The data under this key have changed; of a file, perhaps its content.
     Key(Key),
+    /// The file with this key has changed, but has the same content.
+    Attributes(Key),
     /// Anything in the group may have changed: invalidations were, or will be, missed.
     Group(GroupId),
 }
@@ -401,13 +403,26 @@ impl Cache {
 
     /// Invalidates `keys` at `index`, then publishes the stream's new position and that all updates prepared up to
     /// `settled` have executed. Does nothing if the stream has ended.
-    pub fn invalidate(&self, group: GroupId, stream: StreamId, keys: &[Key], (index, settled): (LogIndex, LogIndex)) {
+    pub fn invalidate(&self, group: GroupId, stream: StreamId, keys: &[Key], position: (LogIndex, LogIndex)) {
+        self.invalidate_keeping_pages(group, stream, keys, &[], position);
+    }
+
+    /// As [`Cache::invalidate`], but the [listener](Cache::on_drop) hears of the keys in `same_content`, which is
+    /// ascending, as [`Invalidation::Attributes`].
+    pub fn invalidate_keeping_pages(
+        &self,
+        group: GroupId,
+        stream: StreamId,
+        keys: &[Key],
+        same_content: &[Key],
+        (index, settled): (LogIndex, LogIndex),
+    ) {
         let mut guard = self.writing.lock();
         if !self.progress.is_current(group, stream) {
             return;
         }
         for &key in keys {
-            self.invalidate_key((group, key), index);
+            self.invalidate_key((group, key), index, same_content.binary_search(&key).is_ok());
         }
         if let Some(recent) = guard.get_mut(&group) {
             recent.note(index, keys);
@@ -503,7 +518,7 @@ impl Cache {
         self.inodes.get(&(group, key_inode(ino))).filter(|slot| slot.ino == ino)
     }
 
-    fn invalidate_key(&self, cache_key: CacheKey, index: LogIndex) {
+    fn invalidate_key(&self, cache_key: CacheKey, index: LogIndex, has_same_content: bool) {
         let slot = self.inodes.peek(&cache_key);
         let stale = |stamp: &Stamp| stamp.as_of < index;
         let is_known = slot.as_ref().and_then(|slot| slot.attr.as_ref()).is_some_and(|(stamp, _)| !stale(stamp));
@@ -528,7 +543,8 @@ impl Cache {
         self.homes.remove(&cache_key);
         // A file may be open although it is no longer cached. Notify last, so that the listener finds nothing stale.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
-            listener(Invalidation::Key(cache_key.1));
+            let (_, key) = cache_key;
+            listener(if has_same_content { Invalidation::Attributes(key) } else { Invalidation::Key(key) });
         }
     }
 }

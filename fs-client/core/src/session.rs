@@ -440,7 +440,7 @@ impl Session {
         for executed in &event.executed {
             self.multi_group.lock().execute(&self.cache, group, stream, executed, index);
         }
-        self.cache.invalidate(group, stream, &event.invalidated, (index, settled));
+        self.cache.invalidate_keeping_pages(group, stream, &event.invalidated, &event.same_content, (index, settled));
         self.depend(&event.dependencies);
         event.invalidate_all
     }

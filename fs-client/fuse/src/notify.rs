@@ -45,6 +45,11 @@ pub fn notify_of_changes(fs: &Arc<Fs>, pages: Arc<Pages>) -> std::io::Result<()>
             changed_files.note(file.ino);
             pages.file_changed(file);
         }
+        Invalidation::Attributes(key) => {
+            // A postponed extension of the kernel's size needs the cached attributes.
+            let Some(file) = open.lock().get(&key).cloned() else { return };
+            changed_files.note(file.ino);
+        }
         Invalidation::Group(group) => {
             let now = Instant::now();
             if matches!(sender.try_send((now, group)), Err(TrySendError::Full(_))) {

@@ -2,6 +2,7 @@
 
 use metadata::wire::types::InodeId;
 use metadata::{Namespace, WriteSet};
+use multicast::command::Key;
 use multicast::ids::{LogIndex, SessionId};
 use multicast::{Applied, Change, Core, Time};
 
@@ -57,6 +58,8 @@ impl AppliedBatch {
 pub(crate) struct Batch {
     pub entries: Vec<(Applied, usize)>,
     pub changed: BatchKeys,
+    /// See [`metadata::Changes::same_content`].
+    pub same_content: Vec<Key>,
     pub orphans: Vec<(SessionId, InodeId)>,
     pub undecided: Vec<(LogIndex, InodeId)>,
     pub revoked: Vec<SessionId>,
@@ -70,6 +73,7 @@ impl Batch {
     pub fn push(&mut self, applied: Applied, changes: metadata::Changes) {
         self.orphans.extend(changes.orphans);
         self.undecided.extend(changes.undecided.into_iter().map(|ino| (applied.index, ino)));
+        self.same_content.extend(changes.same_content);
         self.emptied.extend(changes.emptied);
         self.revoked.extend(changes.revoked);
         self.opened.extend(changes.opened);

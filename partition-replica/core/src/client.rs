@@ -18,6 +18,11 @@ pub trait Connection {
         None
     }
 
+    /// False if the client's release does not know [`Event::same_content`].
+    fn keeps_pages(&self) -> bool {
+        true
+    }
+
     /// The owner of the sessions that the client opens.
     fn owner(&self) -> Option<SessionOwner> {
         None
@@ -35,6 +40,10 @@ impl<C: Connection> Connection for Arc<C> {
 
     fn tenant(&self) -> Option<&str> {
         C::tenant(self)
+    }
+
+    fn keeps_pages(&self) -> bool {
+        C::keeps_pages(self)
     }
 
     fn owner(&self) -> Option<SessionOwner> {
@@ -68,6 +77,8 @@ pub(crate) mod tests {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Peer(pub u64);
 
+    pub const OLDER_RELEASE: Peer = Peer(999);
+
     /// A client and its request number.
     #[derive(Debug, PartialEq, Eq)]
     pub struct TestTicket(pub Peer, pub u64);
@@ -83,6 +94,10 @@ pub(crate) mod tests {
 
         fn tenant(&self) -> Option<&str> {
             (self.0 >= 1000).then_some("acme")
+        }
+
+        fn keeps_pages(&self) -> bool {
+            *self != OLDER_RELEASE
         }
     }
 

@@ -7,6 +7,7 @@ mod quarantine;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use metadata::execute::changed_keys::keys_with_same_content;
 use metadata::wire::footprint::key_inode;
 use metadata::wire::protocol::Reply;
 use metadata::wire::types::InodeId;
@@ -588,7 +589,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
-        let Batch { entries, changed, orphans, undecided, revoked, unannounced, .. } = step.batch;
+        let Batch { entries, changed, same_content, orphans, undecided, revoked, unannounced, .. } = step.batch;
         if let Some(waiting) = &mut self.undecided {
             waiting.extend(undecided);
         }
@@ -636,7 +637,8 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         let learned = waiting.cacheable_outcomes(&entries, &changed, header, subscriptions);
         let tell = &mut |client: &_, event| waiting.tell(client, event);
-        subscriptions.publish(header, changed.all(), &orphans, learned, tell);
+        let same_content = keys_with_same_content(changed.all(), &same_content);
+        subscriptions.publish(header, changed.all(), &same_content, &orphans, learned, tell);
         for (session, keys) in announced {
             subscriptions.announce(session, &keys, header.applied, tell);
         }

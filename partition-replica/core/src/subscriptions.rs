@@ -242,10 +242,12 @@ impl<C: Connection> Subscriptions<C> {
 
     /// Sends subscribers the applied index, their invalidated keys and, if there is room for the keys, the outcomes of
     /// their own updates. Idle subscribers without changes cost nothing. Each of the `orphans` goes to its holder.
+    /// `same_content` is ascending; see [`Event::same_content`].
     pub fn publish(
         &mut self,
         header: &StateHeader,
         changed: &[Key],
+        same_content: &[Key],
         orphans: &[(SessionId, InodeId)],
         learned: Vec<CacheableOutcome>,
         tell: &mut impl FnMut(&C, Event),
@@ -274,10 +276,18 @@ impl<C: Connection> Subscriptions<C> {
         for session in &concerned {
             let Some(subscriber) = self.subscribers.get_mut(session) else { continue };
             let invalidated = invalidated.remove(session).unwrap_or_default();
-            for key in &invalidated {
-                subscriber.keys.remove(key);
-            }
             let mut event = Event { invalidated, settled: header.settled, ..Event::quiet(self.group, header.applied) };
+            for &key in &event.invalidated {
+                if same_content.binary_search(&key).is_ok() && subscriber.client.keeps_pages() {
+                    // The client keeps the file's pages, so it must hear of the next write.
+                    self.readers.insert(key, *session);
+                    event.same_content.push(key);
+                } else {
+                    subscriber.keys.remove(&key);
+                }
+            }
+            event.same_content.sort_unstable();
+
             for CacheableOutcome { executed, keys, .. } in own.remove(session).unwrap_or_default() {
                 if self.readers.count + keys.len() > self.keys_max {
                     continue;
@@ -359,7 +369,7 @@ impl<C: Connection> Subscriptions<C> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::tests::Peer;
+    use crate::client::tests::{OLDER_RELEASE, Peer};
 
     const GROUP: GroupId = GroupId(1);
     const ONE: Peer = Peer(1);
@@ -381,8 +391,26 @@ mod tests {
     fn publish(subscriptions: &mut Subscriptions<Peer>, index: u64, changed: &[Key]) -> Told {
         let mut told = Told::new();
         let header = StateHeader { applied: LogIndex(index), ..StateHeader::default() };
-        subscriptions.publish(&header, changed, &[], Vec::new(), &mut teller(&mut told));
+        subscriptions.publish(&header, changed, &[], &[], Vec::new(), &mut teller(&mut told));
         told
+    }
+
+    #[test]
+    fn file_with_the_same_content_stays_subscribed_for_a_client_that_keeps_its_pages() {
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        for (session, client) in [(1, ONE), (2, OLDER_RELEASE)] {
+            subscriptions.subscribe(SessionId(session), client);
+            note(&mut subscriptions, session, client, &[Key(7), Key(8)]);
+        }
+
+        let mut told = Vec::new();
+        let mut tell = |_: &Peer, event: Event| told.push((event.invalidated.len(), event.same_content));
+        subscriptions.publish(&StateHeader::default(), &[Key(7), Key(8)], &[Key(7)], &[], Vec::new(), &mut tell);
+        assert_eq!(told, [(2, vec![Key(7)]), (2, vec![])]);
+
+        let told = publish(&mut subscriptions, 2, &[Key(7), Key(8)]);
+        assert_eq!(told, [(1, 2, vec![Key(7)], false), (OLDER_RELEASE.0, 2, vec![], false)]);
+        assert_eq!(subscriptions.keys(), 0);
     }
 
     #[test]
@@ -463,15 +491,16 @@ mod tests {
             subscriptions.publish(
                 &header(index),
                 &[],
+                &[],
                 &[(SessionId(1), InodeId(orphan)), (SessionId(2), InodeId(1))],
                 Vec::new(),
                 &mut tell,
             );
         }
         subscriptions.tell_progress(&header(3), &mut tell);
-        subscriptions.publish(&header(4), &[], &[(SessionId(1), InodeId(10))], Vec::new(), &mut tell);
+        subscriptions.publish(&header(4), &[], &[], &[(SessionId(1), InodeId(10))], Vec::new(), &mut tell);
         subscriptions.note(SessionId(1), &ONE, &[], LogIndex(4), &mut tell);
-        subscriptions.publish(&header(5), &[], &[(SessionId(1), InodeId(11))], Vec::new(), &mut tell);
+        subscriptions.publish(&header(5), &[], &[], &[(SessionId(1), InodeId(11))], Vec::new(), &mut tell);
         subscriptions.tell_progress(&header(5), &mut tell);
         assert_eq!(told, [(3, vec![InodeId(8), InodeId(9)]), (4, vec![InodeId(10)]), (5, vec![InodeId(11)])]);
     }

@@ -409,7 +409,7 @@ pub(super) mod tests {
             header.locks.contributed = Arc::new(locked.iter().map(|&(_, at)| committed(LogIndex(at))).collect());
             view.note_changed(changed);
             let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
-            subscriptions.publish(header, changed, &[], Vec::new(), tell);
+            subscriptions.publish(header, changed, &[], &[], Vec::new(), tell);
         });
     }
 

@@ -12,8 +12,7 @@ use metadata::wire::codec;
 use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
-use multicast::levels::ACCESS_LEVEL;
-use multicast::levels::GENERATION_LEVEL;
+use multicast::levels::{ACCESS_LEVEL, GENERATION_LEVEL, SAME_CONTENT_LEVEL};
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -401,6 +400,10 @@ impl replica::Connection for Client {
 
     fn tenant(&self) -> Option<&str> {
         Some(&self.admission()?.tenant)
+    }
+
+    fn keeps_pages(&self) -> bool {
+        self.knows(SAME_CONTENT_LEVEL)
     }
 
     fn owner(&self) -> Option<SessionOwner> {

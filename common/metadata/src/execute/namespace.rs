@@ -33,6 +33,8 @@ pub const STEP_ROWS_MAX: usize = 2048;
 pub struct Changes {
     /// Keys whose cached answers are invalid. May repeat.
     pub keys: Vec<Key>,
+    /// Those occurrences in `keys` that have left a file's content, size and home as they were.
+    pub same_content: Vec<Key>,
     /// Keys of inodes that are no longer as the command's outcome shows them. They count as changed after it.
     pub outdated: Vec<Key>,
     /// Sessions that have become holders of inodes without a name, and must release them.
@@ -356,7 +358,7 @@ impl<'s> Namespace<'s> {
         {
             self.record_uncovered(&op, done)?;
             let footprint = command.footprint(self.group).unwrap_or_default();
-            self.changes.keys.extend(footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
+            self.note_changed(&op, done, footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
         }
         match outcome {
             Ok(done) if !around.is_contended => {

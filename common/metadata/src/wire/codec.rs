@@ -2,6 +2,7 @@
 //! because the hello compares versions. Decoding rejects oversized input and trailing bytes.
 
 use bytes::Bytes;
+use multicast::command::Key;
 use multicast::ids::Level;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,7 +12,7 @@ use crate::wire::contribution::{Contribution, Inherited, Protection};
 use crate::wire::holders::Decision;
 use crate::wire::op::FsOp;
 use crate::wire::outcome::Outcome;
-use crate::wire::protocol::{ToClient, ToNode};
+use crate::wire::protocol::{Event, ToClient, ToNode};
 use crate::wire::subvolume::Label;
 use crate::wire::types::TimeNs;
 
@@ -106,12 +107,27 @@ pub fn decode_to_node(bytes: &[u8]) -> Result<ToNode, Error> {
 #[must_use]
 pub fn encode_to_client(message: &ToClient) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
-    Bytes::from(postcard::to_extend(message, room).expect("encoding a message in memory cannot fail"))
+    let encoded = match message {
+        // Released clients know no such field, and never get an event that has it.
+        ToClient::Event(event) if !event.same_content.is_empty() => {
+            postcard::to_extend(&(message, &event.same_content), room)
+        }
+        _ => postcard::to_extend(message, room),
+    };
+    Bytes::from(encoded.expect("encoding a message in memory cannot fail"))
 }
 
 /// Decodes a node's message to a client.
 pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
-    decode_plain(bytes, MESSAGE_BYTES_MAX)
+    let undecodable = Error::Undecodable { bytes: bytes.len() };
+    match decode_first(bytes, MESSAGE_BYTES_MAX)? {
+        (message, []) => Ok(message),
+        (ToClient::Event(event), rest) => {
+            let same_content: Vec<Key> = decode_plain(rest, MESSAGE_BYTES_MAX)?;
+            (!same_content.is_empty()).then(|| ToClient::Event(Event { same_content, ..event })).ok_or(undecodable)
+        }
+        _ => Err(undecodable),
+    }
 }
 
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
@@ -198,11 +214,16 @@ fn decode_as<T: DeserializeOwned>(version: u8, bytes: &[u8], bytes_max: usize) -
 }
 
 fn decode_plain<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, Error> {
+    match decode_first(bytes, bytes_max)? {
+        (value, []) => Ok(value),
+        _ => Err(Error::Undecodable { bytes: bytes.len() }),
+    }
+}
+
+/// Returns the first value, and the bytes that follow it.
+fn decode_first<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<(T, &[u8]), Error> {
     if bytes.len() > bytes_max {
         return Err(Error::TooLong { bytes: bytes.len(), bytes_max });
     }
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(Error::Undecodable { bytes: bytes.len() }),
-    }
+    postcard::take_from_bytes(bytes).map_err(|_| Error::Undecodable { bytes: bytes.len() })
 }

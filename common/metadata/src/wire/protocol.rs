@@ -202,6 +202,11 @@ pub struct Event {
     pub index: LogIndex,
     /// Keys that the client has read and that have changed; it must drop them from its cache.
     pub invalidated: Vec<Key>,
+    /// Those of `invalidated`, ascending, whose files have the same content, size and home as before. They stay
+    /// subscribed, so the client may keep those files' pages. Only for clients of dialect 8; the
+    /// [codec](crate::wire::codec::encode_to_client) appends the list to the message.
+    #[serde(skip)]
+    pub same_content: Vec<Key>,
     /// Drop everything of this group (the replica could not keep track).
     pub invalidate_all: bool,
     /// Inodes that lost their last name. The client sends `ReleaseOrphans` once it does not have them open.
@@ -223,6 +228,7 @@ impl Event {
             group,
             index,
             invalidated: Vec::new(),
+            same_content: Vec::new(),
             invalidate_all: false,
             orphans: Vec::new(),
             settled: LogIndex::ZERO,

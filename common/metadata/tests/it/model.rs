@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use metadata::execute::changed_keys::keys_with_same_content;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
@@ -111,10 +112,23 @@ impl World {
     fn check_invalidations(&mut self) {
         for (group, answers) in &self.cached {
             let changed = self.cluster.changes.get(group).map(|changes| changes.keys.clone()).unwrap_or_default();
+            let same_content = self.cluster.changes.get(group).map(|changes| &changes.same_content[..]);
+            let same_content = keys_with_same_content(&changed, same_content.unwrap_or_default());
             for (op, before) in answers {
                 let now = self.cluster.read(*group, op);
                 if now == *before {
                     continue;
+                }
+                if let Ok(ReadAnswer::Content { attr, content }) = before
+                    && same_content.contains(&op.keys()[0])
+                {
+                    let Ok(ReadAnswer::Content { attr: later, content: later_content }) = &now else {
+                        panic!("{op:?} is said to have the same content, but answers {now:?}")
+                    };
+                    assert_eq!(
+                        (attr.size, attr.data_version, content),
+                        (later.size, later.data_version, later_content)
+                    );
                 }
                 let mut keys = op.keys();
                 keys.extend(before.iter().flat_map(ReadAnswer::attached));

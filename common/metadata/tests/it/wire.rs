@@ -587,6 +587,7 @@ fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
         group: GroupId(1),
         index: LogIndex(300),
         invalidated: vec![Key(1)],
+        same_content: Vec::new(),
         invalidate_all: true,
         orphans: vec![InodeId(4)],
         settled: LogIndex(299),
@@ -595,6 +596,14 @@ fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
     }));
     to_client.push(ToClient::Levels(vec![(GroupId(1), Level(2))]));
     (to_node, to_client)
+}
+
+fn same_content_format() -> Bytes {
+    let quiet = Event::quiet(GroupId(1), LogIndex(300));
+    let event = ToClient::Event(Event { invalidated: vec![Key(1), Key(2)], same_content: vec![Key(2)], ..quiet });
+    let bytes = encode_to_client(&event);
+    assert_eq!(decode_to_client(&bytes).unwrap(), event);
+    bytes
 }
 
 /// The document, a session's owner, and the messages of tenants and keys.
@@ -903,6 +912,7 @@ fn golden() -> String {
     }
     let reads = ToNode { request: 1, body: Request::ReportReads(vec![(GroupId(2), 300)]) };
     writeln!(text, "reads {}", hex(&encode_to_node(&reads))).unwrap();
+    writeln!(text, "same content {}", hex(&same_content_format())).unwrap();
     text
 }
 

@@ -131,3 +131,58 @@ fn sequential_reader_gets_large_requests_where_sysfs_is_writable() {
     assert_eq!(requests < 6 * MIB, is_raised, "{requests} requests for {MIB} MiB");
     fixture.unmount_all();
 }
+
+#[test]
+fn open_file_keeps_its_pages_until_its_content_changes() {
+    let mut fixture = Fixture::new(2, KernelCache::Attributes);
+    let there = |name: &str| fixture.path(1, name);
+    fs::write(there("f"), vec![1; 300_000]).unwrap();
+    let reader = File::open(fixture.path(0, "f")).unwrap();
+    let out = tempfile::tempfile().unwrap();
+    let reads = |step: &str, expected: u8| {
+        // Seen here, and with it all that came before.
+        fs::create_dir(there(step)).unwrap();
+        while !fixture.path(0, step).exists() {}
+        let before = fixture.asked(0, RequestKind::Read);
+        assert!(sent(&reader, &out, 300_000) == vec![expected; 300_000], "{step}");
+        fixture.asked(0, RequestKind::Read) - before
+    };
+    assert!(reads("first", 1) > 0);
+
+    fs::set_permissions(there("f"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    assert_eq!(reads("chmod", 1), 0);
+    rustix::fs::setxattr(there("f"), "user.colour", b"red", rustix::fs::XattrFlags::empty()).unwrap();
+    assert_eq!(reads("setxattr", 1), 0);
+    fs::hard_link(there("f"), there("g")).unwrap();
+    fs::rename(there("f"), there("h")).unwrap();
+    assert_eq!(reads("link and rename", 1), 0);
+
+    OpenOptions::new().write(true).open(there("h")).unwrap().write_all(&vec![2; 300_000]).unwrap();
+    assert!(reads("write", 2) > 0);
+    drop(reader);
+    fixture.unmount_all();
+}
+
+#[test]
+fn sendfile_reaches_the_end_of_a_file_that_has_grown_and_then_changed_its_mode() {
+    // Longer than the pause before a changed file's attributes are refreshed.
+    const REFRESH: Duration = Duration::from_millis(600);
+    let mut fixture = Fixture::new(2, KernelCache::Attributes);
+    let (here, there) = (fixture.path(0, "f"), fixture.path(1, "f"));
+    fs::write(&there, vec![1; 100_000]).unwrap();
+    let reader = File::open(&here).unwrap();
+    let out = tempfile::tempfile().unwrap();
+    assert_eq!(sent(&reader, &out, 100_000).len(), 100_000);
+
+    // The kernel's size is not extended while this is open.
+    let writer = OpenOptions::new().read(true).write(true).open(&here).unwrap();
+    OpenOptions::new().append(true).open(&there).unwrap().write_all(&vec![2; 100_000]).unwrap();
+    std::thread::sleep(REFRESH);
+    fs::set_permissions(&there, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    std::thread::sleep(REFRESH);
+    drop(writer);
+
+    assert!(comes_soon(|| rustix::fs::sendfile(&out, &reader, Some(&mut 100_000), 100_000).unwrap() > 0));
+    drop(reader);
+    fixture.unmount_all();
+}

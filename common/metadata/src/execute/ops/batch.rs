@@ -109,7 +109,7 @@ impl Namespace<'_> {
         if let Ok(done) = &outcome {
             self.record_uncovered(&op, done)?;
             let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
-            self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
+            self.note_changed(&op, done, touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
         }
         Ok(outcome)
     }
