@@ -184,6 +184,8 @@ pub struct ClientConfig {
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
     pub prefetch: bool,
+    /// Whether a series of small new files is committed to the log first, and uploaded afterwards.
+    pub log_first: bool,
     /// Whether a file's handles go on working after its lock has expired.
     pub ignores_lost_locks: bool,
     /// The client is a mount of a read-only mirror: it has no sessions, and its locks are its machine's own.
@@ -219,6 +221,7 @@ impl ClientConfig {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            log_first: false,
             ignores_lost_locks: false,
             is_mirror: false,
             snapshots: true,

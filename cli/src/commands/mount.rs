@@ -16,7 +16,7 @@ use fs_client::handover::Handover;
 use fs_fuse::mounts::MountEntry;
 use fs_fuse::{MountOptions, mounts};
 
-use super::mount_options::{LostLocks, OptionList, Prefetch, SettingArgs, Settings, Snapshots};
+use super::mount_options::{LogFirst, LostLocks, OptionList, Prefetch, SettingArgs, Settings, Snapshots};
 use super::remount;
 use super::service::{self, Parent};
 use crate::args::{Globals, LogFormat};
@@ -221,6 +221,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         },
         access_times: !list.no_atime,
         prefetch: settings.prefetch != Some(Prefetch::Off),
+        log_first: settings.log_first != Some(LogFirst::Off),
         ignores_lost_locks: settings.lost_locks == Some(LostLocks::Ignore),
         snapshots: settings.snapshots != Some(Snapshots::Off),
         root: settings.snapshot,

@@ -27,6 +27,7 @@ pub mod group;
 pub mod intents;
 pub mod journal;
 pub mod listings;
+pub mod log_first;
 pub mod multi_group;
 pub mod pending;
 pub mod progress;

@@ -67,6 +67,8 @@ pub struct ClientOptions {
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
     pub prefetch: bool,
+    /// See [`ClientConfig::log_first`]. It has no effect if the region's bucket is a directory.
+    pub log_first: bool,
     /// See [`ClientConfig::ignores_lost_locks`].
     pub ignores_lost_locks: bool,
     /// Memory for caches and buffers.
@@ -112,6 +114,7 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            log_first: false,
             ignores_lost_locks: false,
             snapshots: true,
             root: None,
@@ -152,6 +155,7 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            log_first: false,
             ignores_lost_locks: false,
             snapshots: true,
             root: None,
@@ -301,6 +305,9 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
+        // A put into a directory takes no longer than a commit.
+        log_first: client_options.log_first
+            && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder()),
         ignores_lost_locks: client_options.ignores_lost_locks,
         snapshots: client_options.snapshots,
         root: client_options.root.clone(),

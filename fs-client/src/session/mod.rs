@@ -439,6 +439,10 @@ impl Volume for Engine {
         Box::pin(async move { self.await_clock_in(&policy, losses, home).await })
     }
 
+    fn await_followers(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.await_all_replicas(group))
+    }
+
     fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move { Ok(!self.has_replica_in(&region, group).await?) })
     }

@@ -70,6 +70,15 @@ impl Engine {
         Ok(is_known || self.await_replica(region, group, &VectorClock::default()).await?)
     }
 
+    /// See [`Volume::await_followers`].
+    pub(super) async fn await_all_replicas(&self, group: GroupId) -> Result<()> {
+        let members = self.group(group)?.route().members();
+        let links = members.into_iter().filter_map(|member| self.links.get(member));
+        let regions = BTreeSet::from_iter(links.map(|link| link.node.region.clone()));
+        let clock = self.clock().only(group);
+        try_join_all(regions.iter().map(|region| self.await_replica(region, group, &clock))).await.map(drop)
+    }
+
     /// See [`Volume::await_regions`].
     pub(super) async fn await_clock_in(&self, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
         let mut current = self.dispatcher.confirmed.subscribe();

@@ -139,6 +139,11 @@ pub trait Volume: Send + Sync + 'static {
     /// those of `policy` can ensure that. Each of these must have a replica of `home`.
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
+    /// Returns when each region with a replica of the group has all of its log that this client has seen.
+    fn await_followers(&self, _group: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Tells whether a force has discarded an update. `None` where groups are never forced.
     fn update_positions(&self) -> Option<&UpdatePositions> {
         None

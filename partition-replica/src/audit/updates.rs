@@ -167,6 +167,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         | FsOp::Batch(_)
         | FsOp::Replicate { .. }
         | FsOp::Missing { .. }
+        | FsOp::RewriteMany { .. }
         | FsOp::Compacted { .. }
         | FsOp::Retain { .. }
         | FsOp::Ledger { .. }

@@ -24,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Mount {
     pub host: Host,
     pub durability: Durability,
+    pub log_first: bool,
     pub process: Process,
     /// Never dropped, because that would run the mount's code in the scenario's process.
     client: &'static Client,
@@ -33,16 +34,26 @@ pub struct Mount {
 impl Mount {
     /// Starts one without a disk cache.
     pub fn start(host: &Host, durability: Durability) -> Checked<Mount> {
+        Mount::start_with(host, durability, false)
+    }
+
+    /// Starts another with the same options.
+    pub fn start_again(&self, host: &Host) -> Checked<Mount> {
+        Mount::start_with(host, self.durability, self.log_first)
+    }
+
+    pub fn start_with(host: &Host, durability: Durability, log_first: bool) -> Checked<Mount> {
         note(&host.name, format_args!("mounts, with durability {durability:?}"));
         let (sender, started) = mpsc::channel();
         let own = host.clone();
         let process = host.machine.start("", move || {
-            serve(&own, durability, &sender).inspect_err(|failure| eprintln!("{}", failure.message())).is_err().into()
+            let served = serve(&own, durability, log_first, &sender);
+            served.inspect_err(|failure| eprintln!("{}", failure.message())).is_err().into()
         });
 
         let (client, runtime) = receive(process, &started)
             .ok_or_else(|| Failure::new("a mount does not start", process.output().stderr))?;
-        Ok(Mount { host: host.clone(), durability, process, client, runtime })
+        Ok(Mount { host: host.clone(), durability, log_first, process, client, runtime })
     }
 
     /// Runs calls in the mount's process, and waits for them. They fail if it dies.
@@ -211,6 +222,7 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
 fn serve(
     host: &Host,
     durability: Durability,
+    log_first: bool,
     started: &mpsc::Sender<(&'static Client, Handle)>,
 ) -> cluster::error::Result {
     let region = REGIONS[host.region];
@@ -220,6 +232,7 @@ fn serve(
         identity: file.mount_identity(region),
         label: host.name.clone(),
         durability,
+        log_first,
         is_mirror: location.is_mirror,
         ..ClientOptions::tool(&location.cluster, Some(region), file.timeouts.deadline)?
     };

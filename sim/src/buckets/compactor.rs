@@ -69,6 +69,8 @@ impl World {
         }
         let attr = |world: &World| world.groups.read(node.home, &ReadOp::GetAttr { ino: node.ino }).ok();
         let before = (attr(self), self.content(node)?);
+        let pieces = self.layout(node)?.map(|layout| layout.pieces).unwrap_or_default();
+        let is_one_tail = matches!(&pieces[..], [piece] if matches!(piece.source, Source::Inline(_)));
         let Ok(Done::Rewritten { bytes }) = self.groups.submit(&FsOp::Rewrite(rewrite))? else {
             return Err(format!("the rewrite of {} into {id} was refused", node.ino));
         };
@@ -80,6 +82,9 @@ impl World {
             .any(|(_, blob, places)| blob.id == id && !places.pending.is_empty())
         {
             return Err(format!("file {} refers to {id} before all regions of its policies have that", node.ino));
+        }
+        if let Some(history) = self.history.as_mut().filter(|_| is_one_tail && bytes > 0) {
+            history.folds.insert((node.ino, id), self.groups.moment);
         }
         *(if bytes > 0 { &mut self.coverage.rewrites } else { &mut self.coverage.discarded }) += 1;
         Ok(())

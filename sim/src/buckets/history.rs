@@ -23,6 +23,8 @@ const SNAPSHOT_NAMES: u64 = 3;
 pub struct History {
     /// The blobs of each file at the end of each moment.
     states: BTreeMap<Moment, BTreeSet<(InodeId, BlobId)>>,
+    /// When each blob replaced a file's only piece, a tail. It stands for that tail in earlier moments too.
+    pub(super) folds: BTreeMap<(InodeId, BlobId), Moment>,
     /// Each group's state in its backup, with the moment that it had closed.
     backups: BTreeMap<GroupId, (MemStore, Moment)>,
     stalled_until: [u64; GROUPS.len()],
@@ -142,7 +144,9 @@ impl World {
         if let Some(violation) = metadata::check::check(&restored).map_err(text)?.first() {
             return Err(format!("after a restore: {violation}"));
         }
-        if live(restored.values())? != past.states[&target.moment] {
+        let mut blobs = live(restored.values())?;
+        blobs.retain(|blob| past.folds.get(blob).is_none_or(|folded| *folded <= target.moment));
+        if blobs != past.states[&target.moment] {
             return Err(format!("a restore does not have the contents of moment {}", target.moment));
         }
         self.coverage.restores += 1;

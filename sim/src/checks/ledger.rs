@@ -428,6 +428,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Unprotect { dir: node }
         | FsOp::SetPlacement { dir: node, .. } => inodes.push(node.ino),
         FsOp::ReleaseOrphans { inodes: released, .. } => inodes.extend(released),
+        FsOp::RewriteMany { rewrites, .. } => inodes.extend(rewrites.iter().map(|rewrite| rewrite.node.ino)),
         FsOp::Accessed { files, .. } => inodes.extend(files.iter().map(|(ino, _)| *ino)),
         FsOp::CreateNameless { .. }
         | FsOp::Lock { .. }

@@ -500,6 +500,7 @@ impl Operands {
             | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
+            | FsOp::RewriteMany { .. }
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Ledger { .. }

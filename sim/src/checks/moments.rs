@@ -7,7 +7,8 @@ use metadata::read::answer;
 use metadata::rows::history::{self, AsOf};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
-use metadata::wire::read::ReadResult;
+use metadata::wire::read::{ReadAnswer, ReadResult};
+use metadata::wire::types::Content;
 use multicast::Moment;
 use multicast::ids::{GroupId, SessionId};
 
@@ -43,11 +44,22 @@ pub fn check(
     let is_answer = |result: &ReadResult| !matches!(result, Err(OpError::Errno(Errno::OutOfRange | Errno::Busy)));
     for (group, op, told) in ledger.past_reads.iter().filter(|(.., told)| is_answer(told)) {
         let now = stores.get(group).and_then(|store| answer::read(store, *group, op).ok());
-        if let Some(now) = now.filter(|now| now != told && is_answer(now)) {
+        if let Some(now) = now.filter(|now| now != told && is_answer(now) && !is_folded(told, now)) {
             return Err(format!("{op:?} ({:?}) in {group} has changed from {told:?} to {now:?}", op.past()));
         }
     }
     Ok(())
+}
+
+/// A tail that was its file's only piece becomes a blob in history too. Nothing else of that file may differ.
+fn is_folded(told: &ReadResult, now: &ReadResult) -> bool {
+    match (told, now) {
+        (
+            Ok(ReadAnswer::Content { attr, content: Content::Inline(_) | Content::Mixed { .. } }),
+            Ok(ReadAnswer::Content { attr: later, content: Content::Extents { .. } | Content::Mixed { .. } }),
+        ) => attr == later,
+        _ => false,
+    }
 }
 
 /// A command has one moment, which is at least that of each earlier outcome in its session.

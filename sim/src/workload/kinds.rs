@@ -90,7 +90,7 @@ impl OpKind {
             FsOp::Replicate { .. } => OpKind::Replicate,
             FsOp::SetInodeData { .. } => OpKind::SetInodeData,
             FsOp::Missing { .. } => OpKind::Missing,
-            FsOp::Rewrite(_) => OpKind::Rewrite,
+            FsOp::Rewrite(_) | FsOp::RewriteMany { .. } => OpKind::Rewrite,
             FsOp::Compacted { .. } => OpKind::Compacted,
             FsOp::Catalog(_) => OpKind::Catalog,
             FsOp::Retain { .. } => OpKind::Retain,

@@ -234,7 +234,12 @@ impl Application {
         for batch in plan(&layout, Scope::All, regions) {
             let blob = StoredBlob { id: self.context.upload().await, len: batch.bytes() as u32, crc32c: 0 };
             let places = if self.chance(900) { REGIONS.into() } else { Vec::new() };
-            self.submit(FsOp::Rewrite(Rewrite { places, ..batch.rewrite(self.at_home(node), blob) })).await;
+            let rewrite = Rewrite { places, ..batch.rewrite(self.at_home(node), blob) };
+            let op = match rewrite.ranges.len() {
+                1 => FsOp::RewriteMany { home: rewrite.node.home, rewrites: vec![rewrite] },
+                _ => FsOp::Rewrite(rewrite),
+            };
+            self.submit(op).await;
         }
         let seen = Wear { short_pieces: self.below(4), wasted_bytes: self.below(100) };
         self.submit(FsOp::Compacted { home: self.at_home(node).home, files: vec![(node.ino, seen)] }).await;

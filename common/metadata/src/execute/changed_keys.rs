@@ -22,7 +22,7 @@ impl Namespace<'_> {
         self.changes.keys.extend(keys);
         let changed = &self.changes.keys[first..];
 
-        if matches!(op, FsOp::Accessed { .. }) {
+        if matches!(op, FsOp::Accessed { .. } | FsOp::RewriteMany { .. }) {
             self.changes.same_content.extend(changed);
         } else if let Some(file) = file_with_same_content(op, done, self.group) {
             let key = key_inode(file.ino);

@@ -22,6 +22,8 @@ pub const TAIL_ROWS_MAX: u32 = 256;
 pub const GROUP_TAIL_BYTES_MAX: u64 = 256 << 20;
 /// Most ranges of one [`Rewrite`].
 pub const RANGES_MAX: usize = 1024;
+/// Most files of one [`RewriteMany`](crate::wire::op::FsOp::RewriteMany).
+pub const REWRITES_MAX: usize = 128;
 /// A piece below this length is short: a request for it takes much longer than its bytes do.
 pub const SHORT_BYTES: u64 = 1 << 20;
 

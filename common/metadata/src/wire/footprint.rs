@@ -256,6 +256,12 @@ impl FsOp {
                     footprint.touch(*home, key_inode(*ino), Mode::Write);
                 }
             }
+            FsOp::RewriteMany { home, rewrites } => {
+                footprint.0.entry(*home).or_default();
+                for rewrite in rewrites {
+                    footprint.touch(*home, key_inode(rewrite.node.ino), Mode::Write);
+                }
+            }
             FsOp::Register(change) => {
                 let key = if let Subject::Tree(_) | Subject::Group(_) = change.subject {
                     key_intents()

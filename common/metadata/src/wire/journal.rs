@@ -185,6 +185,7 @@ impl FsOp {
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
             | FsOp::Rewrite(_)
+            | FsOp::RewriteMany { .. }
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Retain { .. }

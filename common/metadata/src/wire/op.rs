@@ -4,8 +4,8 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, ENFORCEMENT_LEVEL, HISTORY_LEVEL,
-    JOURNAL_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL, REGISTRY_LEVEL,
-    REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL,
+    REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -607,6 +607,13 @@ pub enum FsOp {
         /// The change.
         change: PolicyChange,
     },
+    /// As many [`FsOp::Rewrite`] in one step, each of at most one range. The outcome has the sum of their bytes.
+    RewriteMany {
+        /// The home of all their files.
+        home: GroupId,
+        /// At most [`REWRITES_MAX`](crate::wire::compaction::REWRITES_MAX).
+        rewrites: Vec<Rewrite>,
+    },
 }
 
 impl FsOp {
@@ -621,6 +628,7 @@ impl FsOp {
                 COPIES_LEVEL
             }
             FsOp::Policy { .. } => ENFORCEMENT_LEVEL,
+            FsOp::RewriteMany { .. } => LOG_FIRST_LEVEL,
             FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,
             FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
             FsOp::Create { node: NewNode::Subvolume { .. }, .. }

@@ -143,6 +143,7 @@ impl FsOp {
             | FsOp::Policy { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
+            | FsOp::RewriteMany { .. }
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Retain { .. }

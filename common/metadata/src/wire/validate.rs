@@ -6,7 +6,7 @@ use multicast::ids::GroupId;
 
 use crate::wire::access::{AccessChange, is_machine_name};
 use crate::wire::birth::Birth;
-use crate::wire::compaction::{MovedRange, RANGES_MAX, Rewrite};
+use crate::wire::compaction::{MovedRange, RANGES_MAX, REWRITES_MAX, Rewrite};
 use crate::wire::copies::{PolicyChange, REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::wire::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::wire::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
@@ -97,6 +97,13 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::Accessed { files, .. } => batch(files.len()),
         FsOp::Compacted { files, .. } => batch(files.len()),
         FsOp::Rewrite(moved) => rewrite(moved),
+        FsOp::RewriteMany { home, rewrites } => {
+            let is_fit = |one: &Rewrite| one.node.home == *home && one.ranges.len() <= 1;
+            if rewrites.len() > REWRITES_MAX || !rewrites.iter().all(is_fit) {
+                return Err(Errno::Malformed);
+            }
+            rewrites.iter().try_for_each(rewrite)
+        }
         FsOp::CreateNameless { parent, .. } => directory(*parent),
         FsOp::Collected { blobs, .. } => batch(blobs.len()),
         FsOp::SetTopology { document, .. } if document.len() > TOPOLOGY_BYTES_MAX => Err(Errno::TooBig),

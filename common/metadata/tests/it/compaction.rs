@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use metadata::rows::compaction::{self, Candidate};
-use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
-use metadata::wire::copies::{Places, StoredBlob};
+use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
+use metadata::wire::copies::{InodePolicy, Places, StoredBlob};
 use metadata::wire::journal::{Batch, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, Content, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, Level, SessionId};
 
+use crate::history;
 use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, name, write_op};
 
 const S: SessionId = SessionId(7);
@@ -88,6 +89,77 @@ fn tails_are_bounded_and_leave_room_for_other_writes() {
         assert_eq!(moved(&mut cluster, rewrite), u64::from(10 + fitting * len));
         assert_eq!((layout(&cluster, file).pieces.len(), candidate(&cluster, file.home).unwrap().tails), (2, 0));
         cluster.write(S, file, vec![tail(0, 1)]).unwrap();
+    }
+}
+
+#[test]
+fn only_an_empty_file_without_sync_takes_a_tail_beyond_the_inline_limit() {
+    let largest = TAIL_BYTES_MAX as usize;
+    let (mut cluster, file) = with_file();
+    assert!(is_too_much(&cluster.write(S, file, vec![tail(0, largest + 1)])));
+    assert!(is_too_much(&cluster.write(S, file, vec![tail(1, 5000)])));
+
+    let command = cluster.command(S, &write_op(file, vec![tail(0, 5000)]));
+    let below_level = cluster.on(file.home, |namespace| {
+        namespace.set_level(Level(7));
+        namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
+    });
+    assert!(is_too_much(&metadata::wire::codec::decode_outcome(&below_level).unwrap()));
+
+    cluster.write(S, file, vec![tail(0, largest)]).unwrap();
+    assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 5000)])));
+
+    let synced = cluster.mkfile(S, ROOT, "synced");
+    let policy = InodePolicy { regions: vec![0, 1], sync: 1 };
+    cluster.submit(S, &FsOp::SetInodeData { node: synced, policy, from: 0 }).unwrap();
+    assert!(is_too_much(&cluster.write(S, synced, vec![tail(0, 5000)])));
+    cluster.check();
+}
+
+#[test]
+fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
+    let mut cluster = Cluster::new(1);
+    cluster.open_session(S);
+    history::switch_on(&mut cluster, 3600);
+    let files = ["f", "g"].map(|name| cluster.mkfile(S, ROOT, name));
+    let end_moment = |cluster: &mut Cluster| {
+        let moment = cluster.moment;
+        history::beat_after(cluster, 1);
+        moment
+    };
+    let while_empty = end_moment(&mut cluster);
+
+    for file in files {
+        cluster.write(S, file, vec![tail(0, 50_000)]).unwrap();
+    }
+    let when_written = end_moment(&mut cluster);
+    let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
+    cluster.submit(S, &FsOp::SetAttr { node: files[0], set }).unwrap();
+    let after_chmod = end_moment(&mut cluster);
+
+    let rewrites = vec![rewrite_all(&cluster, files[0], 1), rewrite_all(&cluster, files[1], 2)];
+    let outcome = cluster.submit(S, &FsOp::RewriteMany { home: ROOT.home, rewrites });
+    assert_eq!(outcome, Ok(Done::Rewritten { bytes: 100_000 }));
+    end_moment(&mut cluster);
+    cluster.check();
+
+    let rows = metadata::Store::scan(&cluster.stores[&ROOT.home], &[], &[], usize::MAX).unwrap();
+    assert!(rows.iter().all(|(_, value)| value.len() < 50_000), "a tail is left");
+    assert_eq!(candidate(&cluster, ROOT.home), None);
+
+    let content = ReadOp::Content { ino: files[0].ino, offset: 0, len: 50_000 };
+    let blobs = |cluster: &Cluster, op: &ReadOp| match cluster.read(ROOT.home, op) {
+        Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
+            Vec::from_iter(extents.iter().map(|extent| extent.source.unwrap().blob))
+        }
+        Ok(ReadAnswer::Content { content: Content::Inline(bytes), .. }) if bytes.is_empty() => Vec::new(),
+        other => panic!("{other:?}"),
+    };
+    for (moment, expected) in [(while_empty, vec![]), (when_written, vec![id(1)]), (after_chmod, vec![id(1)])] {
+        assert_eq!(blobs(&cluster, &content.at(moment)), expected);
+        let restored = history::restore(&cluster, moment);
+        restored.check();
+        assert_eq!(blobs(&restored, &content), expected);
     }
 }
 

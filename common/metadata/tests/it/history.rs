@@ -117,7 +117,7 @@ fn answers(cluster: &Cluster, nodes: &[NodeRef], at: Option<Moment>) -> Vec<(Rea
 }
 
 /// The cluster that a restore makes, if the earliest of the groups' backups ends at `moment`.
-fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
+pub fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
     let states = cluster.stores.iter().map(|(group, store)| (*group, (store, moment))).collect();
     let (target, mut restored) = (Target::choose(&states).unwrap().unwrap(), cluster.clone());
     for (group, store) in &mut restored.stores {

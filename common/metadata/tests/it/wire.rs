@@ -913,6 +913,9 @@ fn golden() -> String {
     let reads = ToNode { request: 1, body: Request::ReportReads(vec![(GroupId(2), 300)]) };
     writeln!(text, "reads {}", hex(&encode_to_node(&reads))).unwrap();
     writeln!(text, "same content {}", hex(&same_content_format())).unwrap();
+    let rewrites = ops().into_iter().filter_map(|op| if let FsOp::Rewrite(one) = op { Some(one) } else { None });
+    let many = FsOp::RewriteMany { home: GroupId(1), rewrites: rewrites.collect() };
+    writeln!(text, "rewrites {}", hex(&encode_op(&many))).unwrap();
     text
 }
 

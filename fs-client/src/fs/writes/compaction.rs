@@ -9,15 +9,16 @@ use bytes::Bytes;
 use client_core::compaction::{self, Batch, PIECES_MAX, Regions, Scope};
 use datastore::{BlobStore, Region};
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt};
-use metadata::wire::compaction::{Layout, Rewrite};
+use futures::{StreamExt, TryStreamExt, stream};
+use metadata::wire::compaction::{Layout, REWRITES_MAX, Rewrite};
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::NodeRef;
 use metadata::wire::values::Source;
-use multicast::levels::COMPACTION_LEVEL;
+use multicast::ids::GroupId;
+use multicast::levels::{COMPACTION_LEVEL, LOG_FIRST_LEVEL};
 
 use super::Writes;
 use crate::blob_ids;
@@ -29,6 +30,8 @@ use crate::fs::{Fs, MOVES_MAX};
 /// New blobs of one file that are under way, and requests for the pieces of each.
 const BATCHES_AT_ONCE: usize = 2;
 const READS_AT_ONCE: usize = 16;
+/// Small files whose tails are being uploaded.
+const FILES_AT_ONCE: usize = 32;
 
 /// How to compact.
 pub struct Compaction<'a> {
@@ -55,11 +58,17 @@ pub struct Compacted {
     pub is_busy: bool,
 }
 
+/// A new blob whose puts have ended.
+struct Upload {
+    /// Must be sent even if a put has failed: it then only discards the blob.
+    rewrite: Rewrite,
+    stored: Result<()>,
+}
+
 impl<'a> Writes<'a> {
     /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below level 5.
     pub fn compact(self, mut node: NodeRef, how: &'a Compaction<'_>) -> BoxFuture<'a, Result<Compacted>> {
         Box::pin(async move {
-            let store = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store;
             let (mut done, mut next) = (Compacted::default(), Some(0));
             while let Some(offset) = next {
                 let layout = self.layout(&mut node, offset).await?;
@@ -67,13 +76,7 @@ impl<'a> Writes<'a> {
                     return Ok(Compacted { is_busy: true, ..done });
                 }
                 next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
-                let sync = if layout.has_tails && !layout.regions.is_empty() {
-                    self.inode_policy(node).await?.sync
-                } else {
-                    0
-                };
-                let regions = Regions { local: store.local().0, is_in_use: how.is_in_use, sync };
-                let batches = compaction::plan(&layout, how.scope, regions);
+                let batches = self.plan(node, &layout, how.scope, how.is_in_use).await?;
                 let rewrite = |batch: Batch| async move {
                     tokio::time::sleep((how.pace)(batch.bytes())).await;
                     let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch).await? };
@@ -91,6 +94,71 @@ impl<'a> Writes<'a> {
             }
             Ok(done)
         })
+    }
+
+    /// Moves the tails of small files into blobs, with one update for many files. Returns the bytes of the files that
+    /// were still one tail. Goes on after a failure, and returns the first.
+    pub(super) fn fold_files(self, files: Vec<NodeRef>) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let mut result = Ok(());
+            let mut by_group: BTreeMap<GroupId, Vec<Rewrite>> = BTreeMap::new();
+            let mut uploads = stream::iter(files).map(|node| self.upload_tail(node)).buffer_unordered(FILES_AT_ONCE);
+            while let Some(upload) = uploads.next().await {
+                match upload {
+                    Ok(Some(Upload { rewrite, stored })) => {
+                        by_group.entry(rewrite.node.home).or_default().push(rewrite);
+                        result = result.and(stored);
+                    }
+                    // The file is deleted, or its create has failed.
+                    Ok(None) | Err(Error::Posix(Errno::ESTALE)) => {}
+                    Err(error) => result = result.and(Err(error)),
+                }
+            }
+
+            let mut folded_bytes = 0;
+            for (home, rewrites) in by_group {
+                for rewrites in rewrites.chunks(REWRITES_MAX) {
+                    let sent = self.send_rewrite(FsOp::RewriteMany { home, rewrites: rewrites.to_vec() }).await;
+                    result = result.and(sent.map(|bytes| folded_bytes += bytes));
+                }
+            }
+            result.map(|()| folded_bytes)
+        })
+    }
+
+    /// Uploads a file's only tail. A file that has got further pieces is rewritten at once, by updates of its own.
+    async fn upload_tail(self, mut node: NodeRef) -> Result<Option<Upload>> {
+        let layout = self.layout(&mut node, 0).await?;
+        if layout.is_busy {
+            return Ok(None);
+        }
+
+        let is_in_use = &|region| !self.state.suspensions.read().affect(&[region]);
+        let batches = self.plan(node, &layout, Scope::Tails, is_in_use).await?;
+        if let [batch] = &batches[..]
+            && layout.pieces.len() == 1
+            && self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL
+        {
+            return self.upload_batch(node, batch).await.map(Some);
+        }
+
+        for batch in &batches {
+            self.rewrite(node, batch).await?;
+        }
+        Ok(None)
+    }
+
+    async fn plan(
+        self,
+        node: NodeRef,
+        layout: &Layout,
+        scope: Scope,
+        is_in_use: &(dyn Fn(u16) -> bool + Sync),
+    ) -> Result<Vec<Batch>> {
+        let local = self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store.local().0;
+        let may_sync = layout.has_tails && !layout.regions.is_empty();
+        let sync = if may_sync { self.inode_policy(node).await?.sync } else { 0 };
+        Ok(compaction::plan(layout, scope, Regions { local, is_in_use, sync }))
     }
 
     /// Up to [`PIECES_MAX`] pieces from an offset on. Follows the file if it has moved.
@@ -122,6 +190,19 @@ impl<'a> Writes<'a> {
 
     /// Returns the bytes that have moved.
     async fn rewrite(self, node: NodeRef, batch: &Batch) -> Result<u64> {
+        let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
+        let moved = self.send_rewrite(FsOp::Rewrite(rewrite)).await;
+        stored.and(moved)
+    }
+
+    async fn send_rewrite(self, op: FsOp) -> Result<u64> {
+        match self.fs.volume.update(op).await? {
+            Ok(Done::Rewritten { bytes }) => Ok(bytes),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    async fn upload_batch(self, node: NodeRef, batch: &Batch) -> Result<Upload> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
         let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?).await;
@@ -135,12 +216,7 @@ impl<'a> Writes<'a> {
             // The collector then deletes it from the buckets that have it.
             rewrite = Rewrite { places: Vec::new(), ranges: Vec::new(), ..rewrite };
         }
-        let outcome = self.fs.volume.update(FsOp::Rewrite(rewrite)).await;
-        uploaded?;
-        match outcome? {
-            Ok(Done::Rewritten { bytes }) => Ok(bytes),
-            _ => Err(Errno::EIO.into()),
-        }
+        Ok(Upload { rewrite, stored: uploaded.map_err(Error::from) })
     }
 }
 
@@ -170,7 +246,7 @@ async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
         let stored = store.get_scattered(&span.blob, span.stored.clone()).await?;
         Ok::<_, Error>((fs.decode(&span, stored).await?, start, pieces))
     };
-    let mut spans = futures::stream::iter(wanted).map(read).buffer_unordered(READS_AT_ONCE);
+    let mut spans = stream::iter(wanted).map(read).buffer_unordered(READS_AT_ONCE);
     while let Some((span, start, pieces)) = spans.try_next().await? {
         for (range, at) in pieces {
             data[at..][..range.len()].copy_from_slice(&span[(range.start - start) as usize..][..range.len()]);

@@ -299,13 +299,18 @@ impl<'a> Writes<'a> {
                 return Ok(());
             }
         }
-        if self.may_be_tail(file, delivery)
-            && let Some(changes) = inline_changes(&delivery.segments, |offset, bytes| Change::Tail { offset, bytes })
-        {
-            delivery.sent = delivery.segments.len();
-            let has_fitted = matches!(self.commit(file, changes, delivery, &mut facts).await?, CommitOutcome::Done);
+        if self.may_be_tail(file, delivery) {
+            let has_fitted = self.commit_tails(file, delivery, &mut facts).await?;
             self.note_tails(file, delivery, has_fitted);
             if has_fitted {
+                return Ok(());
+            }
+        }
+        if self.admit_to_log(file, delivery) {
+            let bytes = delivery.segments.iter().map(|segment| segment.len).sum();
+            let committed = self.commit_tails(file, delivery, &mut facts).await;
+            self.upload_later(file, bytes, matches!(committed, Ok(false)));
+            if committed? {
                 return Ok(());
             }
         }
@@ -333,6 +338,14 @@ impl<'a> Writes<'a> {
             delivery.kill_privileges = false;
         }
         Ok(())
+    }
+
+    /// Sends all segments as tails. False if they must become blobs.
+    async fn commit_tails(self, file: &OpenFile, delivery: &mut Delivery, facts: &mut Facts) -> Result<bool, Failure> {
+        let tail = |offset, bytes| Change::Tail { offset, bytes };
+        let Some(changes) = inline_changes(&delivery.segments, tail) else { return Ok(false) };
+        delivery.sent = delivery.segments.len();
+        Ok(matches!(self.commit(file, changes, delivery, facts).await?, CommitOutcome::Done))
     }
 
     /// As [`Writes::upload`]. If that takes long, a draft's file is created meanwhile, so that other clients find its name.

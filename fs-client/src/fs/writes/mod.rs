@@ -12,6 +12,7 @@ mod early_copies;
 mod flush;
 mod flusher;
 mod held_attrs;
+mod log_first;
 mod ranges;
 pub(super) mod state;
 pub(super) mod tails;
@@ -51,6 +52,8 @@ pub(super) struct State {
     /// The errno of the latest upload; zero if it succeeded.
     bucket_errno: AtomicI32,
     drafts: Arc<drafts::Drafts>,
+    /// `None` if every file above the inline limit waits for its put.
+    log_first: Option<log_first::LogFirst>,
     /// Shared by the tasks that fold tails.
     folds: RwLock<()>,
     /// The bytes that [`Unpublished`] files may still keep to themselves.
@@ -66,7 +69,10 @@ impl State {
         // A journal answers every create at once, so drafts would add nothing.
         let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
         let drafts = Arc::new(drafts::Drafts::new(creation));
+        // A journal does not wait for puts, and a tenant cannot rewrite files.
+        let is_log_first = config.log_first && journaling.is_none() && config.tenancy.is_none();
         State {
+            log_first: (is_log_first && config.limits.inline_bytes_max > 0).then(log_first::LogFirst::new),
             journaling,
             dirty_bytes: AtomicUsize::new(0),
             bucket_errno: AtomicI32::new(0),

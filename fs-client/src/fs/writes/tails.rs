@@ -10,6 +10,7 @@ use metadata::wire::compaction::{TAIL_BYTES_MAX, TAIL_ROWS_MAX};
 use multicast::levels::COMPACTION_LEVEL;
 
 use super::Writes;
+use super::buffer::Data;
 use super::compaction::Compaction;
 use super::state::Delivery;
 use crate::fs::file::OpenFile;
@@ -36,6 +37,7 @@ impl Writes<'_> {
         // A tail would end the journal, which answers a flush at once unless the program asks for more.
         let is_leased = || self.state.journaling.as_ref().is_some_and(|journaling| journaling.holds(node));
         (1..=RANGES_MAX).contains(&delivery.segments.len())
+            && delivery.segments.iter().all(|segment| matches!(segment.data, Data::Frozen { .. }))
             && bytes <= self.fs.limits.inline_bytes_max.into()
             && self.fs.volume.level(node.home) >= COMPACTION_LEVEL
             && file.draft().is_none()

@@ -11,7 +11,6 @@ use super::world::World;
 use super::{checks, conditions, operator, work};
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::{Host, eventually, items};
-use crate::mount::Mount;
 use crate::report::{Checked, note, require};
 
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -158,7 +157,7 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     world.model.lock().substitutes.remove(&region);
     world.model.lock().unavailable_until.insert(region, kernel::now());
     let host = world.fleet.add_client(region)?;
-    world.mounts.push(eventually(PATIENCE, || Mount::start(&host, world.mounts[0].durability))?);
+    world.mounts.push(eventually(PATIENCE, || world.mounts[0].start_again(&host))?);
     Ok(())
 }
 

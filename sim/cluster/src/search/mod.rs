@@ -25,6 +25,8 @@ use crate::report::{Checked, note};
 const PLAN_STREAM: u64 = 0;
 const WORLD_STREAM: u64 = 1;
 const FIRST_STEP_STREAM: u64 = 2;
+/// Beyond those of all steps.
+const LOG_FIRST_STREAM: u64 = 1000;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
@@ -90,7 +92,8 @@ pub fn step_count(seed: u64) -> usize {
 
 /// Plays all steps of a seed, or only the `chosen` ones.
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
-    let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM))?;
+    let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
+    let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), log_first)?;
     for (number, step) in plan(seed).into_iter().enumerate() {
         if chosen.is_none_or(|chosen| chosen.contains(&number)) && !world.is_over {
             note("", format_args!("---- step {number}"));
@@ -98,6 +101,9 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
             let pause = Duration::from_millis(*random.pick(&[50, 500, 1000, 1500]));
             step(&mut world, random)?;
             work::carry_on(&mut world, random)?;
+            if log_first {
+                work::unpack(&mut world, random)?;
+            }
             sleep(pause);
         }
     }

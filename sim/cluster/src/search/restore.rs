@@ -11,7 +11,6 @@ use super::world::World;
 use super::{checks, conditions, work};
 use crate::fleet::{self, Fleet};
 use crate::host::Host;
-use crate::mount::Mount;
 use crate::report::{Checked, note, require};
 
 /// `backup verify` passes while the backup is no older than this.
@@ -109,7 +108,7 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
     old.iter().for_each(|host| host.machine.halt());
     for mount in &mut world.mounts {
         mount.host.machine.halt();
-        *mount = Mount::start(&world.fleet.add_client(mount.host.region)?, mount.durability)?;
+        *mount = mount.start_again(&world.fleet.add_client(mount.host.region)?)?;
     }
     checks::read_files(world)
 }

@@ -23,6 +23,7 @@ const LARGE_BYTES: usize = 1100 << 10;
 /// The sizes that the files of one run may have.
 pub const MIXTURES: [&[usize]; 3] = [&[INLINE_BYTES], &[BLOB_BYTES], &[INLINE_BYTES, BLOB_BYTES, BLOB_BYTES]];
 const IMPORTERS: usize = 32;
+const UNPACKED_FILES: usize = 24;
 
 /// A file that a call is to give a path and a content.
 struct Change {
@@ -126,6 +127,22 @@ pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
         Change::of_new_file(world, random, "created", &tree)
             .start(world, |change| change.mount.create(&change.path, change.content.clone()))?;
     }
+    Ok(())
+}
+
+/// One program creates small files one after the other, so its mount commits most of them to the log first.
+pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
+    let tree = world.tree(random);
+    let mount = mount_in_focus(world, random);
+    let new = |_| {
+        let path = new_path(random, &tree);
+        let content = content(&path, BLOB_BYTES);
+        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
+    };
+    let changes = Vec::from_iter((0..UNPACKED_FILES).map(new));
+
+    note(&mount.host.name, format_args!("unpacks {UNPACKED_FILES} files into {tree}"));
+    world.calls.push(thread::Builder::new().spawn(move || create_in_turn(&changes))?);
     Ok(())
 }
 
@@ -241,10 +258,15 @@ pub fn import(world: &mut World, random: &mut Rnd) {
 fn create_all(changes: &[Change]) {
     thread::scope(|scope| {
         for share in changes.chunks(changes.len() / IMPORTERS + 1) {
-            let is_created = |change: &&Change| change.mount.create(&change.path, change.content.clone()).is_ok();
-            scope.spawn(move || share.iter().take_while(is_created).for_each(Change::acknowledge));
+            scope.spawn(move || create_in_turn(share));
         }
     });
+}
+
+/// Ends at the first failure.
+fn create_in_turn(changes: &[Change]) {
+    let is_created = |change: &&Change| change.mount.create(&change.path, change.content.clone()).is_ok();
+    changes.iter().take_while(is_created).for_each(Change::acknowledge);
 }
 
 /// Kills a mount wherever it waits, and starts another if it can.
@@ -257,7 +279,7 @@ pub fn crash_mount(world: &mut World, random: &mut Rnd) -> Checked {
     old.process.wait(Duration::from_secs(5));
     old.process.kill();
     note(&old.host.name, "its mount is killed");
-    if let Ok(new) = Mount::start(&old.host, old.durability) {
+    if let Ok(new) = old.start_again(&old.host) {
         *old = new;
     }
     Ok(())

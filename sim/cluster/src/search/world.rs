@@ -51,7 +51,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn found(random: &mut Rnd) -> Checked<World> {
+    pub fn found(random: &mut Rnd, log_first: bool) -> Checked<World> {
         let count = *random.pick(&[2, 2, 2, 3, 3, 3, 3, 3, 4, 5]);
         let focus = random.index(count);
         for (one, other) in (0..count).flat_map(|one| (0..one).map(move |other| (one, other))) {
@@ -82,7 +82,8 @@ impl World {
 
         let mut mounts = Vec::new();
         for (region, name) in REGIONS[..count].iter().enumerate() {
-            let mount = Mount::start(&fleet.add_client(region)?, *random.pick(&[Durability::Call, Durability::Fsync]))?;
+            let host = fleet.add_client(region)?;
+            let mount = Mount::start_with(&host, *random.pick(&[Durability::Call, Durability::Fsync]), log_first)?;
             mount.make_directories(&format!("/{name}"))?;
             mount.catch_up()?;
             mounts.push(mount);

@@ -135,11 +135,20 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
-    /// Is never refused: the blob must end up either referenced or as garbage.
-    pub(crate) fn rewrite(&mut self, rewrite: &Rewrite) -> OpResult<Done> {
+    /// Is never refused: each blob must end up either referenced or as garbage.
+    pub(crate) fn rewrite_all(&mut self, rewrites: &[Rewrite]) -> OpResult<Done> {
+        let mut bytes = 0;
+        for rewrite in rewrites {
+            bytes += self.rewrite(rewrite)?;
+        }
+        Ok(Done::Rewritten { bytes })
+    }
+
+    /// Returns the bytes that have moved.
+    fn rewrite(&mut self, rewrite: &Rewrite) -> Result<u64, Error> {
         let Rewrite { node, blob, places, ranges } = rewrite;
         if self.read::<BlobRow>(&keys::blob(blob.id))?.is_some() {
-            return Ok(Done::Rewritten { bytes: 0 });
+            return Ok(0);
         }
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
@@ -156,20 +165,24 @@ impl Namespace<'_> {
         }
         let Some(row) = row.filter(|_| !moved.is_empty()) else {
             self.add_references(blob.id, 0, false)?;
-            return Ok(Done::Rewritten { bytes: 0 });
+            return Ok(0);
         };
         // Not `places`: nothing watches a copy that the policies have dropped meanwhile, so it must not count.
         for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
             self.set_slot(blob.id, region, None)?;
         }
         let bytes = moved.iter().map(|piece| piece.end - piece.start).sum();
+        if self.fold(&row, &moved)? {
+            return Ok(bytes);
+        }
+
         let mut edit = FileEdit::new(self, row);
         for piece in moved {
             edit.replace(piece.start, piece.end - piece.start, piece.source)?;
         }
         let row = edit.finish_rewrite()?;
         self.put_inode(&row)?;
-        Ok(Done::Rewritten { bytes })
+        Ok(bytes)
     }
 
     /// The parts of `ranges` that still have their bytes, as pieces of the new blob. Neighbours are joined.

@@ -193,6 +193,12 @@ impl<'n, 's> FileEdit<'n, 's> {
         self.finish()
     }
 
+    /// As [`FileEdit::finish`], for a file whose only piece has become a blob, and which needs no further look.
+    pub(crate) fn finish_fold(mut self) -> Result<InodeRow, Error> {
+        self.changes.wear = Wear::default();
+        self.finish()
+    }
+
     /// Updates the blobs' reference counts, the file's candidate row and the group's totals.
     pub(crate) fn finish(mut self) -> Result<InodeRow, Error> {
         let policy =

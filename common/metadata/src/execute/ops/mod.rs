@@ -16,6 +16,7 @@ mod create;
 mod deferred;
 mod entry;
 mod file_transfer;
+mod folding;
 mod grant;
 mod indexing;
 mod lease;

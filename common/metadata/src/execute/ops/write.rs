@@ -73,7 +73,7 @@ impl Namespace<'_> {
         }
         // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
         let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
-        if inline > u64::from(self.volume.inline_bytes_max) {
+        if inline > u64::from(self.volume.inline_bytes_max) && !self.is_log_first(&row, changes) {
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));

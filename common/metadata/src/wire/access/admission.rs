@@ -287,6 +287,7 @@ impl Welcome {
             | FsOp::SetInodeData { .. }
             | FsOp::Missing { .. }
             | FsOp::Rewrite(_)
+            | FsOp::RewriteMany { .. }
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Retain { .. }

@@ -1,0 +1,103 @@
+//! A small new file may be committed as one [tail](crate::wire::compaction), and move to its blob moments later. If
+//! history saved that tail like any replaced row, every replica would keep the bytes of all such files for the whole
+//! window, and for as long as any snapshot of that time.
+//!
+//! The move changes no byte, so it is applied to the past as well: the rows keep their stamps, and no past row is saved.
+
+use multicast::Moment;
+use multicast::levels::LOG_FIRST_LEVEL;
+
+use super::content::FileEdit;
+use crate::error::Error;
+use crate::execute::namespace::Namespace;
+use crate::rows::history::PastRow;
+use crate::rows::history::past::{self, Version};
+use crate::rows::pieces::Piece;
+use crate::rows::{self, keys};
+use crate::wire::op::Change;
+use crate::wire::values::InodeRow;
+
+/// Most past rows of an inode that one fold corrects, which bounds the work of an entry. A file that has changed more
+/// often since its tail was written is rewritten in the ordinary way.
+const PAST_ROWS_MAX: usize = 16;
+
+impl Namespace<'_> {
+    /// Whether these changes give an empty file its content as one tail, which may exceed the volume's inline limit.
+    ///
+    /// Nodes must not hold the plain text of encrypted files, a tenant cannot fold its tails, and a policy with `sync`
+    /// promises copies in buckets. An inline limit of zero keeps all contents off the nodes.
+    pub(super) fn is_log_first(&self, row: &InodeRow, changes: &[Change]) -> bool {
+        self.level >= LOG_FIRST_LEVEL
+            && matches!(changes, [Change::Tail { offset: 0, .. }])
+            && row.extents == 0
+            && self.volume.inline_bytes_max > 0
+            && !row.attr.label().is_encrypted()
+            && !row.attr.waits_for_copies()
+            && self.command.scope.is_none()
+    }
+
+    /// Replaces a file's only piece, if that is a tail, in the present and in history. `moved` has the same bytes in a
+    /// blob. Returns false, and changes nothing, for any other file.
+    pub(super) fn fold(&mut self, row: &InodeRow, moved: &[Piece]) -> Result<bool, Error> {
+        let [piece] = moved else { return Ok(false) };
+        let len = piece.end - piece.start;
+        if self.level < LOG_FIRST_LEVEL || row.extents != 1 || u64::from(row.inline_bytes) != len {
+            return Ok(false);
+        }
+
+        let extent_key = keys::extent(row.attr.ino, piece.end);
+        let inode_key = keys::inode(row.attr.ino);
+        let written_at = self.stamp(&extent_key)?;
+        let changed_at = self.stamp(&inode_key)?;
+        let from = past::key(&inode_key, written_at.next());
+        let past_rows = self.store.scan(&past::versions(&inode_key), &from, PAST_ROWS_MAX + 1)?;
+        if past_rows.len() > PAST_ROWS_MAX {
+            return Ok(false);
+        }
+
+        let was_recording = std::mem::replace(&mut self.is_recording, false);
+        let replaced = self.replace_tail(row.clone(), piece);
+        self.is_recording = was_recording;
+        replaced?;
+
+        if self.is_recording {
+            self.restore_stamp(extent_key, written_at)?;
+            self.restore_stamp(inode_key, changed_at)?;
+            for (key, value) in past_rows {
+                self.uncount_tail(key, &value, row.inline_bytes)?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn replace_tail(&mut self, row: InodeRow, piece: &Piece) -> Result<(), Error> {
+        let mut edit = FileEdit::new(self, row);
+        edit.replace(piece.start, piece.end - piece.start, piece.source.clone())?;
+        let row = edit.finish_fold()?;
+        self.put_inode(&row)
+    }
+
+    fn stamp(&self, key: &[u8]) -> Result<Moment, Error> {
+        Ok(self.store.get(key)?.map_or(Moment::ZERO, |value| past::since(key, &value)))
+    }
+
+    fn restore_stamp(&mut self, key: Vec<u8>, moment: Moment) -> Result<(), Error> {
+        let value = self.store.get(&key)?.ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        let stamped = past::stamped(&key, value, moment);
+        self.store.put(key, stamped)
+    }
+
+    /// A past row of the inode counts the tail among its inline bytes. A restore of that moment would bring it back.
+    fn uncount_tail(&mut self, key: Vec<u8>, old: &[u8], tail_bytes: u32) -> Result<(), Error> {
+        let version = Version::decode(&key, old)?;
+        let Some(value) = &version.row.value else { return Ok(()) };
+        let mut inode: InodeRow = rows::decode(&version.key, value)?;
+        inode.inline_bytes = inode.inline_bytes.saturating_sub(tail_bytes);
+        let new = rows::encode(&PastRow { since: version.row.since, value: Some(rows::encode(&inode).into()) });
+
+        let mut recorder = self.recorder()?;
+        recorder.row_bytes = (recorder.row_bytes + new.len() as u64).saturating_sub(old.len() as u64);
+        self.put_recorder(&recorder)?;
+        self.put(key, new)
+    }
+}

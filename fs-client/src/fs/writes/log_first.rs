@@ -1,0 +1,131 @@
+//! Commits a small new file as a tail, so that its program waits for the log and not for a put, and uploads it
+//! afterwards. [`client_core::log_first`] decides which files take this way.
+//!
+//! A file is durable from its commit on, and only its number is queued here. Whatever this mount fails to upload stays
+//! readable in the metadata, until a node's compactor moves it.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use client_core::log_first::Budget;
+use futures::future::join_all;
+use metadata::wire::compaction::TAIL_BYTES_MAX;
+use metadata::wire::types::NodeRef;
+use multicast::levels::LOG_FIRST_LEVEL;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::Writes;
+use super::buffer::Data;
+use super::state::Delivery;
+use crate::fs::file::OpenFile;
+
+/// The time in which files gather for one update.
+const GATHERING: Duration = Duration::from_millis(100);
+/// A follower that takes longer to get the files' entries is lagging. Far above any round trip.
+const FOLLOWER_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The files of one mount that are in the log, and not in their blobs yet.
+pub(super) struct LogFirst {
+    started: Instant,
+    budget: Mutex<Budget>,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Each with the bytes that it takes from the budget.
+    files: Vec<(NodeRef, u64)>,
+    /// A task is running, and ends only when `files` is empty.
+    has_uploader: bool,
+}
+
+impl LogFirst {
+    pub(super) fn new() -> LogFirst {
+        LogFirst { started: Instant::now(), budget: Mutex::default(), queue: Mutex::default() }
+    }
+
+    fn suspend(&self) {
+        self.budget.lock().suspend(self.started.elapsed());
+    }
+
+    /// The queued files. Without any, the uploader must end.
+    fn take_files(&self) -> Vec<(NodeRef, u64)> {
+        let mut queue = self.queue.lock();
+        queue.has_uploader = !queue.files.is_empty();
+        std::mem::take(&mut queue.files)
+    }
+}
+
+impl Writes<'_> {
+    /// Whether the delivery is to be sent as one tail. If so, the caller must call [`Writes::upload_later`], whatever
+    /// becomes of its update. The group checks these conditions again.
+    pub(super) fn admit_to_log(self, file: &OpenFile, delivery: &Delivery) -> bool {
+        let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else { return false };
+        let lens = u64::from(self.fs.limits.inline_bytes_max) + 1..=u64::from(TAIL_BYTES_MAX);
+        if segment.offset > 0 || !lens.contains(&segment.len) || !matches!(segment.data, Data::Frozen { .. }) {
+            return false;
+        }
+
+        let holder = self.policy_holder(file);
+        let is_empty = || self.fs.volume.cache().attr_hint(holder.home, holder.ino).is_some_and(|attr| attr.size == 0);
+        (file.draft().is_some() || is_empty())
+            && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
+            && self.fs.known_label(holder).is_some_and(|label| !label.is_encrypted())
+            && self.may_wait_for_copies(holder.ino) == Some(false)
+            && !self.is_bucket_failing()
+            && log_first.budget.lock().admit(segment.len, log_first.started.elapsed())
+    }
+
+    /// Queues an admitted file for its upload. `is_refused`: its group has not taken the tail.
+    pub(super) fn upload_later(self, file: &OpenFile, bytes: u64, is_refused: bool) {
+        let Some(log_first) = &self.state.log_first else { return };
+        if is_refused {
+            log_first.budget.lock().release(bytes);
+            return log_first.suspend();
+        }
+
+        let mut queue = log_first.queue.lock();
+        queue.files.push((self.fs.node(file.ino), bytes));
+        if !std::mem::replace(&mut queue.has_uploader, true) {
+            let fs = self.fs.clone();
+            tokio::spawn(async move { fs.writes().upload_queued().await });
+        }
+    }
+
+    async fn upload_queued(self) {
+        let Some(log_first) = &self.state.log_first else { return };
+        let _folding = self.state.folds.read().await;
+        loop {
+            sleep(GATHERING).await;
+            let files = log_first.take_files();
+            if files.is_empty() {
+                return;
+            }
+
+            let nodes = Vec::from_iter(files.iter().map(|(node, _)| *node));
+            let groups = BTreeSet::from_iter(nodes.iter().map(|node| node.home));
+            let followers = join_all(groups.into_iter().map(|group| self.fs.volume.await_followers(group)));
+            let (folded, followed) = tokio::join!(self.fold_files(nodes), timeout(FOLLOWER_PATIENCE, followers));
+
+            let bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
+            log_first.budget.lock().release(bytes);
+            match &folded {
+                Ok(folded_bytes) => {
+                    let changed_bytes = bytes.saturating_sub(*folded_bytes);
+                    log_first.budget.lock().note_changed(changed_bytes, log_first.started.elapsed());
+                }
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot upload small files; they are safe in the metadata, and a node moves them to the bucket later"
+                ),
+            }
+            if folded.is_err() || !followed.is_ok_and(|groups| groups.iter().all(Result::is_ok)) {
+                log_first.suspend();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
