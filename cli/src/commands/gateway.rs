@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use cluster::config::SMALL_CACHE;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use daemons::http::Address;
@@ -72,7 +73,7 @@ pub struct GatewayArgs {
     /// Cache file contents in this directory
     #[arg(long, value_name = "DIR")]
     cache_dir: Option<PathBuf>,
-    /// Size of that cache [default: limits.cache of the configuration]
+    /// Size of that cache [default: limits.cache of the configuration, or 1GiB]
     #[arg(long, value_name = "SIZE", requires = "cache_dir")]
     cache_size: Option<ByteSize>,
     /// Most connections at once; further ones get a 503
@@ -211,7 +212,7 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     // Without the disk cache, which has one user.
     let tenant_clients = client.clone();
     if let Some(directory) = args.cache_dir {
-        client = client.disk_cache(directory, args.cache_size.unwrap_or(cluster.limits.cache).0);
+        client = client.disk_cache(directory, args.cache_size.or(cluster.limits.cache).unwrap_or(SMALL_CACHE).0);
     }
     let settings = Settings {
         tenant_clients,

@@ -191,7 +191,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let Location { cluster, is_mirror } = mount::locate(&file, &region, args.is_service())?;
     let read_only = list.read_only || is_mirror || settings.snapshot.is_some();
     let point = cluster::paths::absolute(&args.mountpoint);
-    let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
+    let cache_size = settings.cache_size.or(cluster.limits.cache);
     let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
@@ -230,7 +230,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
-            .filter(|place| cache_size.0 > 0 && !place.starts_with(&point))
+            .filter(|place| cache_size.is_none_or(|size| size.0 > 0) && !place.starts_with(&point))
             .map(|place| (place, cache_size)),
         region,
         emulated: true,
@@ -455,7 +455,7 @@ mod tests {
         assert_eq!(args.settings.parsed.region.as_deref(), Some("eu"));
         assert_eq!(child.client_options.deadline, Duration::from_secs(61));
         assert_eq!(child.client_options.memory, ByteSize(1100 << 20));
-        assert_eq!(child.client_options.cache, Some((cache.into(), ByteSize(20_000_000_000))));
+        assert_eq!(child.client_options.cache, Some((cache.into(), Some(ByteSize(20_000_000_000)))));
     }
 
     fn call(words: &[&str]) -> std::result::Result<HelperCall, String> {

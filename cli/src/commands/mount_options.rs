@@ -180,7 +180,7 @@ pub struct Settings {
     /// Directory for caching blobs on local disk [default: in /var/cache/globalfs for root, else ~/.cache/globalfs]
     #[arg(long, value_name = "DIR", env = "GLOBALFS_CACHE_DIR", hide_env_values = true)]
     pub cache_dir: Option<PathBuf>,
-    /// Size of the disk cache; 0 turns it off [default: limits.cache of the configuration]
+    /// Size of the disk cache; 0 turns it off [default: limits.cache of the configuration, or up to half of its disk]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
     /// Name of the client certificate to use [default: this machine's if it has joined, else the region's name]

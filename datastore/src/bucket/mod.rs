@@ -528,6 +528,10 @@ impl Bucket {
         self.capabilities.keeps_versions.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_folder(&self) -> bool {
+        self.folder.is_some()
+    }
+
     /// Whether the bucket was full when it was checked, or is a folder with little free space after the latest put.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.capabilities.is_nearly_full.load(Ordering::Relaxed)

@@ -17,6 +17,12 @@ pub(super) fn chunk_bytes(capacity: u64) -> usize {
     (capacity / CHUNKS_MAX).next_power_of_two().clamp(CHUNK_BYTES_MIN, crate::FULL_BLOB_BYTES.into()) as usize
 }
 
+/// The chunk size for a new blob. A large cache that is mostly empty can afford the smallest, with which a random read
+/// verifies no more than it needs.
+pub(super) fn chunk_bytes_at(cached_bytes: u64, when_full: usize) -> usize {
+    if cached_bytes <= CHUNKS_MAX / 2 * CHUNK_BYTES_MIN { CHUNK_BYTES_MIN as usize } else { when_full }
+}
+
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {

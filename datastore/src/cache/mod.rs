@@ -7,6 +7,7 @@
 //! All functions but [`Cache::try_read`], [`Cache::try_read_into`] and those that only consult the index may block on
 //! the disk.
 
+mod capacity;
 mod checksums;
 mod directory;
 pub(crate) mod lru;
@@ -28,7 +29,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::fs::{fstatvfs, statvfs};
 
+use self::capacity::Disk;
 use self::checksums::{Checksums, Source};
 use self::directory::{Directory, LockFile};
 use self::policy::{Policy, Queue};
@@ -38,6 +41,10 @@ use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
+
+/// The memory that the index takes for one blob, and the blobs that it lists at least.
+const ENTRY_BYTES: usize = 300;
+const BLOBS_MIN: usize = 200_000;
 
 /// Alignment of read buffers, in bytes. Allocators put large buffers 16 bytes after a page boundary, where the kernel's
 /// copy is up to six times slower on some processors (measured on AMD Milan).
@@ -64,9 +71,11 @@ pub struct CacheConfig {
     pub folder: PathBuf,
     /// The room that its files may take. Default 10 GiB.
     pub bytes_max: u64,
+    /// Within `bytes_max`, take at most half of the disk, and leave a part of it free. Default no.
+    pub follows_disk: bool,
     /// Each file takes a multiple of this. Default 4 KiB, as on ext4 and XFS.
     pub block_bytes: u32,
-    /// Blobs and blocks kept, whatever their size. Each costs about 300 bytes of memory. Default 200,000 (60 MiB).
+    /// Blobs and blocks kept, whatever their size. Default 200,000; see [`CacheConfig::with_index_memory`].
     pub blobs_max: usize,
     /// Files kept open. Default 256.
     pub open_files_max: usize,
@@ -79,10 +88,17 @@ impl CacheConfig {
         CacheConfig {
             folder: folder.into(),
             bytes_max: 10 << 30,
+            follows_disk: false,
             block_bytes: 4096,
-            blobs_max: 200_000,
+            blobs_max: BLOBS_MIN,
             open_files_max: 256,
         }
+    }
+
+    /// Keeps as many blobs as an index of this many bytes can list, if that is more than the default.
+    #[must_use]
+    pub fn with_index_memory(self, bytes: usize) -> CacheConfig {
+        CacheConfig { blobs_max: BLOBS_MIN.max(bytes / ENTRY_BYTES), ..self }
     }
 }
 
@@ -115,6 +131,7 @@ pub struct Cache {
 struct CacheInner {
     config: CacheConfig,
     directory: Directory,
+    /// That of the checksums in a full cache.
     chunk_bytes: usize,
     index: Mutex<Index>,
     lock: Mutex<LockFile>,
@@ -126,6 +143,8 @@ struct CacheInner {
 #[derive(Debug)]
 struct Index {
     blobs: HashMap<PartId, Entry>,
+    /// The bytes that the files may take at present.
+    capacity: u64,
     policy: Policy,
     opened_at: Instant,
     block_bytes: u32,
@@ -142,12 +161,19 @@ struct Entry {
 
 impl Cache {
     /// Opens the cache in a folder and rebuilds its index from the files there. Blocks on the disk.
-    pub fn open(config: CacheConfig) -> Result<Cache> {
+    pub fn open(mut config: CacheConfig) -> Result<Cache> {
         let directory = Directory(config.folder.clone());
         let lock = directory.lock_file().map_err(cannot(&config, "create it"))?;
         lock.acquire().map_err(cannot(&config, "lock it"))?;
         directory.clean().map_err(cannot(&config, "clean it"))?;
-        let capacity = config.bytes_max.min((config.blobs_max as u64).saturating_mul(BLOB_LEN_BYTES_MAX.into()));
+        if config.follows_disk {
+            let disk =
+                Disk::from(fstatvfs(&lock.0).map_err(io::Error::from).map_err(cannot(&config, "measure its disk"))?);
+            config.bytes_max = config.bytes_max.min(disk.cache_bytes_max());
+        }
+
+        let bytes_max = config.bytes_max;
+        let capacity = bytes_max.min((config.blobs_max as u64).saturating_mul(BLOB_LEN_BYTES_MAX.into()));
         let block_bytes = config.block_bytes;
         let cache = Cache {
             shared: Arc::new(CacheInner {
@@ -156,6 +182,7 @@ impl Cache {
                 chunk_bytes: checksums::chunk_bytes(capacity),
                 index: Mutex::new(Index {
                     blobs: HashMap::new(),
+                    capacity: bytes_max,
                     policy: Policy::new(),
                     opened_at: Instant::now(),
                     block_bytes,
@@ -168,7 +195,23 @@ impl Cache {
             }),
         };
         cache.rebuild_index();
+        cache.follow_disk();
         Ok(cache)
+    }
+
+    /// Adapts the capacity to the disk's free room. The next insert evicts what exceeds it.
+    fn follow_disk(&self) {
+        let config = &self.shared.config;
+        if let Some(Ok(disk)) = config.follows_disk.then(|| statvfs(&config.folder)) {
+            let mut index = self.shared.index.lock();
+            index.capacity = config.bytes_max.min(Disk::from(disk).capacity(index.status.bytes));
+        }
+    }
+
+    /// The checksums of a blob that has been verified as a whole.
+    fn checksums_of(&self, blob: &[u8]) -> Checksums {
+        let cached_bytes = self.shared.index.lock().status.bytes;
+        Checksums::of(blob, checksums::chunk_bytes_at(cached_bytes, self.shared.chunk_bytes))
     }
 
     fn rebuild_index(&self) {
@@ -216,9 +259,10 @@ impl Cache {
     fn insert_for(&self, part: &Part, data: &[u8], purpose: Purpose) -> Result<()> {
         debug_assert_eq!(data.len() as u64, u64::from(part.len_bytes()));
         let config = &self.shared.config;
+        self.follow_disk();
         let inserted = self.follow_directory().and_then(|()| match self.insert_once(part, data, purpose) {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                let bytes = (config.bytes_max / FULL_DISK_SHARE).max(part.len_bytes().into());
+                let bytes = (self.bytes_max() / FULL_DISK_SHARE).max(part.len_bytes().into());
                 self.with_index(|index, victims| index.give_back(bytes, victims));
                 self.insert_once(part, data, purpose)
             }
@@ -244,11 +288,11 @@ impl Cache {
             if part.block.is_none() && has_blocks(data.len()) {
                 index.forget_blocks(part.blob.id, victims);
             }
-            if len > config.bytes_max {
+            if len > index.capacity {
                 return None;
             }
 
-            let is_full = index.blobs.len() >= config.blobs_max || index.status.bytes + len > config.bytes_max;
+            let is_full = index.blobs.len() >= config.blobs_max || index.status.bytes + len > index.capacity;
             let queue = match purpose {
                 Purpose::Warmup => Queue::Protected,
                 _ if is_full => index.policy.classify(&part.id()),
@@ -266,7 +310,7 @@ impl Cache {
 
         let file = self.shared.directory.write(part, data, purpose == Purpose::Later);
         let file = file.inspect_err(|_| self.shared.index.lock().status.bytes -= len)?;
-        let checksums = Some(Checksums::of(data, self.shared.chunk_bytes));
+        let checksums = Some(self.checksums_of(data));
         self.with_index(|index, victims| {
             index.open.remove(&part.id());
             index.keep_open(part.id(), Arc::new(file), config);
@@ -325,7 +369,7 @@ impl Cache {
     /// Whether blobs that are fetched long before their use would last until then.
     pub(crate) fn has_room(&self) -> bool {
         let index = self.shared.index.lock();
-        !self.is_failing() && !self.is_stalled() && index.policy.has_room(self.bytes_max(), index.opened_at.elapsed())
+        !self.is_failing() && !self.is_stalled() && index.policy.has_room(index.capacity, index.opened_at.elapsed())
     }
 
     /// A range of a blob. `None` if the blob is not kept, or turns out to be damaged.
@@ -378,9 +422,9 @@ impl Cache {
         });
     }
 
-    /// The most bytes that it keeps.
+    /// The most bytes that it keeps at present.
     pub(crate) fn bytes_max(&self) -> u64 {
-        self.shared.config.bytes_max
+        self.shared.index.lock().capacity
     }
 
     /// The current size and counters.
@@ -426,7 +470,7 @@ impl Cache {
         if !part.blob.matches(&whole) {
             return Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum"));
         }
-        Ok(Checksums::of(&whole, self.shared.chunk_bytes))
+        Ok(self.checksums_of(&whole))
     }
 
     fn drop_unreadable(&self, part: &Part, reason: &io::Error) {
@@ -473,7 +517,7 @@ impl Index {
 
     /// Evicts blobs until `len` more bytes fit. The caller removes the victims' files.
     fn make_room(&mut self, config: &CacheConfig, len: u64, arriving: Queue, victims: &mut Vec<Part>) {
-        while self.blobs.len() > config.blobs_max || self.status.bytes + len > config.bytes_max {
+        while self.blobs.len() > config.blobs_max || self.status.bytes + len > self.capacity {
             if !self.evict_for(arriving, victims) {
                 return;
             }

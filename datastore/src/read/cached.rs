@@ -17,6 +17,14 @@ impl BlobStore {
         self.check_range(blob, &range).is_ok()
             && (self.shared.is_cached(blob.into()) || self.shared.cached_blocks(blob, &range).is_some())
     }
+
+    /// Whether a file that is being written, and has this length so far, is worth its room in the disk cache. It is not
+    /// if it would push out what is in use, or if its bucket is a directory, and so as quick to read.
+    #[must_use]
+    pub fn has_room_for_written(&self, file_bytes: u64) -> bool {
+        let is_folder = self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.bucket.is_folder());
+        !is_folder && self.cache().is_some_and(|cache| file_bytes <= cache.bytes_max() / 2 && cache.has_room())
+    }
 }
 
 impl StoreInner {

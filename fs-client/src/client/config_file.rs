@@ -94,7 +94,7 @@ impl ConnectOptions {
             label: format!("{host}:{} pid {}", self.program, std::process::id()),
             consistency: self.consistency,
             memory: self.memory.map_or(file.limits.client_memory, ByteSize),
-            cache: self.disk_cache.map(|(directory, bytes)| (directory, ByteSize(bytes))),
+            cache: self.disk_cache.map(|(directory, bytes)| (directory, Some(ByteSize(bytes)))),
             ..ClientOptions::tool(file, None, self.deadline.unwrap_or(file.timeouts.deadline))?
         })
     }

@@ -4,12 +4,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use datastore::{Cache, CacheConfig};
+use rustix::fs::StatFs;
 
 /// Mounts of one user, cluster and region that get a cache at the same time. Each has a folder of its own.
 const FOLDERS_MAX: usize = 8;
 /// The statfs(2) types of FUSE, NFS, SMB, SMB2, Ceph and tmpfs. A cache there saves nothing or takes memory, and one
 /// inside a GlobalFS mount could wait for itself.
 const NOT_DISKS: [u32; 6] = [0x6573_5546, 0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1994];
+/// The statfs(2) type of a container's own files.
+const OVERLAY: u32 = 0x794c_7630;
 
 /// The folder that holds this user's caches for a cluster and region, if the user has a home.
 pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
@@ -22,19 +25,36 @@ pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
     Some(root.join("globalfs/blobs").join(format!("{region}@{cluster}").replace('/', "_")))
 }
 
-/// Opens the first cache in `place` that no other mount uses. It takes at most half of the disk's free space.
-pub fn open(place: &Path, bytes_max: u64) -> anyhow::Result<Cache> {
-    let disk = place.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok()).context(
-        "cannot determine the \
-     directory's file system",
-    )?;
-    if NOT_DISKS.contains(&(disk.f_type as u32)) {
+/// Whether a cache without a configured size may follow its disk. Among a container's own files it may not, because
+/// Kubernetes evicts pods when that disk fills up.
+pub fn may_follow_disk(folder: &Path) -> bool {
+    file_system_of(folder).is_some_and(|disk| is_local_disk(&disk) && disk.f_type as u32 != OVERLAY)
+}
+
+/// Opens the first cache below the configured folder that no other mount uses. One of a fixed size takes at most half
+/// of the disk's free space.
+pub fn open(config: &CacheConfig) -> anyhow::Result<Cache> {
+    let place = &config.folder;
+    let disk = file_system_of(place).context("cannot determine the directory's file system")?;
+    if !is_local_disk(&disk) {
         bail!("the directory is not on a local disk");
     }
-    let bytes_max = bytes_max.min(disk.f_bavail.saturating_mul(disk.f_bsize as u64) / 2);
-    let open =
-        |number: usize| Cache::open(CacheConfig { bytes_max, ..CacheConfig::new(place.join(number.to_string())) });
+
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_bsize as u64);
+    let bytes_max = if config.follows_disk { config.bytes_max } else { config.bytes_max.min(free_bytes / 2) };
+    let open = |number: usize| {
+        Cache::open(CacheConfig { bytes_max, folder: place.join(number.to_string()), ..config.clone() })
+    };
     Ok((1..FOLDERS_MAX).fold(open(0), |opened, number| opened.or_else(|_| open(number)))?)
+}
+
+/// The folder need not exist yet.
+fn file_system_of(folder: &Path) -> Option<StatFs> {
+    std::path::absolute(folder).ok()?.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok())
+}
+
+fn is_local_disk(disk: &StatFs) -> bool {
+    !NOT_DISKS.contains(&(disk.f_type as u32))
 }
 
 #[cfg(test)]
@@ -43,14 +63,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn cache_in_memory_does_not_follow_its_disk() {
+        assert!(!may_follow_disk(Path::new("/dev/shm/new/cache")));
+    }
+
+    #[test]
     fn each_mount_gets_a_folder_of_its_own_and_a_free_one_is_used_again() {
         // Beside the test's program, because the temporary directory may be in memory.
         let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         let place = folder.path().join("new");
-        let mut caches: Vec<Cache> = (0..FOLDERS_MAX).map(|_| open(&place, 1 << 20).unwrap()).collect();
-        assert!(format!("{:#}", open(&place, 1 << 20).unwrap_err()).contains("another process is using"));
+        let config = CacheConfig::new(&place);
+        let mut caches: Vec<Cache> = (0..FOLDERS_MAX).map(|_| open(&config).unwrap()).collect();
+        assert!(format!("{:#}", open(&config).unwrap_err()).contains("another process is using"));
         caches.remove(3);
-        open(&place, 1 << 20).unwrap();
+        open(&config).unwrap();
         assert_eq!(std::fs::read_dir(&place).unwrap().count(), FOLDERS_MAX);
     }
 }

@@ -73,10 +73,10 @@ pub struct ClientOptions {
     pub ignores_lost_locks: bool,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
-    /// Directory and size of the disk cache for blobs.
-    pub cache: Option<(PathBuf, ByteSize)>,
+    /// Directory and size of the disk cache for blobs. One without a size follows its disk.
+    pub cache: Option<(PathBuf, Option<ByteSize>)>,
     /// Without `cache`: the place and size of a disk cache that the client can also do without.
-    pub default_cache: Option<(PathBuf, ByteSize)>,
+    pub default_cache: Option<(PathBuf, Option<ByteSize>)>,
     /// Whether emulated delays and cuts apply to this client.
     pub emulated: bool,
     /// Whether this is a mount of a read-only region.
@@ -417,9 +417,15 @@ fn store_with(
 }
 
 fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, StoreLimits)> {
+    let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
+    let config_of = |folder: &PathBuf, size: &Option<ByteSize>| {
+        let follows_disk = size.is_none() && default_cache::may_follow_disk(folder);
+        let bytes_max = if follows_disk { u64::MAX } else { size.unwrap_or(cluster::config::SMALL_CACHE).0 };
+        CacheConfig { bytes_max, follows_disk, ..CacheConfig::new(folder).with_index_memory(memory / 4) }
+    };
     let cache = match &client_options.cache {
-        Some((folder, size)) if size.0 > 0 => {
-            let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
+        Some((folder, size)) if *size != Some(ByteSize(0)) => {
+            let config = config_of(folder, size);
             if client_options.handover.is_successor() {
                 // A killed process keeps its lock while one of its threads waits in the kernel for this one.
                 Cache::break_lock(folder);
@@ -429,14 +435,14 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
         }
         Some(_) => None,
         None => client_options.default_cache.as_ref().and_then(|(place, size)| {
-            let opened = default_cache::open(place, size.0).inspect_err(|error| {
+            let opened = default_cache::open(&config_of(place, size)).inspect_err(|error| {
                 let (place, error) = (place.display(), format!("{error:#}"));
                 tracing::warn!(%place, error, "no disk cache; choose a directory with cache_dir=, or set cache_size=0");
             });
             opened.ok()
         }),
     };
-    let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
+
     // Without a disk cache, fetched data must stay in memory until the kernel has read all its pieces.
     let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
     let limits = StoreLimits {

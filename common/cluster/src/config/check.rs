@@ -329,7 +329,7 @@ fn limits(source: &Source<'_>, raw: file::Limits) -> Checked<Limits> {
         sweep_rate: rate(source, "sweep_rate", raw.sweep_rate, 0)?,
         client_memory: within("client_memory", raw.client_memory, default.client_memory, CLIENT_MEMORY)?,
         inline: within("inline", raw.inline, default.inline, INLINE)?,
-        cache: within("cache", raw.cache, default.cache, CACHE)?,
+        cache: raw.cache.map(|size| within("cache", Some(size), ByteSize(0), CACHE)).transpose()?,
         replicate: match raw.replicate {
             Some(off) if off.get_ref().0 == 0 => ByteSize(0),
             rate => within("replicate", rate, default.replicate, REPLICATE)?,

@@ -242,8 +242,8 @@ pub struct Limits {
     pub client_memory: ByteSize,
     /// Largest file whose content is stored in the metadata.
     pub inline: ByteSize,
-    /// Size of a mount's disk cache.
-    pub cache: ByteSize,
+    /// Size of a mount's disk cache. `None` follows its disk.
+    pub cache: Option<ByteSize>,
     /// Unreferenced blobs that a node deletes per second.
     pub collect_rate: u32,
     /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep. `None`
@@ -278,6 +278,9 @@ pub struct Timeouts {
     pub unfollow: Duration,
 }
 
+/// The size of a disk cache that is not to follow its disk, unless `limits.cache` gives another.
+pub const SMALL_CACHE: ByteSize = ByteSize(1 << 30);
+
 impl Default for Volume {
     fn default() -> Self {
         Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST, restored: None, key: None }
@@ -291,7 +294,7 @@ impl Default for Limits {
             node_log: ByteSize(1 << 30),
             client_memory: memory_share(64, 256 << 20, 4 << 30),
             inline: ByteSize(4 << 10),
-            cache: ByteSize(1 << 30),
+            cache: None,
             collect_rate: 3000,
             sweep_rate: None,
             replicate: ByteSize(64 << 20),

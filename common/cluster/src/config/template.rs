@@ -286,8 +286,8 @@ fn rest(out: &mut String, plan: &Plan) {
         "# Files up to this length travel in the metadata, without a bucket. Fixed when the volume is first started."
     );
     put!(out, "inline = \"{}\"", limits.inline);
-    put!(out, "# A mount's cache of blobs on its local disk; 0 turns it off.");
-    put!(out, "cache = \"{}\"", limits.cache);
+    put!(out, "# A mount's cache of blobs on its local disk; 0 turns it off. By default up to half of that disk.");
+    put!(out, "{}cache = \"{}\"", unless(limits.cache.is_none()), limits.cache.unwrap_or(super::SMALL_CACHE));
     put!(out, "# Maximum number of unreferenced blobs that a node deletes per second.");
     put!(out, "collect_rate = {}", limits.collect_rate);
     put!(

@@ -103,7 +103,7 @@ fn unknown_key_names_line_and_nearest() {
     assert!(message.contains(r#"did you mean "timeouts"?"#), "{message}");
     let message = complaint("{ url = ", "{ uri = ");
     assert!(message.contains(r#"did you mean "url"?"#), "{message}");
-    let message = complaint("cache = \"1GiB\"", "colour = \"red\"");
+    let message = complaint("node_log = \"1GiB\"", "colour = \"red\"");
     assert!(message.contains("keys here are node_memory"), "{message}");
 }
 

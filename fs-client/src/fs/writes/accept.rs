@@ -21,7 +21,7 @@ const APPEND_BYTES_MAX: usize = 1 << 20;
 /// Bound of a file's uncommitted appends, in bytes: they must fit into one blob.
 const APPENDS_MAX: usize = BLOB_BYTES_MAX as usize;
 
-/// Beyond this offset, a writer's full blobs stay out of the cache.
+/// Beyond this offset, a writer's full blobs stay out of a cache that lacks the room for them.
 const CACHED_BYTES_MAX: u64 = 8 << 20;
 
 /// The work that remains before a write may be acknowledged.
@@ -163,12 +163,12 @@ impl Writes<'_> {
                 return Ok(());
             };
             let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes).await;
-            // A long file would push everything else out of the cache, and cost as much again as its upload. Copies
-            // that it must wait for are made from there, though.
-            let is_streamed = self.may_wait_for_copies(self.policy_holder(file).ino) == Some(false)
-                && self.with_state(file, |state| {
-                    state.buffered_writes().is_some_and(|writes| writes.end() > CACHED_BYTES_MAX)
-                });
+            // A long file could push everything else out of the cache. Copies that it must wait for are made from there,
+            // though.
+            let end = self.with_state(file, |state| state.buffered_writes().map_or(0, WriteBuffer::end));
+            let is_streamed = end > CACHED_BYTES_MAX
+                && !blobs.store.has_room_for_written(end)
+                && self.may_wait_for_copies(self.policy_holder(file).ino) == Some(false);
             let submit = if is_streamed { Uploader::submit_uncached } else { Uploader::submit_with };
             let submitted = submit(&blobs.uploader, id, bytes.clone(), Some(self.fallback(file))).await;
             if let Ok(blob) = &submitted {

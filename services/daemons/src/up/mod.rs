@@ -318,6 +318,10 @@ fn mount_spec(plan: &UpPlan, layout: &Layout, cluster: &Cluster, region: &str) -
     args.push(cluster.file.clone().into());
     args.push("--cache-dir".into());
     args.push(layout.cache(region).into());
+    if cluster.limits.cache.is_none() && std::env::var_os("GLOBALFS_CACHE_SIZE").is_none() {
+        // The buckets are on the same disk.
+        args.extend(["--cache-size".into(), cluster::config::SMALL_CACHE.to_string().into()]);
+    }
     args.extend(plan.mount_options.iter().flat_map(|options| ["-o", options]).map(OsString::from));
     log_format(plan, &mut args);
     args.push(point.clone().into());

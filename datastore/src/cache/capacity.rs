@@ -1,0 +1,57 @@
+//! A cache without a configured size follows its disk. It may take half of it, but other programs need room too, and
+//! may fill the disk at any time.
+//!
+//! Before each write, such a cache therefore limits itself to what leaves a fifth of the disk free. That is more than
+//! the share at which a Kubernetes node begins to evict pods.
+
+use rustix::fs::StatVfs;
+
+/// The disk's size divided by this stays free.
+const FREE_SHARE: u64 = 5;
+/// A cache may have this much even on a fuller disk, if that is at most half of the room that is left.
+const BYTES_MIN: u64 = 1 << 30;
+
+/// The size of a disk, and the part that is free, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Disk {
+    total_bytes: u64,
+    free_bytes: u64,
+}
+
+impl From<StatVfs> for Disk {
+    fn from(disk: StatVfs) -> Disk {
+        Disk {
+            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        }
+    }
+}
+
+impl Disk {
+    /// The most that a cache ever takes of it.
+    pub(super) fn cache_bytes_max(self) -> u64 {
+        self.total_bytes / 2
+    }
+
+    /// The present capacity of a cache that holds so many bytes.
+    pub(super) fn capacity(self, cached_bytes: u64) -> u64 {
+        let room = self.free_bytes.saturating_add(cached_bytes);
+        let above_reserve = room.saturating_sub(self.total_bytes / FREE_SHARE);
+        above_reserve.max(BYTES_MIN.min(room / 2)).min(self.cache_bytes_max())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_takes_half_of_an_empty_disk_and_shrinks_as_others_fill_it() {
+        let capacity_mib = |free_gib: u64, cached_gib: u64| {
+            Disk { total_bytes: 100 << 30, free_bytes: free_gib << 30 }.capacity(cached_gib << 30) >> 20
+        };
+        assert_eq!([capacity_mib(100, 0), capacity_mib(50, 50)], [50 << 10; 2]);
+        assert_eq!(capacity_mib(10, 50), 40 << 10);
+        assert_eq!([capacity_mib(15, 0), capacity_mib(1, 0), capacity_mib(0, 1)], [1024, 512, 512]);
+    }
+}
