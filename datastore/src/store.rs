@@ -23,6 +23,7 @@ use crate::progress::Progress;
 use crate::read::backlog::Backlog;
 use crate::read::fetch::Flights;
 use crate::read::nearest::Locality;
+use crate::read::preload::Preloads;
 use crate::read::scattered::{BlockFlight, History};
 use crate::read::usage::Usage;
 use crate::relay::Relayed;
@@ -139,6 +140,7 @@ pub(crate) struct StoreInner {
     pub(crate) link: Arc<dyn Link>,
     pub(crate) limits: StoreLimits,
     pub(crate) flights: Flights,
+    pub(crate) preloads: Preloads,
     pub(crate) backlog: Mutex<Backlog>,
     pub(crate) block_flights: Mutex<Vec<BlockFlight>>,
     pub(crate) write_behind: WriteBehind,
@@ -204,6 +206,7 @@ impl BlobStore {
                 link,
                 limits,
                 flights: Mutex::new(HashMap::new()),
+                preloads: Mutex::default(),
                 backlog: Mutex::default(),
                 fetch_budget: Semaphore::new(fetch_budget),
                 fetches: Progress::default(),
@@ -354,7 +357,7 @@ impl BlobStore {
     #[must_use]
     pub fn try_get_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
         // A blob in memory has no pages in the kernel, and asking for them would start a read of the disk.
-        let is_in_memory = self.shared.memory.lock().contains(&blob.into());
+        let is_in_memory = self.shared.is_preloading(blob) || self.shared.is_in_memory(blob);
         let is_read = !is_in_memory && self.cache().is_some_and(|cache| cache.try_read_into(blob, offset, buffer));
         if is_read {
             self.shared.usage.lock().read(blob, &(offset..offset + buffer.len() as u32));

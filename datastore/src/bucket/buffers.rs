@@ -1,4 +1,4 @@
-//! Buffers for downloads. Those of full blobs are reused, because the kernel takes longer to provide new pages than a
+//! Buffers for downloads and for reads of the disk cache. Those of full blobs are reused, because the kernel takes longer to provide new pages than a
 //! socket to fill them.
 
 use bytes::Bytes;
@@ -17,20 +17,29 @@ static SPARES: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// A long one begins on a page, for the disk cache's direct writes.
 #[derive(Default)]
-pub(super) struct Buffer {
+pub(crate) struct Buffer {
     bytes: Vec<u8>,
     start: usize,
 }
 
 impl Buffer {
     pub(super) fn with_capacity(len: usize) -> Buffer {
+        Buffer::allocate(len, 0)
+    }
+
+    /// One to be overwritten. A reused one has its old bytes, which saves clearing it.
+    pub(crate) fn of_len(len: usize) -> Buffer {
+        Buffer::allocate(len, len)
+    }
+
+    fn allocate(len: usize, filled: usize) -> Buffer {
         let slack = if has_blocks(len) { PAGE_BYTES } else { 0 };
         let is_full = has_blocks(len) && len >= FULL_BLOB_BYTES as usize;
         let spare = is_full.then(|| SPARES.try_lock()?.pop()).flatten();
         let mut bytes = spare.unwrap_or_else(|| Vec::with_capacity(if is_full { FULL_CAPACITY } else { len + slack }));
 
         let start = bytes.as_ptr().align_offset(PAGE_BYTES).min(slack);
-        bytes.resize(start, 0);
+        bytes.resize(start + filled, 0);
         Buffer { bytes, start }
     }
 
@@ -42,7 +51,7 @@ impl Buffer {
         self.bytes.extend_from_slice(piece);
     }
 
-    pub(super) fn freeze(self) -> Bytes {
+    pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
 }
@@ -50,6 +59,12 @@ impl Buffer {
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes[self.start..]
+    }
+}
+
+impl AsMut<[u8]> for Buffer {
+    fn as_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[self.start..]
     }
 }
 

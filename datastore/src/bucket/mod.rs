@@ -2,7 +2,7 @@
 
 pub(crate) mod backend;
 pub(crate) mod breaker;
-mod buffers;
+pub(crate) mod buffers;
 mod claims;
 pub(crate) mod clouds;
 pub(crate) mod config;

@@ -9,6 +9,7 @@
 
 mod capacity;
 mod checksums;
+mod direct_reads;
 mod directory;
 pub(crate) mod lru;
 pub(crate) mod memory;

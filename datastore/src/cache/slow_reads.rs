@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Cache;
-use crate::Part;
+use crate::{BlobRef, Part};
 
 /// Far more than a busy disk needs, and far less than a call's deadline.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,8 +25,17 @@ impl Cache {
 
     /// As [`Cache::read`], on another thread and for a limited time.
     pub(crate) async fn read_in_time(&self, part: Part, range: Range<u32>) -> Option<Bytes> {
+        self.in_time(move |cache| cache.read(part, range)).await
+    }
+
+    /// The same for [`Cache::read_direct`].
+    pub(crate) async fn read_direct_in_time(&self, blob: BlobRef) -> Option<Bytes> {
+        self.in_time(move |cache| cache.read_direct(&blob)).await
+    }
+
+    async fn in_time(&self, read: impl FnOnce(&Cache) -> Option<Bytes> + Send + 'static) -> Option<Bytes> {
         let cache = self.clone();
-        let mut reading = spawn_blocking(move || cache.read(part, range));
+        let mut reading = spawn_blocking(move || read(&cache));
         if let Ok(read) = timeout(READ_TIMEOUT, &mut reading).await {
             // A runtime that shuts down has no threads for it any more; the fetch will say so.
             return read.ok().flatten();

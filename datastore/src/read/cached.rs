@@ -30,6 +30,7 @@ impl BlobStore {
 impl StoreInner {
     /// A range of a blob, if the blob or all blocks of the range are cached. May read the disk.
     pub(crate) async fn read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
+        self.await_preload(blob).await;
         if let Some(data) = self.read_part(blob.into(), range.clone()).await {
             return Some(data);
         }
@@ -63,7 +64,7 @@ impl StoreInner {
     }
 
     /// The disk cache, unless it hangs.
-    fn disk(&self) -> Option<&Cache> {
+    pub(super) fn disk(&self) -> Option<&Cache> {
         self.cache.as_ref().filter(|cache| !cache.is_stalled())
     }
 
@@ -71,7 +72,12 @@ impl StoreInner {
         let in_memory = self.memory.lock().get(&part, range.clone());
         let Some(cache) = self.disk() else { return in_memory };
         let offset = range.start;
-        in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(|| cache.try_read(part, range))
+        let from_disk = || if self.is_preloading(&part.blob) { None } else { cache.try_read(part, range) };
+        in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(from_disk)
+    }
+
+    pub(crate) fn is_in_memory(&self, blob: &BlobRef) -> bool {
+        self.memory.lock().contains(&blob.into())
     }
 
     pub(crate) fn is_cached(&self, part: Part) -> bool {

@@ -61,7 +61,7 @@ impl StoreInner {
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let unread = self.memory.lock().unread_bytes();
         let borrowed = if self.cache.is_some() { self.limits.fetch_bytes_max / 2 } else { 0 };
-        unread + self.bytes_in_flight() + bytes <= self.limits.memory_bytes_max + borrowed
+        unread + self.bytes_in_flight() + self.preloading_bytes() + bytes <= self.limits.memory_bytes_max + borrowed
     }
 
     /// The length of the blobs that are being fetched or wait for their turn.

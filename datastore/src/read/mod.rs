@@ -6,6 +6,7 @@ mod cached;
 pub(crate) mod fetch;
 pub(crate) mod nearest;
 mod prefetch;
+pub(crate) mod preload;
 pub(crate) mod scattered;
 #[cfg(test)]
 mod tests;

@@ -24,6 +24,8 @@ const FILES_AT_ONCE: u64 = 32;
 const BLOBS_PER_FILE_MAX: usize = 32;
 /// Blobs that are fetched at once of a file that is read in no order.
 const REST_BLOBS_AT_ONCE: usize = 8;
+/// A program that has not come so far may only want a header, and is not worth whole blobs from the disk cache.
+const PRELOAD_OFFSET_MIN: u64 = 1 << 20;
 /// Metadata that take longer are of no use to a prefetch.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -62,8 +64,9 @@ impl Reads<'_> {
                 let wanted = range.start..range.start + (end - piece.offset) as u32;
                 // A stream that has just become sequential has the blob's first blocks already.
                 let is_begun = piece.offset == step.ahead.start && piece.offset > read.end && range.start > 0;
+                let may_preload = read.start >= PRELOAD_OFFSET_MIN && piece.offset >= read.end && range.start == 0;
                 let prefetch = || match step.is_sequential && !is_begun {
-                    true => store.prefetch(&blob),
+                    true => store.prefetch(&blob) && (!may_preload || store.preload(&blob)),
                     false => store.prefetch_range(&blob, Span::new(blob, wanted).stored),
                 };
                 if store.is_busy() || !prefetch() {
