@@ -249,6 +249,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         synchronous: list.sync,
         threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
+        read_ahead_bytes: settings.read_ahead.map(|size| size.0),
         inode_bytes_max: usize::try_from((client_options.memory.0 / 8).max(1 << 20)).unwrap_or(usize::MAX),
     };
     let Settings { log, replicate, metrics, access_log, .. } = settings;

@@ -11,6 +11,7 @@ use cluster::hint;
 use cluster::units::{ByteSize, TimeSpan};
 
 const THREADS_MAX: usize = 64;
+const READ_AHEAD_MAX: ByteSize = ByteSize(64 << 20);
 
 /// Behaviour of calls that need an unreachable region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -195,6 +196,9 @@ pub struct Settings {
     /// What the kernel may cache [default: on]
     #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
+    /// How far the kernel reads ahead, and around each page fault; needs root [default: 256KiB]
+    #[arg(long, value_name = "SIZE", value_parser = read_ahead_size, env = "GLOBALFS_READ_AHEAD", hide_env_values = true)]
+    pub read_ahead: Option<ByteSize>,
     /// Whether to prefetch metadata and files for programs that walk through directories [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
@@ -245,6 +249,11 @@ impl Settings {
         let matches = Settings::command().try_get_matches_from([option]).map_err(|error| describe(&error))?;
         self.update_from_arg_matches(&matches).map_err(|error| describe(&error))
     }
+}
+
+fn read_ahead_size(text: &str) -> Result<ByteSize, String> {
+    let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
+    if size.0 <= READ_AHEAD_MAX.0 { Ok(size) } else { Err(format!("must be at most {READ_AHEAD_MAX}")) }
 }
 
 fn thread_count(text: &str) -> Result<usize, String> {

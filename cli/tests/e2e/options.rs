@@ -18,13 +18,21 @@ use crate::history::catch_up;
 
 #[test]
 fn options_of_an_embedded_cluster_are_those_of_all_its_mounts() {
-    let extra = ["-o", "noexec,kernel_cache=names"].map(str::to_owned).to_vec();
+    let extra = ["-o", "noexec,kernel_cache=names,read_ahead=1MiB"].map(str::to_owned).to_vec();
     let cluster = Cluster::up(Options { extra, ..Options::default() });
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     for region in REGIONS {
         let point = format!(" {} ", cluster.mount(region).display());
         let line = mounts.lines().find(|line| line.contains(&point)).unwrap();
         assert!(line.split(' ').nth(3).unwrap().split(',').any(|option| option == "noexec"), "{line}");
+
+        let device = fs::metadata(cluster.mount(region)).unwrap().dev();
+        let setting =
+            format!("/sys/class/bdi/{}:{}/read_ahead_kb", rustix::fs::major(device), rustix::fs::minor(device));
+        // In a container the mount only warns.
+        if rustix::fs::access(&setting, rustix::fs::Access::WRITE_OK).is_ok() {
+            assert_eq!(fs::read_to_string(&setting).unwrap().trim(), "1024");
+        }
     }
     create(&cluster.path("us", "us/f"), b"x").unwrap();
     assert_eq!(text(&cluster.path("us", "us/f")), "x");

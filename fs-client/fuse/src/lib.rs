@@ -64,7 +64,7 @@ use kernel_cache::KernelCaches;
 use open_handles::OpenHandles;
 use opening::OpenHandle;
 use pages::Pages;
-use read_ahead::raise_read_ahead;
+use read_ahead::set_read_ahead;
 use takeover::Kernel;
 use timing::Requests;
 

@@ -212,7 +212,8 @@ impl KernelMount {
             }
             let target = mount(&path, &options, fs.table().top() != InodeId::ROOT)?;
             let by_helper = matches!(target, Target::Helper(_));
-            let served = serve(&fs, runtime, target, &options, store).inspect(|_| crate::raise_read_ahead(&path));
+            let served = serve(&fs, runtime, target, &options, store)
+                .inspect(|_| crate::set_read_ahead(&path, options.read_ahead_bytes));
             served.map_err(|error| {
                 if by_helper {
                     return helper_error(&error);

@@ -23,6 +23,8 @@ pub struct MountOptions {
     pub threads: usize,
     /// The kernel caches that are enabled.
     pub kernel_cache: KernelCache,
+    /// How far the kernel reads ahead, and around a page fault. Default 256 KiB.
+    pub read_ahead_bytes: Option<u64>,
     /// Memory for the inodes that the kernel knows; at the bound it is asked to forget unused ones. Default 64 MiB.
     pub inode_bytes_max: usize,
 }
@@ -56,6 +58,7 @@ impl Default for MountOptions {
             synchronous: false,
             threads: fs_client::workers::count().clamp(2, 16),
             kernel_cache: KernelCache::default(),
+            read_ahead_bytes: None,
             inode_bytes_max: 64 << 20,
         }
     }

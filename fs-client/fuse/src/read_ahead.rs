@@ -6,19 +6,26 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// The kernel also reads this much around each page fault in a mapping, so a larger window slows scattered accesses.
-const READ_AHEAD_KIB: u32 = 256;
+const DEFAULT_BYTES: u64 = 256 << 10;
 
-/// Raises the window of a mount whose handshake is done. Only root can, and only where sysfs is writable; any other
+/// Sets the window of a mount whose handshake is done. Only root can, and only where sysfs is writable; any other
 /// mount keeps the kernel's default.
-pub fn raise_read_ahead(mountpoint: &Path) {
-    if let Err(error) = set_read_ahead(mountpoint) {
-        tracing::info!(%error, "cannot raise read_ahead_kb in /sys/class/bdi; sequential reads take more requests");
+pub fn set_read_ahead(mountpoint: &Path, chosen_bytes: Option<u64>) {
+    match write_setting(mountpoint, chosen_bytes.unwrap_or(DEFAULT_BYTES)) {
+        Ok(()) => {}
+        Err(error) if chosen_bytes.is_some() => tracing::warn!(
+            %error,
+            "read_ahead= has no effect, because /sys/class/bdi cannot be written; mount as root, with a writable /sys"
+        ),
+        Err(error) => {
+            tracing::info!(%error, "cannot raise read_ahead_kb in /sys/class/bdi; sequential reads take more requests");
+        }
     }
 }
 
-fn set_read_ahead(mountpoint: &Path) -> io::Result<()> {
+fn write_setting(mountpoint: &Path, bytes: u64) -> io::Result<()> {
     // Sends no request to the mount, whose groups may not answer yet.
     let root = statx(CWD, mountpoint, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
     let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", root.stx_dev_major, root.stx_dev_minor);
-    std::fs::write(setting, READ_AHEAD_KIB.to_string())
+    std::fs::write(setting, bytes.div_ceil(1024).to_string())
 }
