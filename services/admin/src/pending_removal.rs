@@ -5,7 +5,10 @@
 //! gives a vote first starts the replica, and then cancels any announcement. So either the checks see the replica, or
 //! the removal fails, or the vote is refused. An interrupted removal blocks nothing.
 //!
-//! This does not cover the voters of a new group, or a `--lost` node of a roster, whose replicas are no obstacle.
+//! A new group's founder is named in the topology itself. That update cancels the announcement, and a removal fails if
+//! its checks have not seen the group.
+//!
+//! This does not cover a `--lost` node of a roster, whose replicas are no obstacle.
 
 use std::time::Duration;
 
@@ -47,10 +50,14 @@ impl PendingRemoval {
         PendingRemoval { node: node.into(), since }
     }
 
-    /// Marks the node as removed, unless the removal was cancelled.
-    pub(crate) fn commit(&self, topology: &mut Topology) -> Result {
+    /// Marks the node as removed, unless the removal was cancelled. `checked` has the groups that the checks have seen.
+    pub(crate) fn commit(&self, topology: &mut Topology, checked: &Cluster) -> Result {
         let name = &self.node;
-        if topology.pending_removals.remove(name) != Some(self.since) && !is_removed(topology, name) {
+        let is_cancelled = topology.pending_removals.remove(name) != Some(self.since);
+        let mut unchecked =
+            topology.groups.iter().filter(|group| !group.removed && checked.group(&group.name).is_err());
+        let is_new_founder = unchecked.any(|group| group.voters.contains(name));
+        if (is_cancelled || is_new_founder) && !is_removed(topology, name) {
             let problem = format!(
                 "{name} was not removed, because it is just getting a replica: see `globalfs group list`, and repeat the command"
             );
@@ -79,7 +86,8 @@ pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> R
     Ok(())
 }
 
-fn cancel(topology: &mut Topology, node: &str) -> Result {
+/// As [`cancel_removal`], within another update of the topology.
+pub(crate) fn cancel(topology: &mut Topology, node: &str) -> Result {
     if is_removed(topology, node) {
         let problem =
             format!("{node} has just been removed from the cluster, and cannot get a replica: choose another node");
@@ -96,6 +104,7 @@ fn is_removed(topology: &Topology, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cluster::config::topology::GroupEntry;
     use multicast::levels::TOPOLOGY_LEVEL;
 
     use super::*;
@@ -109,14 +118,26 @@ mod tests {
         let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
         let first = PendingRemoval::enter(topology, "eu-2");
         cancel(topology, "eu-2")?;
-        assert!(first.commit(&mut topology.clone()).is_err());
+        assert!(first.commit(&mut topology.clone(), &cluster).is_err());
 
         topology.version += 2;
         let second = PendingRemoval::enter(topology, "eu-2");
-        assert!(first.commit(&mut topology.clone()).is_err());
+        assert!(first.commit(&mut topology.clone(), &cluster).is_err());
 
-        second.commit(topology)?;
+        second.commit(topology, &cluster)?;
         assert!(cancel(topology, "eu-2").is_err());
         Ok(())
+    }
+
+    #[test]
+    fn founder_of_a_group_that_the_checks_have_not_seen_is_not_removed() -> Result {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let plan = init::plan_of_one_machine(&["eu".into()], 3)?;
+        let cluster = init::create(folder.path(), &plan, true)?;
+        let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
+        topology.groups.push(GroupEntry { name: "new".into(), voters: vec!["eu-2".into()], ..GroupEntry::default() });
+
+        assert!(PendingRemoval::enter(topology, "eu-2").commit(topology, &cluster).is_err());
+        PendingRemoval::enter(topology, "eu-3").commit(topology, &cluster)
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::operator::{Operator, TargetRole};
 use crate::subvolume::quota;
 use crate::usage::{self, Location};
-use crate::{backup, data, follow, history, rules};
+use crate::{backup, data, follow, history, pending_removal, rules};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -80,6 +80,7 @@ pub async fn found(
             Err(Failure::new(ErrorKind::Conflict, problem))
         }
         None => {
+            pending_removal::cancel(next, &founder.name)?;
             let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
             next.groups.push(GroupEntry { name, voters, disk: disk.clone(), level: level.0, ..GroupEntry::default() });
             Ok(())

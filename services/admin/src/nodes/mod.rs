@@ -272,7 +272,7 @@ async fn mark_removed(
 
     if let Some(pending) = pending {
         let mark = |next: &mut Topology, _| {
-            pending.commit(next)?;
+            pending.commit(next, operator.cluster)?;
             quorums.check(next)
         };
         topology::change(operator.client, file, mark).await?;
