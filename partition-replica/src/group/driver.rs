@@ -302,7 +302,7 @@ impl Driver {
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
                 Output::TransferState { to, incarnation } => self.send_copy(now, to, incarnation),
                 Output::Serve(read) => self.parts.view.serve(read),
-                Output::Primary(primary) => self.parts.view.advance(|header, _| header.primary = primary),
+                Output::Primary(primary) => self.parts.view.set_primary(primary, primary == Some(self.parts.me.0)),
                 Output::Progress => {
                     let core = &mut self.parts.core;
                     self.parts.view.advance(|header, subscriptions| {

@@ -73,12 +73,23 @@ impl View {
     /// reads are served afterwards, by another task.
     pub fn advance<R>(&self, step: impl FnOnce(&mut StateHeader, &mut Subscriptions<Arc<Client>>) -> R) -> R {
         let mut header = self.header.write();
+        let generation = header.generation.number;
+        let applied = header.applied;
         let result = step(&mut header, &mut self.subscriptions.lock());
+        if let Some(fork) = header.generation.fork_from(generation) {
+            self.older_waits.lock().note_fork(self.clock.now(), fork, applied);
+        }
         drop(header);
         if self.parked_count.load(Ordering::Acquire) > 0 {
             self.progress.notify_one();
         }
         result
+    }
+
+    /// Publishes the group's primary. `is_primary`: it is this replica.
+    pub fn set_primary(&self, primary: Option<ReplicaId>, is_primary: bool) {
+        self.advance(|header, _| header.primary = primary);
+        self.older_waits.lock().note_role(self.clock.now(), is_primary);
     }
 
     /// Refuses further reads and ends all subscriptions.
