@@ -100,7 +100,7 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
 
     let dead = Vec::from_iter(dead.iter().map(|host| host.name.as_str())).join(",");
     for line in refused {
-        let line = if regions.len() > 1 { format!("{line} --give-up {dead}") } else { line };
+        let line = if regions.len() > 1 && !dead.is_empty() { format!("{line} --give-up {dead}") } else { line };
         world.heal();
         eventually(PATIENCE, || {
             let done = world.operator().run(&line)?;

@@ -153,3 +153,8 @@ fn failover_does_not_wait_for_a_voter_that_has_left_during_a_cut() {
 fn failover_names_a_node_from_which_global_can_be_recovered() {
     expect_pass("--seed 1798934643719094");
 }
+
+#[test]
+fn two_regions_without_servers_are_failed_over() {
+    expect_pass("--seed 1798937576491241");
+}
