@@ -109,6 +109,9 @@ pub struct Timing {
     pub spare_ms: u64,
     /// The same for a learner that has several appends under way, as a far one has under load. Default 20.
     pub learner_ms: u64,
+    /// The same for any other learner during a long series of commits. It does not apply for `eager_ms` after a read
+    /// has waited there. Default 10.
+    pub pace_ms: u64,
 }
 
 /// Resource limits. Together they bound a core's memory to roughly `log_tail_bytes + in_flight_bytes × 2 +
@@ -168,6 +171,7 @@ impl Default for Timing {
             eager_ms: 2000,
             spare_ms: 5,
             learner_ms: 20,
+            pace_ms: 10,
         }
     }
 }

@@ -35,6 +35,7 @@ use crate::command::Command;
 use crate::config::{Config, Regions, StakeOf};
 use crate::error::Error;
 use crate::ids::{Ballot, CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId};
+use crate::levels::PACING_LEVEL;
 use crate::log::Replicator;
 use crate::machine::Machine;
 use crate::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
@@ -504,6 +505,14 @@ impl Core {
         self.with_sequencer(|sequencer, cx| sequencer.handle_tick(cx));
     }
 
+    /// A read on this replica waits for entries that have not arrived. A learner then asks to get them without delay.
+    pub fn handle_waiting_reader(&mut self, now: Time) {
+        self.see_time(now);
+        if self.order().level() >= PACING_LEVEL {
+            self.log.report_waiting_reader();
+        }
+    }
+
     /// Repeats the messages that a forced membership needs, in this group or another. Call it about once a second.
     pub fn handle_housekeeping(&mut self, now: Time) {
         self.see_time(now);
@@ -540,7 +549,8 @@ impl Core {
 
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())
+        let level = self.order().level();
+        self.outputs.pop_front().or_else(|| self.log.poll_output(level)).or_else(|| self.report_progress())
     }
 
     /// Sends the commit index to the subscribers, if a report is due.

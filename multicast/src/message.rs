@@ -17,6 +17,7 @@
 //! | `TakeOver` | a primary to the preferred one, once that is up to date | nothing; asks it to campaign |
 //! | `TooFarBehind` | a primary, to a member that needs dropped entries | nothing |
 //! | `Clock` | a voter to the primary or candidate that it answers, now and then | nothing |
+//! | `ReaderWaits` | a learner to its primary, while reads wait there for entries | nothing; asks not to be paced |
 //! | `Members` | a replica to one that probes and was removed | these are the members, committed |
 //!
 //! Between groups (primary to primary); a fact is committed in the sender's log, so it holds across changes of primary:
@@ -235,6 +236,8 @@ pub enum Message {
     },
     /// As `Facts`, from a replica that is not the primary and expects no answer.
     Relayed(Facts),
+    /// A read waits for entries on the sending learner, which should therefore get them without delay for a while.
+    ReaderWaits,
 }
 
 /// A destination's committed facts about a command.

@@ -317,6 +317,9 @@ impl Replica {
                 if linearizable {
                     live.core.handle_linearize(read);
                 } else {
+                    if live.view.header.applied < index {
+                        live.core.handle_waiting_reader(time);
+                    }
                     live.view.serve(&live.store, read, &mut live.actions);
                 }
             }

@@ -13,6 +13,7 @@ mod follower;
 mod halt;
 mod install;
 mod members;
+mod pacing;
 mod primary;
 mod size;
 
@@ -74,6 +75,8 @@ pub(crate) struct Replicator {
     fetched: Option<(Position, Position)>,
     auto_replace: bool,
     founding_level: Level,
+    /// The group's level when outputs were last polled.
+    level: Level,
     timing: Timing,
     limits: Limits,
     random: Random,
@@ -105,6 +108,8 @@ pub(crate) struct Replicator {
     clock_sent: Option<(ReplicaId, Time)>,
     /// This follower's last acknowledgement, and its time.
     acknowledged: Option<(Ballot, LogIndex, Time)>,
+    /// The primary that this learner last told of a waiting reader, and when.
+    reader_reported: Option<(ReplicaId, Time)>,
     /// The oldest entry still available, if the entries that this voter needs were dropped.
     too_far_behind: Option<LogIndex>,
     /// The ballot whose log contradicts what is committed here.
@@ -174,6 +179,7 @@ impl Replicator {
             fetched: None,
             auto_replace: config.auto_replace,
             founding_level: config.founding_level,
+            level: order.level(),
             timing: config.timing,
             limits: config.limits,
             random: Random::new(config.seed),
@@ -196,6 +202,7 @@ impl Replicator {
             clocks: Clocks::new(config.limits.skew_ms_max),
             clock_sent: None,
             acknowledged: None,
+            reader_reported: None,
             too_far_behind: None,
             contradicted: None,
             halt: None,
@@ -258,6 +265,7 @@ impl Replicator {
                 self.clocks.learn(from, now, now_ns);
             }
             Message::Clock { .. } => {}
+            Message::ReaderWaits => self.handle_reader_waits(from),
             Message::Members(membership) => self.handle_members(&membership),
             Message::Propose { .. }
             | Message::Facts(_)
@@ -325,7 +333,9 @@ impl Replicator {
     }
 
     /// The driver's next action. Newly appended entries form one batch for the disk and one for each follower.
-    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+    /// `level` is the group's.
+    pub(crate) fn poll_output(&mut self, level: Level) -> Option<Output> {
+        self.level = level;
         if self.outputs.is_empty() {
             self.send_appends();
             let last = self.entries.last().index;

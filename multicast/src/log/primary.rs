@@ -4,10 +4,12 @@ use std::collections::VecDeque;
 
 use super::entries::Entries;
 use super::members::Transfer;
+use super::pacing::Pace;
 use super::{ReadPurpose, Replicator, Role};
 use crate::config::Timing;
 use crate::core::{DeferrableInputs, FollowerStatus};
-use crate::ids::{Ballot, Incarnation, LogIndex, ReplicaId};
+use crate::ids::{Ballot, Incarnation, Level, LogIndex, ReplicaId};
+use crate::levels::PACING_LEVEL;
 use crate::membership::{Member, MemberRole};
 use crate::message::Message;
 use crate::output::{Event, Output};
@@ -16,8 +18,8 @@ use crate::time::Time;
 
 /// A follower with more than the window divided by this under way has a backlog: by default 32 KiB.
 const BACKLOG_SHARE: usize = 256;
-/// With so many appends under way, a learner gets larger and fewer ones: each costs both sides a packet and a turn, and
-/// the learner a flush.
+/// With so many appends under way, a learner is far away or overloaded. It gets larger and fewer ones, also if its
+/// readers wait.
 const LEARNER_APPENDS: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -63,6 +65,8 @@ pub(super) struct Follower {
     served: Option<Time>,
     /// Its entries are held back until this time, to form a larger batch.
     gathering: Option<Time>,
+    /// Used while it is a learner.
+    pub(super) pace: Pace,
     /// The follower needs entries that were dropped, and this has been reported.
     pub(super) beyond_help: bool,
     /// The progress of its state transfer.
@@ -93,6 +97,7 @@ impl Follower {
             is_spare: false,
             served: None,
             gathering: None,
+            pace: Pace::default(),
             beyond_help: false,
             transfer: Transfer::Possible,
             awaits: None,
@@ -137,12 +142,19 @@ impl Follower {
         log.position(before).or(Some(self.anchor).filter(|anchor| anchor.index == before))
     }
 
-    fn gather(&mut self, last: LogIndex, now: Time, timing: &Timing) {
-        // A writer that does one thing at a time, and reads it back from its learner, never waits for this.
-        let is_busy_learner = self.member.role == MemberRole::Learner && self.unacknowledged.len() >= LEARNER_APPENDS;
-        let pause_ms = if is_busy_learner { timing.learner_ms } else { timing.spare_ms };
-        let until = self.served.map(|served| served.after_ms(pause_ms));
-        self.gathering = until.filter(|&until| (self.is_spare || is_busy_learner) && self.next <= last && until > now);
+    /// Decides for how long the entries up to `last` are held back.
+    fn gather(&mut self, last: LogIndex, now: Time, timing: &Timing, level: Level) {
+        let is_learner = self.member.role == MemberRole::Learner;
+        let after_last_append = |pause_ms| self.served.map(|served| served.after_ms(pause_ms));
+        let until = if is_learner && self.unacknowledged.len() >= LEARNER_APPENDS {
+            after_last_append(timing.learner_ms)
+        } else if is_learner && level >= PACING_LEVEL {
+            self.pace.next_append(now, timing)
+        } else {
+            after_last_append(timing.spare_ms).filter(|_| self.is_spare)
+        };
+
+        self.gathering = until.filter(|&until| self.next <= last && until > now);
     }
 
     fn restart_at(&mut self, next: LogIndex) {
@@ -344,7 +356,7 @@ impl Replicator {
         };
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
-            follower.gather(last, self.now, &self.timing);
+            follower.gather(last, self.now, &self.timing, self.level);
             follower.gathering =
                 follower.gathering.filter(|_| !is_handing_over && follower.next > primary.urgent_through);
         }
@@ -387,6 +399,9 @@ impl Replicator {
                 }
                 self.outputs.push_back(Output::Send { to, message: header.append(follower, previous, entries) });
                 sent = true;
+            }
+            if sent {
+                follower.pace.note_append(self.now, &self.timing);
             }
             let is_behind = follower.gathering.is_none() && follower.committed_sent < header.committed;
             let is_news = !follower.searching && is_member && is_behind;

@@ -229,6 +229,7 @@ impl Absurd {
                 retry_after: self.index(),
                 incarnation: self.incarnation(),
             },
+            11 if self.flag() => Message::ReaderWaits,
             11 => Message::TakeOver { ballot },
             12 => Message::Propose { command: self.command() },
             13 if self.flag() => Message::Relayed(self.facts()),

@@ -140,6 +140,7 @@ fn sample_messages() -> Vec<Message> {
         Message::AskCopy { incarnation: Incarnation(1), applied: LogIndex(1234) },
         Message::DependsOn { index: LogIndex(200) },
         Message::Relayed(facts),
+        Message::ReaderWaits,
     ]
 }
 

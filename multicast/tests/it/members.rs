@@ -7,6 +7,7 @@ use bytes::Bytes;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, Incarnation, ReplicaId, SessionId, VectorClock};
+use multicast::levels::PACING_LEVEL;
 use multicast::{ChangeRefused, Entry, Event, ForceRefused, Level, MemberChange, MemberRole, Message, Record};
 
 use crate::harness::sim::{Address, MS, Options, Sim};
@@ -146,6 +147,49 @@ fn a_far_learner_gets_few_appends_under_load() {
     sim.run_for_ms(200);
     assert_eq!(sim.core(learner).order().applied(), sim.core(primary).order().applied());
     assert!(appends.load(Ordering::Relaxed) < 70, "{appends:?}");
+}
+
+/// The appends with entries that a near learner gets for so many commits, one per millisecond.
+fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool) -> u64 {
+    let mut sim = cluster(&[1], 1, |options| {
+        options.near_us = 100;
+        options.steady = true;
+        options.founding_level = level;
+    });
+    let [primary, learner] = [0, 1].map(|at| replica(&sim, at));
+    add_learner(&mut sim, learner);
+    sim.run_for_ms(1_000);
+
+    let appends = Arc::new(AtomicU64::new(0));
+    let counted = appends.clone();
+    sim.filter = Some(Box::new(move |_, _, message| {
+        assert!(level >= PACING_LEVEL || *message != Message::ReaderWaits, "an older node would disconnect");
+        let has_entries = matches!(message, Message::Append { entries, .. } if !entries.is_empty());
+        counted.fetch_add(has_entries.into(), Ordering::Relaxed);
+        false
+    }));
+    for sequence in 1..=commits {
+        sim.submit(primary, &write(sequence, &[A]));
+        if is_read {
+            sim.force(learner, |core, now| core.handle_waiting_reader(now));
+        }
+        sim.run_for_ms(1);
+    }
+
+    sim.run_for_ms(20);
+    assert_eq!(sim.core(learner).order().applied(), sim.core(primary).order().applied());
+    appends.load(Ordering::Relaxed)
+}
+
+#[test]
+fn near_learner_is_paced_after_a_burst_unless_its_readers_wait() {
+    let older = multicast::Level(PACING_LEVEL.0 - 1);
+    assert_eq!(appends_to_near_learner(PACING_LEVEL, 10, false), appends_to_near_learner(older, 10, false));
+
+    let unpaced = appends_to_near_learner(older, 3_000, true);
+    let paced = appends_to_near_learner(PACING_LEVEL, 3_000, false);
+    let read = appends_to_near_learner(PACING_LEVEL, 3_000, true);
+    assert!(paced < 330 && unpaced > 1_000 && 100 * read > 98 * unpaced, "{paced} {read} {unpaced}");
 }
 
 #[test]

@@ -355,6 +355,11 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
+    /// A read was parked because this replica lacks entries: see [`Core::handle_waiting_reader`].
+    pub fn handle_waiting_reader(&mut self, now: Time) {
+        self.ordering.handle_waiting_reader(now);
+    }
+
     /// True if the replica is quarantined or halted.
     fn needs_copy(&self) -> bool {
         self.quarantine.is_some() || self.halted().is_some()

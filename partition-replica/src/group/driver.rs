@@ -209,6 +209,7 @@ impl Driver {
                 request_log::dequeued(self.parts.group, &read.ticket);
                 core.handle_linearize(read);
             }
+            Input::ReaderWaits => core.handle_waiting_reader(now),
             Input::Housekeep { is_log_scarce, backup_entries } => self.housekeep(now, is_log_scarce, backup_entries),
             Input::Position(reply) => _ = reply.send(LogPosition::of(core.ordering(), &self.parts.state)),
             Input::Report(report) => report(self.status()),
@@ -301,7 +302,7 @@ impl Driver {
                 Output::Send { to, message } => self.parts.router.post(&mut self.outbox, to, message),
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
                 Output::TransferState { to, incarnation } => self.send_copy(now, to, incarnation),
-                Output::Serve(read) => self.parts.view.serve(read),
+                Output::Serve(read) => _ = self.parts.view.serve(read),
                 Output::Primary(primary) => self.parts.view.set_primary(primary, primary == Some(self.parts.me.0)),
                 Output::Progress => {
                     let core = &mut self.parts.core;

@@ -42,6 +42,8 @@ pub enum Input {
     Session { change: SessionChange, ticket: Ticket },
     /// A read that must see everything that was executed before now.
     Linearize(PendingRead),
+    /// A read was parked because the replica lacks entries.
+    ReaderWaits,
     /// The log is durable up to this token.
     Persisted(u64),
     /// Time to expire sessions and trim the log.
@@ -137,6 +139,7 @@ impl Input {
             | Input::Message { .. }
             | Input::Session { .. }
             | Input::Linearize(_)
+            | Input::ReaderWaits
             | Input::Housekeep { .. }
             | Input::Position(_)
             | Input::Report(_)

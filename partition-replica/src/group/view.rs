@@ -160,17 +160,21 @@ impl View {
         self.subscriptions.lock().unsubscribe(client.number());
     }
 
-    /// Answers a read, or parks it until the replica has caught up.
-    pub fn serve(&self, mut read: PendingRead) {
+    /// Answers a read, or parks it until the replica has caught up. True if it waits for entries, and is the only parked
+    /// read.
+    pub fn serve(&self, mut read: PendingRead) -> bool {
         let header = self.header.read();
-        if header.applied < read.index {
+        let lacks_entries = header.applied < read.index;
+        if lacks_entries {
             read.deadline = read.deadline.min(self.clock.now() + LAG_WAIT_NS);
         }
-        if let Some(read) = self.answer(read, &header) {
-            self.park(read, &header);
-            // This read may have the earliest deadline.
-            self.progress.notify_one();
-        }
+
+        let Some(read) = self.answer(read, &header) else { return false };
+        let is_first = self.parked_count.load(Ordering::Acquire) == 0;
+        self.park(read, &header);
+        // This read may have the earliest deadline.
+        self.progress.notify_one();
+        lacks_entries && is_first
     }
 
     /// Answers a short read and queues a long one. Returns the read if it must be parked.

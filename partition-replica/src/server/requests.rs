@@ -261,7 +261,10 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 to_thread(shared, group, ticket, burst, |ticket| Input::Linearize(read(ticket)));
             } else if let Some((group, ticket)) = find(shared, group, ticket) {
                 // Answer inline: it takes microseconds and wakes no other thread.
-                group.view.serve(read(ticket));
+                let has_begun_to_wait = group.view.serve(read(ticket));
+                if has_begun_to_wait {
+                    burst.push(&group.mailbox, Input::ReaderWaits);
+                }
             }
         }
         Request::Status => {
