@@ -13,7 +13,7 @@ use tracing::Instrument as _;
 use crate::convert::{file_attr, nothing};
 use crate::directory_aliases::DirectoryAliases;
 use crate::interrupts::signalled;
-use crate::kernel_cache::KernelCaches;
+use crate::kernel_cache::{InKernel, KernelCaches};
 use crate::name_leases::{DirectoryRequest, Place};
 use crate::pages::Pages;
 use crate::{FuseFilesystem, errno, timing};
@@ -106,6 +106,11 @@ impl FuseFilesystem {
         self.answer_to(asker, async move { work.await.unwrap_or(Err(Errno::EIO)) }, give);
     }
 
+    /// A request is about to add or remove a name in this directory.
+    pub(super) fn note_own_change(&self, parent: INodeNo) {
+        self.caches.note_own_change(self.fs.table().directory(self.ino(parent)));
+    }
+
     pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
         let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
         let _request = caches.begin_request(parent.0);
@@ -139,6 +144,7 @@ impl EntryReplier {
     /// Replies with a new entry. Grants no lease: the kernel takes this reply as current even if an invalidation has
     /// overtaken it.
     pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
+        self.caches.note_created(attr);
         self.fs.table().remember(attr);
         self.fs.table().note_name(attr.ino, self.aliases.inode(self.parent.0), &self.name);
         reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
@@ -156,10 +162,9 @@ impl EntryReplier {
                     self.fs.table().note_name(attr.ino, dir, &self.name);
                 }
                 let shown = self.attr(&attr);
-                let is_known = was_known && shown.ino.0 == attr.ino.0;
-                let attr_ttl = attr_ttl(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
-                let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
-                reply.entry_with_ttls(&attr_ttl, &self.name_ttl(Some(there)), &shown, GENERATION);
+                let found = FoundEntry { place: self.place(), attr: &attr, shown: &shown, was_known };
+                let (attr_ttl, name_ttl) = found.lease(&self.fs, &self.caches, self.asker);
+                reply.entry_with_ttls(&attr_ttl, &name_ttl, &shown, GENERATION);
             }
             // A first miss gets no negative entry: most such names are created next.
             Err(Errno::ENOENT) if from_cache => {
@@ -197,6 +202,42 @@ impl EntryReplier {
     }
 }
 
+/// An entry in the reply to a lookup or a listing. The inode table has counted it.
+pub(super) struct FoundEntry<'a> {
+    pub place: Place<'a>,
+    /// The committed attributes.
+    pub attr: &'a Attr,
+    /// The attributes in the reply.
+    pub shown: &'a FileAttr,
+    /// The kernel had the inode before this reply.
+    pub was_known: bool,
+}
+
+impl FoundEntry<'_> {
+    /// Leases the attributes and the name to `thread` if possible, and returns their TTLs in that order.
+    pub(super) fn lease(&self, fs: &Arc<Fs>, caches: &KernelCaches, thread: Thread) -> (Duration, Duration) {
+        let FoundEntry { place, attr, shown, was_known } = *self;
+        let dirent = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
+        let name_ttl = caches.name_ttl(place, Some(dirent), thread);
+
+        let is_alias = shown.ino.0 != attr.ino.0;
+        let in_kernel = match (is_alias, was_known) {
+            (true, _) => InKernel::Untracked,
+            (false, true) => InKernel::Known,
+            (false, false) => caches.introduction(place, name_ttl, thread),
+        };
+        (attr_ttl(fs, caches, shown.ino, attr, shown, in_kernel), name_ttl)
+    }
+}
+
+/// Drops `count` of the kernel's references to the inode with this number.
+pub(super) fn forget(fs: &Fs, aliases: &DirectoryAliases, caches: &KernelCaches, number: u64, count: u64) {
+    let ino = aliases.forget(number, count);
+    if let Some(home) = fs.table().forget(ino, count) {
+        caches.forget(home, ino, || fs.table().is_known(ino));
+    }
+}
+
 /// The TTL for committed attributes: zero if uncommitted writes make `shown` differ from them, or soon will.
 pub(super) fn attr_ttl(
     fs: &Arc<Fs>,
@@ -204,14 +245,14 @@ pub(super) fn attr_ttl(
     number: INodeNo,
     attr: &Attr,
     shown: &FileAttr,
-    is_known: bool,
+    in_kernel: InKernel,
 ) -> Duration {
     let is_file = attr.kind == FileKind::File;
     let is_changing = || fs.table().file(attr.ino).is_some_and(|file| file.is_about_to_change());
     if is_file && (shown.size != attr.size || is_changing()) {
         NO_TTL
     } else {
-        caches.attr_ttl(number.0, attr, is_known)
+        caches.attr_ttl(number.0, attr, in_kernel)
     }
 }
 

@@ -19,6 +19,7 @@ use crate::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
 use crate::control::Control;
 use crate::convert::{file_attr, name as to_name};
 use crate::credentials::may_keep_set_group_id;
+use crate::kernel_cache::InKernel;
 use crate::name_leases::DirectoryRequest;
 use crate::opening::Caller;
 use crate::pages::extending;
@@ -51,7 +52,7 @@ impl FuseFilesystem {
             && self.pages.may_tell_size(&self.fs, ino, &shown)
         {
             let shown = file_attr(&self.fs, &shown);
-            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
+            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, InKernel::Known), shown)));
         }
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
         let (asker, leases, pages) = (fs.clone(), caches.clone(), self.pages.clone());
@@ -75,7 +76,7 @@ impl FuseFilesystem {
         self.answer_to(req, work, move |seen| {
             give(seen.map(|(attr, shown)| {
                 let shown = file_attr(&fs, &shown);
-                (attr_ttl(&fs, &caches, number, &attr, &shown, true), shown)
+                (attr_ttl(&fs, &caches, number, &attr, &shown, InKernel::Known), shown)
             }));
         });
     }

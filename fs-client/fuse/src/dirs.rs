@@ -8,9 +8,9 @@ use fs_client::handover::Record;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
 };
-use metadata::wire::types::{Dirent, FileKind};
+use metadata::wire::types::FileKind;
 
-use crate::answers::{GENERATION, NO_TTL, attr_ttl, reply_empty};
+use crate::answers::{FoundEntry, GENERATION, NO_TTL, forget, reply_empty};
 use crate::convert::{file_attr, file_type};
 use crate::name_leases::Place;
 use crate::{FuseFilesystem, errno};
@@ -73,23 +73,24 @@ impl FuseFilesystem {
                 let counts = !dot && attr.kind == FileKind::Directory;
                 let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
                 let shown = FileAttr { ino: INodeNo(number), ..file_attr(&fs, &attr) };
-                let (mut attr_lease, mut name_lease) = (NO_TTL, NO_TTL);
-                if !dot {
+                let (attr_ttl, name_ttl) = if dot {
+                    (NO_TTL, NO_TTL)
+                } else {
                     pages.withhold_size(&fs, &attr);
-                    let is_known = number == attr.ino.0 && fs.table().is_known(attr.ino);
-                    attr_lease = attr_ttl(&fs, &caches, shown.ino, &attr, &shown, is_known);
-                    let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
-                    name_lease = caches.name_ttl(Place { number: ino.0, dir, name: &entry.name }, Some(there), thread);
-                }
-                if reply.add_with_ttls(shown.ino, entry.offset, name, &attr_lease, &name_lease, &shown, GENERATION) {
-                    if counts {
-                        aliases.forget(number, 1);
+                    let was_known = fs.table().remember(&attr);
+                    fs.table().note_name(attr.ino, dir.ino, &entry.name);
+
+                    let place = Place { number: ino.0, dir, name: &entry.name };
+                    FoundEntry { place, attr: &attr, shown: &shown, was_known }.lease(&fs, &caches, thread)
+                };
+
+                let is_full =
+                    reply.add_with_ttls(shown.ino, entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
+                if is_full {
+                    if !dot {
+                        forget(&fs, &aliases, &caches, number, 1);
                     }
                     break;
-                }
-                if !dot {
-                    fs.table().remember(&attr);
-                    fs.table().note_name(attr.ino, dir.ino, &entry.name);
                 }
             }
             reply.ok();

@@ -17,13 +17,14 @@
 //! no stale data. Another worker then takes over the queue.
 //!
 //! The kernel ignores the invalidation of an inode that it does not know, even if a reply that introduces the inode is
-//! on its way. So that reply grants no lease. In case the kernel has forgotten an inode in between, ignored
-//! invalidations are retried.
+//! on its way. So that reply leases the attributes only together with a name, and the worker first waits for its
+//! [`Delivery`]. In case the kernel has forgotten an inode in between, ignored invalidations are retried.
 //!
 //! Names follow the same three rules. Revoking a short lease on one invalidates its directory's attributes, and
 //! [`crate::name_leases`] does the rest.
 
 mod names;
+mod own_changes;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -41,16 +42,17 @@ use multicast::ids::GroupId;
 use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::Notify;
 
+use self::own_changes::OwnChanges;
 use crate::device::Device;
-use crate::name_leases::NameLeases;
+use crate::name_leases::{Delivery, NameLeases};
 use crate::options::KernelCache;
 
 /// The TTL of a lease. Correctness does not depend on it: it lets the records of unused leases expire.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// How long a lease stays recorded: longer than the kernel may use it.
-const RECORD_SECONDS: u32 = 2 * LIFETIME.as_secs() as u32;
-/// Attribute leases per group. At the bound no further ones are granted.
+/// Attribute leases per group. At the bound those that end first are revoked.
 const ATTRS_MAX: usize = 1 << 16;
+/// The room that this makes. Each time takes a scan of all leases.
+const ATTRS_EVICTED: usize = ATTRS_MAX / 16;
 /// Keys of leased names per group. At the bound all names are invalidated.
 const NAMES_MAX: usize = 1 << 15;
 /// How long a reply waits for a stream that is behind the clock.
@@ -58,6 +60,8 @@ const STREAM_PATIENCE: Duration = Duration::from_millis(5);
 const PAUSE: Duration = Duration::from_millis(1);
 /// An invalidation that takes this long is blocked by its inode's eviction: replies stop waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+/// For how long after a reply its [`Delivery`] is awaited: always, and if the kernel then still lacks the inode.
+const DELIVERY_PATIENCE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(90)];
 /// Stalled workers at once. At the bound no further worker is started.
 const STALLED_MAX: usize = 32;
 /// How often expired records are removed, and lost streams are noticed on an idle mount.
@@ -70,6 +74,17 @@ const RETRIES_MAX: usize = 1024;
 type AttrLeases = HashMap<u64, Lease, BuildHasherDefault<InoHasher>>;
 type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 
+/// Whether the kernel has the inode that a reply is about.
+#[derive(Clone, Copy, Debug)]
+pub enum InKernel {
+    /// It has.
+    Known,
+    /// The reply introduces the inode, and leases its name for `ttl`.
+    Introduced { delivery: Delivery, ttl: Duration },
+    /// The reply may introduce it, and nothing would show when the kernel has applied that.
+    Untracked,
+}
+
 /// The leases that the kernel holds, and the invalidations that are under way.
 #[derive(Debug)]
 pub struct KernelCaches {
@@ -81,6 +96,7 @@ pub struct KernelCaches {
     has_epochs: AtomicBool,
     /// Set if names get short leases.
     names: OnceLock<Arc<NameLeases>>,
+    own_changes: OwnChanges,
     started: Instant,
     queue: Mutex<Queue>,
     queued: Condvar,
@@ -119,14 +135,16 @@ struct Lease {
     number: u64,
     /// The inode may have pages, so the worker must invalidate it.
     is_file: bool,
-    /// The time of the grant, in seconds since the mount started.
-    since: u32,
+    /// The record is needed up to this second since the mount's start: longer than the kernel may use the lease.
+    until: u32,
+    /// The reply that has introduced the inode with a lease, if any.
+    delivery: Option<Delivery>,
 }
 
 impl Lease {
     /// Stands for the attributes of directories, whether they are leased or not.
     fn of_directories(numbers: impl IntoIterator<Item = u64>) -> Vec<Lease> {
-        numbers.into_iter().map(|number| Lease { number, is_file: false, since: 0 }).collect()
+        numbers.into_iter().map(|number| Lease { number, is_file: false, until: 0, delivery: None }).collect()
     }
 }
 
@@ -162,12 +180,14 @@ struct Item {
     number: u64,
     /// The pause before a retry, if the kernel does not know the inode.
     pause: Duration,
+    /// As [`Lease::delivery`].
+    delivery: Option<Delivery>,
 }
 
 impl Queue {
-    fn put(&mut self, number: u64, pause: Duration) {
+    fn put(&mut self, number: u64, pause: Duration, delivery: Option<Delivery>) {
         self.sequence += 1;
-        self.waiting.push_back(Item { sequence: self.sequence, number, pause });
+        self.waiting.push_back(Item { sequence: self.sequence, number, pause, delivery });
     }
 
     /// The lowest sequence number that is not finished.
@@ -193,6 +213,7 @@ impl KernelCaches {
             device: OnceLock::new(),
             has_epochs: AtomicBool::new(false),
             names: OnceLock::new(),
+            own_changes: OwnChanges::default(),
             started: Instant::now(),
             queue: Mutex::default(),
             queued: Condvar::new(),
@@ -240,30 +261,37 @@ impl KernelCaches {
         tracing::info!(attrs, names, "invalidations sent to the kernel in total");
     }
 
-    /// Leases these attributes if possible, and returns their TTL. `number` is the kernel's number for the inode;
-    /// `is_known` says that the kernel has it already.
-    pub fn attr_ttl(&self, number: u64, attr: &Attr, is_known: bool) -> Duration {
-        let Some(usable) = self.cache.usable(attr.home).filter(|_| is_known && self.device.get().is_some()) else {
+    /// Leases these attributes if possible, and returns their TTL. `number` is the kernel's number for the inode.
+    pub fn attr_ttl(&self, number: u64, attr: &Attr, in_kernel: InKernel) -> Duration {
+        let (ttl, delivery) = match in_kernel {
+            InKernel::Known => (LIFETIME, None),
+            InKernel::Introduced { delivery, ttl } => (ttl, Some(delivery)),
+            InKernel::Untracked => return Duration::ZERO,
+        };
+        let Some(usable) = self.cache.usable(attr.home).filter(|_| self.device.get().is_some()) else {
             return Duration::ZERO;
         };
         let is_current = || self.cache.noted_attr(attr.home, attr.ino).is_some_and(|now| *now == *attr);
         if !is_current() {
             return Duration::ZERO;
         }
-        let (leases, key) = (self.leases_of(attr.home), key_inode(attr.ino).0);
-        let lease = Lease { number, is_file: attr.kind == FileKind::File, since: self.seconds() };
-        if !leases.lease_attr(usable, key, lease) {
-            return Duration::ZERO;
-        }
+
+        let until = self.seconds_after(2 * ttl).saturating_add(1);
+        let lease = Lease { number, is_file: attr.kind == FileKind::File, until, delivery };
+        let is_recorded = self.leases_of(attr.home).change(|table| {
+            self.enqueue_leases(&table.make_room(|| self.seconds_after(Duration::ZERO)));
+            table.lease_attr(usable, key_inode(attr.ino).0, lease)
+        });
+
         // Any change from here on finds the lease.
-        let is_valid = is_current() && self.cache.usable(attr.home) == Some(usable);
-        if is_valid && !self.is_closed(number) { LIFETIME } else { Duration::ZERO }
+        let is_valid = is_recorded && is_current() && self.cache.usable(attr.home) == Some(usable);
+        if is_valid && !self.is_closed(number) { ttl } else { Duration::ZERO }
     }
 
-    /// The kernel has forgotten an inode.
-    pub fn forget(&self, home: GroupId, ino: InodeId) {
+    /// The kernel has forgotten an inode. Its lease stays if it `is_known` again: another reply may have introduced it.
+    pub fn forget(&self, home: GroupId, ino: InodeId, is_known: impl FnOnce() -> bool) {
         if let Some(leases) = self.groups.read().get(&home) {
-            leases.change(|table| table.attrs.remove(&key_inode(ino).0));
+            leases.change(|table| (!is_known()).then(|| table.attrs.remove(&key_inode(ino).0)));
         }
     }
 
@@ -332,8 +360,9 @@ impl KernelCaches {
         self.groups.write().entry(group).or_default().clone()
     }
 
-    fn seconds(&self) -> u32 {
-        u32::try_from(self.started.elapsed().as_secs()).unwrap_or(u32::MAX)
+    /// The seconds since the mount's start, `delay` from now.
+    fn seconds_after(&self, delay: Duration) -> u32 {
+        u32::try_from((self.started.elapsed() + delay).as_secs()).unwrap_or(u32::MAX)
     }
 
     fn keys_changed(&self, group: GroupId, keys: &[Key]) {
@@ -365,24 +394,38 @@ impl KernelCaches {
         self.finish_invalidation(&invalidation);
     }
 
-    /// Queues files for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. Called while the
+    /// Queues what may block for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. Called while the
     /// leases' table is locked, so that replies wait from the moment the table no longer shows them.
     fn begin_invalidation(&self, revoked: Vec<Lease>, names: bool) -> Invalidation {
-        let (files, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(|lease| lease.is_file);
-        if !files.is_empty() {
-            let mut queue = self.queue.lock();
-            for lease in &files {
-                queue.put(lease.number, RETRY_PAUSE_MIN);
-            }
-            self.queued_pending.fetch_add(files.len(), Ordering::AcqRel);
-            drop(queue);
-            self.queued.notify_one();
-        }
+        let may_block = |lease: &Lease| lease.is_file || lease.delivery.is_some();
+        let (queued, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(may_block);
+        self.enqueue_leases(&queued);
+
         let invalidation = Invalidation { numbers: others.into_iter().map(|lease| lease.number).collect(), names };
         if invalidation.is_any() {
             self.direct_pending.fetch_add(1, Ordering::AcqRel);
         }
         invalidation
+    }
+
+    fn enqueue_leases(&self, leases: &[Lease]) {
+        self.enqueue(leases.iter().map(|lease| (lease.number, lease.delivery)));
+    }
+
+    /// Has the worker invalidate these inodes. Replies wait from now on.
+    fn enqueue(&self, inodes: impl ExactSizeIterator<Item = (u64, Option<Delivery>)>) {
+        let count = inodes.len();
+        if count == 0 {
+            return;
+        }
+
+        let mut queue = self.queue.lock();
+        for (number, delivery) in inodes {
+            queue.put(number, RETRY_PAUSE_MIN, delivery);
+        }
+        self.queued_pending.fetch_add(count, Ordering::AcqRel);
+        drop(queue);
+        self.queued.notify_one();
     }
 
     fn finish_invalidation(&self, invalidation: &Invalidation) {
@@ -437,11 +480,9 @@ impl KernelCaches {
     fn run(&self) {
         let mut swept = Instant::now();
         while let Some(item) = self.next_item(swept) {
-            if let Some(Item { sequence, number, pause }) = item {
-                if !self.invalidate_attr(number) && pause <= RETRY_PAUSE_MAX {
-                    self.schedule_retry(Retry { number, due: Instant::now() + pause, pause });
-                }
-                if !self.finish_item(sequence) {
+            if let Some(item) = item {
+                self.invalidate_item(item);
+                if !self.finish_item(item.sequence) {
                     return;
                 }
             }
@@ -449,6 +490,28 @@ impl KernelCaches {
                 swept = Instant::now();
                 self.sweep();
             }
+        }
+    }
+
+    fn invalidate_item(&self, Item { number, pause, delivery, .. }: Item) {
+        let mut overtaken = delivery;
+        let mut is_known = false;
+        for patience in DELIVERY_PATIENCE {
+            let names = self.names.get();
+            overtaken.take_if(|delivery| names.is_none_or(|names| names.await_delivery(*delivery, number, patience)));
+            is_known = self.invalidate_attr(number);
+            if is_known || overtaken.is_none() {
+                break;
+            }
+        }
+
+        if (!is_known || overtaken.is_some()) && pause <= RETRY_PAUSE_MAX {
+            self.schedule_retry(Retry { number, due: Instant::now() + pause, pause });
+        }
+
+        // The stale attributes are still to arrive. Revoking their name makes paths to them wait.
+        if let Some(Delivery { home, name, .. }) = overtaken.filter(|_| !is_known) {
+            self.keys_changed(home, &[name]);
         }
     }
 
@@ -468,7 +531,7 @@ impl KernelCaches {
         queue.retries = later;
         self.queued_pending.fetch_add(due.len(), Ordering::AcqRel);
         for retry in &due {
-            queue.put(retry.number, retry.pause * 10);
+            queue.put(retry.number, retry.pause * 10, None);
         }
         let item = queue.waiting.pop_front();
         if let Some(item) = item {
@@ -492,13 +555,13 @@ impl KernelCaches {
     }
 
     fn sweep(&self) {
-        let now = self.seconds();
+        let now = self.seconds_after(Duration::ZERO);
         let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
         for (group, leases) in groups {
             if !leases.holds(self.cache.usable(group)) {
                 self.revoke_all(group, &leases);
             }
-            leases.change(|table| table.attrs.retain(|_, lease| lease.since.saturating_add(RECORD_SECONDS) > now));
+            leases.change(|table| table.expire(now));
         }
     }
 }
@@ -526,21 +589,6 @@ impl GroupLeases {
         stream.is_some() && usable.is_none() && self.table.lock().from.map(|from| from.epoch) == stream
     }
 
-    fn lease_attr(&self, usable: Usable, key: u64, lease: Lease) -> bool {
-        self.change(|table| {
-            let has_room = match table.attrs.get(&key) {
-                // The kernel may know an inode by two numbers; only one gets a lease.
-                Some(known) if known.number != lease.number => return false,
-                known => known.is_some() || table.attrs.len() < ATTRS_MAX,
-            };
-            let may = has_room && table.may_grant(usable);
-            if may {
-                table.attrs.insert(key, lease);
-            }
-            may
-        })
-    }
-
     fn lease_name(&self, usable: Usable, name: u64, home: u64) -> bool {
         self.change(|table| {
             let may = table.may_grant(usable);
@@ -553,6 +601,47 @@ impl GroupLeases {
 }
 
 impl LeaseTable {
+    fn lease_attr(&mut self, usable: Usable, key: u64, mut lease: Lease) -> bool {
+        if let Some(known) = self.attrs.get(&key) {
+            // The kernel may know an inode by two numbers; only one gets a lease.
+            if known.number != lease.number {
+                return false;
+            }
+
+            // The kernel may apply the two replies in any order.
+            lease.until = lease.until.max(known.until);
+            lease.delivery = lease.delivery.or(known.delivery);
+        }
+
+        let may = self.may_grant(usable);
+        if may {
+            self.attrs.insert(key, lease);
+        }
+        may
+    }
+
+    /// Drops the records of leases that have ended before the second `now`.
+    fn expire(&mut self, now: u32) {
+        self.attrs.retain(|_, lease| lease.until >= now);
+    }
+
+    /// If the table is full, frees [`ATTRS_EVICTED`] places. Returns the leases that must be revoked for that.
+    fn make_room(&mut self, now: impl FnOnce() -> u32) -> Vec<Lease> {
+        if self.attrs.len() < ATTRS_MAX {
+            return Vec::new();
+        }
+
+        self.expire(now());
+        let excess = self.attrs.len().saturating_sub(ATTRS_MAX - ATTRS_EVICTED);
+        if excess == 0 {
+            return Vec::new();
+        }
+
+        let mut ends = Vec::from_iter(self.attrs.iter().map(|(key, lease)| (lease.until, *key)));
+        let (first, _, _) = ends.select_nth_unstable(excess);
+        first.iter().filter_map(|(_, key)| self.attrs.remove(key)).collect()
+    }
+
     fn count(&self) -> usize {
         self.attrs.len() + self.names.len() + usize::from(self.has_brief_names)
     }

@@ -15,6 +15,8 @@
 //! first. So an expiry also waits until the threads that got leases in the directory have made another request, sleep
 //! or are gone. A thread that gets no processor for longer than [`MARGIN`] extends its lease by the excess.
 
+mod deliveries;
+
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
@@ -32,6 +34,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+pub use self::deliveries::Delivery;
 use crate::device::Device;
 use crate::signals::is_at_rest;
 
@@ -107,7 +110,7 @@ struct Table {
     requests: Map<u32>,
     /// Threads that may not have applied their last reply yet.
     applying: BTreeMap<Thread, Applying>,
-    /// The serial number of the latest stale name.
+    /// The latest serial number of a stale name or of an [`Applying`].
     serial: u64,
     pruned: Instant,
 }
@@ -117,6 +120,10 @@ struct Applying {
     /// The directories whose names the reply changes.
     numbers: Vec<u64>,
     since: Instant,
+    /// Tells this reply from the thread's later ones.
+    serial: u64,
+    /// The inodes whose attributes the reply leases, and that were invalidated without waiting for it.
+    overtaken: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -202,11 +209,14 @@ impl NameLeases {
         DirectoryRequest { leases: self.clone(), number }
     }
 
-    /// A thread waits for a new request, so it has applied all earlier replies.
-    pub fn heard_from(&self, thread: Thread) {
-        if thread != 0 && self.table.lock().applying.remove(&thread).is_some() {
-            self.note_progress();
-        }
+    /// A thread waits for a new request, so it has applied all earlier replies. Returns the inodes whose attributes the
+    /// caller must invalidate again before it answers: see [`NameLeases::await_delivery`].
+    pub fn heard_from(&self, thread: Thread) -> Vec<u64> {
+        let applied = (thread != 0).then(|| self.table.lock().applying.remove(&thread));
+        let Some(applied) = applied.flatten() else { return Vec::new() };
+
+        self.note_progress();
+        applied.overtaken
     }
 
     fn note_progress(&self) {
@@ -376,7 +386,7 @@ impl NameLeases {
     fn check_on(&self, threads: Vec<Thread>) {
         // A thread also sleeps while it waits for the reply.
         let answered = |table: &Table, thread| {
-            let applying = table.applying.get(&thread)?;
+            let applying = table.applying.get(&thread).filter(|applying| applying.overtaken.is_empty())?;
             applying.numbers.iter().all(|number| !table.requests.contains_key(number)).then_some(applying.since)
         };
         for thread in threads {
@@ -419,7 +429,10 @@ impl Table {
     }
 
     fn note_reply(&mut self, thread: Thread, number: u64, now: Instant) {
-        let applying = self.applying.entry(thread).or_insert(Applying { numbers: Vec::new(), since: now });
+        let applying = self.applying.entry(thread).or_insert_with(|| {
+            self.serial += 1;
+            Applying { numbers: Vec::new(), since: now, serial: self.serial, overtaken: Vec::new() }
+        });
         applying.since = now;
         if !applying.numbers.contains(&number) {
             applying.numbers.push(number);

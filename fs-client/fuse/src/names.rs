@@ -9,7 +9,7 @@ use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
 use metadata::wire::op::RenameMode;
 use metadata::wire::types::InodeId;
 
-use crate::answers::reply_empty;
+use crate::answers::{forget, reply_empty};
 use crate::convert::name as to_name;
 use crate::{FuseFilesystem, errno};
 
@@ -43,15 +43,13 @@ impl FuseFilesystem {
     /// The kernel drops `nlookup` of its references to an inode.
     pub(super) fn forget_inode(&self, ino: INodeNo, nlookup: u64) {
         if ino.0 != InodeId::ROOT.0 {
-            let ino = self.aliases.forget(ino.0, nlookup);
-            if let Some(home) = self.fs.table().forget(ino, nlookup) {
-                self.caches.forget(home, ino);
-            }
+            forget(&self.fs, &self.aliases, &self.caches, ino.0, nlookup);
         }
     }
 
     /// mknod(2), mkdir(2) or symlink(2).
     pub(super) fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, entry: NewEntry, reply: ReplyEntry) {
+        self.note_own_change(parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let replier = self.entry_replier(req, parent, &name);
         let work = async move {
@@ -67,6 +65,7 @@ impl FuseFilesystem {
     }
 
     pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
+        self.note_own_change(parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = self.entry_replier(req, parent, &name);
         let work = async move { fs.names().remove(fs.table().directory(dir), &name, directory).await };
@@ -87,6 +86,9 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let (parent, newparent) = (from.parent, to.parent);
+        self.note_own_change(parent);
+        self.note_own_change(newparent);
+
         let (fs, aliases, name, newname) =
             (self.fs.clone(), self.aliases.clone(), to_name(from.name), to_name(to.name));
         let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));
@@ -114,6 +116,7 @@ impl FuseFilesystem {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
+        self.note_own_change(newparent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
         let replier = self.entry_replier(req, newparent, &name);
         let pages = self.pages.clone();

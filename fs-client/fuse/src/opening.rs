@@ -85,6 +85,7 @@ impl FuseFilesystem {
         caller: Caller,
         reply: ReplyCreate,
     ) {
+        self.note_own_change(parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let caching = caching_flags(flags, &self.fs);
         let handle = self.next_handle(flags).with_caching(caching);

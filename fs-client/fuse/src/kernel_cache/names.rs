@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use client_core::cache::NotedName;
 use fs_client::fs::Thread;
+use metadata::wire::types::NodeRef;
 
 use super::*;
 use crate::convert::system_time;
@@ -26,8 +27,30 @@ impl KernelCaches {
     /// See [`NameLeases::heard_from`].
     pub fn heard_from(&self, thread: Thread) {
         if let Some(names) = self.names.get() {
-            names.heard_from(thread);
+            let overtaken = names.heard_from(thread).into_iter();
+            self.enqueue(overtaken.map(|number| (number, None)));
         }
+    }
+
+    /// The mount is about to add or remove a name in this directory.
+    pub fn note_own_change(&self, dir: NodeRef) {
+        if let Some(attr) = self.names.get().and_then(|_| self.cache.attr_hint(dir.home, dir.ino)) {
+            self.own_changes.note_change(&attr);
+        }
+    }
+
+    /// The mount has made this inode.
+    pub fn note_created(&self, attr: &Attr) {
+        if attr.kind == FileKind::Directory {
+            self.own_changes.note_new(attr);
+        }
+    }
+
+    /// The state of an inode that a reply to `thread` introduces, under a name whose lease has this `ttl`.
+    pub fn introduction(&self, place: Place<'_>, ttl: Duration, thread: Thread) -> InKernel {
+        let names = self.names.get().filter(|_| !ttl.is_zero() && ttl < LIFETIME);
+        let delivery = names.and_then(|names| names.delivery(place, thread));
+        delivery.map_or(InKernel::Untracked, |delivery| InKernel::Introduced { delivery, ttl })
     }
 
     /// See [`NameLeases::is_closed`].
@@ -54,8 +77,15 @@ impl KernelCaches {
                 return self.lease_name(place.dir.home, usable, place.dir.ino, place.name).then_some(LIFETIME);
             }
             // Some kernels do not expire names that do not exist.
-            dirent?;
-            let modified = system_time(self.cache.attr_hint(place.dir.home, place.dir.ino)?.modified_ns());
+            let kind = dirent?.kind;
+            let dir = self.cache.attr_hint(place.dir.home, place.dir.ino)?;
+
+            // Own updates revoke all listed names, and programs often remove the files that they have just made.
+            let outlasts_own_changes = kind == FileKind::Directory && !noted.is_listed;
+            let modified = match outlasts_own_changes {
+                true => self.own_changes.changed_by_others(&dir),
+                false => system_time(dir.modified_ns()),
+            };
             let unchanged_for = SystemTime::now().duration_since(modified).ok()?;
             self.lease_briefly(place, usable, noted, Term::New { unchanged_for }, thread)
         });

@@ -48,7 +48,7 @@ impl Kernel {
 
     async fn lend_root(&self) {
         let root = self.root().await;
-        assert_eq!(self.caches.attr_ttl(1, &root, true), LIFETIME);
+        assert_eq!(self.caches.attr_ttl(1, &root, InKernel::Known), LIFETIME);
     }
 
     /// The inodes whose attributes were taken back since this was last asked, and zero for all names.
@@ -80,15 +80,21 @@ fn only_what_is_known_current_and_noted_is_lent() {
     run(async {
         let kernel = Kernel::new();
         let root = kernel.root().await;
-        assert_eq!(kernel.caches.attr_ttl(1, &root, false), Duration::ZERO, "the kernel cannot be told of it");
+        assert_eq!(
+            kernel.caches.attr_ttl(1, &root, InKernel::Untracked),
+            Duration::ZERO,
+            "the kernel cannot be told of it"
+        );
         let other = Attr { mode: 0, ..root.clone() };
-        assert_eq!(kernel.caches.attr_ttl(1, &other, true), Duration::ZERO, "not what the cache has");
+        assert_eq!(kernel.caches.attr_ttl(1, &other, InKernel::Known), Duration::ZERO, "not what the cache has");
         let unknown = Attr { ino: InodeId(99), ..root.clone() };
-        assert_eq!(kernel.caches.attr_ttl(99, &unknown, true), Duration::ZERO, "nobody would tell");
-        assert_eq!(kernel.caches.attr_ttl(1, &root, true), LIFETIME);
-        assert_eq!(kernel.caches.attr_ttl(7, &root, true), Duration::ZERO, "lent under another number");
-        kernel.caches.forget(G, InodeId::ROOT);
-        assert_eq!(kernel.caches.attr_ttl(7, &root, true), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(99, &unknown, InKernel::Known), Duration::ZERO, "nobody would tell");
+        assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), Duration::ZERO, "lent under another number");
+        kernel.caches.forget(G, InodeId::ROOT, || true);
+        assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), Duration::ZERO, "introduced again meanwhile");
+        kernel.caches.forget(G, InodeId::ROOT, || false);
+        assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), LIFETIME);
         assert!(kernel.told().is_empty());
     });
 }
@@ -121,7 +127,7 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
         assert_eq!(kernel.told(), [0]);
         assert_eq!(kernel.caches.leases_of(G).table.lock().names.len(), 2, "the name, and its directory");
         // Inodes have room of their own.
-        assert_eq!(kernel.caches.attr_ttl(1, &root, true), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), LIFETIME);
     });
 }
 
@@ -145,7 +151,7 @@ async fn clock_ahead_of_the_stream_takes_everything_back_unless_the_stream_comes
     assert_eq!(kernel.told(), [1]);
     assert!(kernel.caches.is_settled(), "nothing is lent any more");
     let root = kernel.root().await;
-    assert_eq!(kernel.caches.attr_ttl(1, &root, true), Duration::ZERO, "behind the clock");
+    assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), Duration::ZERO, "behind the clock");
 }
 
 #[test]
@@ -181,7 +187,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         while rustix::io::write(&told, &[0; 40]).is_ok() {}
         fcntl_setfl(&told, OFlags::empty()).unwrap();
         for number in [5, 6] {
-            caches.begin_invalidation(vec![Lease { number, is_file: true, since: 0 }], false);
+            caches.begin_invalidation(vec![Lease { number, is_file: true, until: 0, delivery: None }], false);
         }
         assert!(!caches.is_settled());
         caches.settle().await;
@@ -195,7 +201,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
                 let number = u64::from_ne_bytes(message[16..24].try_into().unwrap());
                 numbers.extend((number > 0).then_some(number));
             } else if numbers.len() == 2 {
-                caches.begin_invalidation(vec![Lease { number: 7, is_file: true, since: 0 }], false);
+                caches.begin_invalidation(vec![Lease { number: 7, is_file: true, until: 0, delivery: None }], false);
                 caches.settle().await;
             }
         }
@@ -207,5 +213,64 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         numbers.sort_unstable();
         assert_eq!((numbers, caches.queue.lock().stalled), (vec![5, 6, 7], 0));
         caches.stop();
+    });
+}
+
+#[test]
+fn full_table_revokes_the_leases_that_end_first() {
+    let lease = |until| Lease { number: u64::from(until), is_file: true, until, delivery: None };
+    let attrs = (0..ATTRS_MAX as u32).map(|until| (u64::from(until), lease(until))).collect();
+    let mut table = LeaseTable { attrs, ..LeaseTable::default() };
+
+    let mut revoked = Vec::from_iter(table.make_room(|| 100).iter().map(|lease| lease.until as usize));
+    revoked.sort_unstable();
+    assert_eq!(revoked, Vec::from_iter(100..ATTRS_EVICTED), "those that have ended need no invalidation");
+    assert!(table.make_room(|| 100).is_empty());
+}
+
+/// The thread never applies its reply: it is this one, and the lookup stays unanswered.
+#[test]
+fn introduced_attributes_are_invalidated_again_when_their_thread_has_applied_the_reply() {
+    run(async {
+        let kernel = Kernel::keeping(KernelCache::On);
+        let (_expiries, device) = std::io::pipe().unwrap();
+        let device = Device::of(&device, InodeId::ROOT).unwrap();
+        kernel.caches.start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
+
+        let other = kernel.cluster.client();
+        let create =
+            FsOp::Create { parent: ROOT, name: "f".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: G };
+        other.update(create).await.unwrap().unwrap();
+        kernel.root().await;
+        let found = kernel.volume.read(G, ReadOp::Lookup { parent: ROOT.ino, name: "f".into() }).await.unwrap();
+        let Ok(ReadAnswer::Lookup(Some((node, Some(attr))))) = found else { panic!("{found:?}") };
+
+        let thread = std::process::id();
+        let place = crate::name_leases::Place { number: 1, dir: ROOT, name: b"f" };
+        let _lookup = kernel.caches.begin_request(1);
+        // Only a directory that has been unchanged for a while gets leases.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        let began = Instant::now();
+        let ttl = kernel.caches.name_ttl(place, Some(node), thread);
+        assert!(matches!(kernel.caches.introduction(place, Duration::ZERO, thread), InKernel::Untracked));
+        assert_eq!(kernel.caches.attr_ttl(9, &attr, kernel.caches.introduction(place, ttl, thread)), ttl);
+        assert!(!ttl.is_zero());
+
+        let set = metadata::wire::op::SetAttr { mode: Some(0), ..Default::default() };
+        other.update(FsOp::SetAttr { node, set }).await.unwrap().unwrap();
+        let mut told = Vec::new();
+        let mut await_invalidations = async |count| {
+            while told.len() < count {
+                assert!(began.elapsed() < HANG, "{told:?}");
+                tokio::time::sleep(PAUSE).await;
+                told.extend(kernel.told());
+            }
+            assert_eq!(told, vec![9; count]);
+        };
+        await_invalidations(2).await;
+        assert!(began.elapsed() >= Duration::from_millis(20), "the first waits for the reply, the second is a retry");
+
+        kernel.caches.heard_from(thread);
+        await_invalidations(3).await;
     });
 }

@@ -113,3 +113,59 @@ fn name_is_gone_for_who_has_seen_what_followed_its_removal() {
     }
     fixture.unmount_all();
 }
+
+#[test]
+fn listing_and_lookup_lease_the_attributes_of_new_inodes() {
+    const FILES: u64 = 60;
+    let mut fixture = Fixture::new(2, KernelCache::On);
+    // A lease lasts a second, so a stalled attempt says nothing.
+    let is_cheap = |round: usize| {
+        sh(
+            &format!("mkdir {round} {round}x && touch $(seq -f {round}/%g {FILES}) $(seq -f {round}x/%g {FILES})"),
+            &fixture.path(1, ""),
+        );
+        let before = fixture.asked(0, RequestKind::GetAttr);
+        sh(&format!("du -s {round} && stat -c %s $(seq -f {round}x/%g {FILES})"), &fixture.path(0, ""));
+        fixture.asked(0, RequestKind::GetAttr) - before < FILES / 4
+    };
+    assert!((0..10).any(is_cheap));
+    fixture.unmount_all();
+}
+
+/// The kernel applies a listing entry by entry, and waits at a name whose lookup is under way. So the later entries'
+/// attributes arrive after their invalidation.
+#[test]
+fn attributes_that_arrive_after_their_invalidation_are_not_used() {
+    let mut fixture = Fixture::new(2, KernelCache::On);
+    sh("mkdir d && touch d/blocked d/f && touch -d 2001-01-01 d", &fixture.path(1, ""));
+    let listing = fs::read_dir(fixture.path(0, "d")).unwrap();
+
+    fixture.cluster.mute.store(true, Ordering::Relaxed);
+    let mut waiting = Command::new("stat").arg(fixture.path(0, "d/blocked")).spawn().unwrap();
+    let mut polls_asleep = 0;
+    assert!(comes_soon(|| {
+        polls_asleep = if crate::signals::is_at_rest(waiting.id()) { polls_asleep + 1 } else { 0 };
+        polls_asleep == 10
+    }));
+    fixture.cluster.mute.store(false, Ordering::Relaxed);
+
+    let file = fixture.path(0, "d/f");
+    let (seen_mark, after_mark) = std::sync::mpsc::channel();
+    let lister = std::thread::spawn(move || {
+        let count = listing.count();
+        after_mark.recv().unwrap();
+        // Not `fs::metadata`, which asks for the birth time, and so always asks the mount.
+        (count, rustix::fs::stat(file).unwrap().st_size)
+    });
+    let ino = InodeId(fs::metadata(fixture.path(1, "d/f")).unwrap().ino());
+    assert!(comes_soon(|| fixture.mounts[0].fs.table().is_known(ino)));
+
+    fs::write(fixture.path(1, "d/f"), "new").unwrap();
+    fs::create_dir(fixture.path(1, "mark")).unwrap();
+    assert!(fixture.path(0, "mark").exists());
+    seen_mark.send(()).unwrap();
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+    assert_eq!(lister.join().unwrap(), (2, 3));
+    fixture.unmount_all();
+}
