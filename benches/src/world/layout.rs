@@ -99,11 +99,15 @@ impl Layout {
         }
     }
 
-    /// As `admin::follow` does: unless the region has a replica, its node with the fewest gets a learner.
+    /// As `admin::follow` does: unless the region has a replica, its node with the least work gets a learner.
     fn follow(&mut self, region: usize, group: GroupId) {
         let nodes = || self.nodes.iter().filter(|(_, of)| *of == region).map(|(id, _)| *id);
         if nodes().all(|node| self.hosted(node).all(|hosted| hosted != group)) {
-            let emptiest = nodes().min_by_key(|node| self.hosted(*node).count());
+            let work = |node: ReplicaId| -> usize {
+                let regional = self.hosted(node).filter(|hosted| *hosted != GroupId::GLOBAL);
+                regional.map(|hosted| 1 + usize::from(self.voters[&hosted][0] == node)).sum()
+            };
+            let emptiest = nodes().min_by_key(|node| (work(*node), self.hosted(*node).count()));
             self.learners.entry(group).or_default().extend(emptiest);
         }
     }

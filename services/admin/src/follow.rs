@@ -238,14 +238,16 @@ fn silent(region: &str) -> Failure {
     Failure::new(ErrorKind::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
 }
 
-/// The live node with the fewest replicas, unless an interrupted run has left a replica of the group on another.
-/// A drained node comes last.
+/// The live node with the least work, unless an interrupted run has left a replica of the group on another. As for the
+/// planner, a primary counts twice and the global group does not. A drained node comes last.
 async fn choose_node<'a>(operator: &Operator<'_>, nodes: &[&'a Node], group: &Group) -> Option<&'a Node> {
     let live = operator.statuses().await.into_iter().filter_map(|(id, status)| {
         let lacks_group = status.groups.iter().all(|hosted| hosted.group != group.id.0);
         let node = *nodes.iter().find(|node| node.id == id)?;
         let is_drained = operator.cluster.roster.as_ref().is_some_and(|roster| roster.drained.contains(&node.name));
-        Some((node, (is_drained, lacks_group, status.groups.len())))
+        let regional = status.groups.iter().filter(|hosted| hosted.group != GroupId::GLOBAL.0);
+        let work: usize = regional.map(|hosted| 1 + usize::from(hosted.voters.first() == Some(&id.0))).sum();
+        Some((node, (is_drained, lacks_group, work, status.groups.len())))
     });
     live.min_by_key(|(_, rank)| *rank).map(|(node, _)| node)
 }

@@ -13,7 +13,7 @@ use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use health::names::node_name;
 use maintenance::registry::is_running;
-use maintenance_core::layout::{Group, Presence, Replica, Server, Step, View, Watch, plan};
+use maintenance_core::layout::{Group, Presence, Rates, Replica, Server, Step, View, Watch, plan};
 use metadata::wire::operate::{Directory, Operated, Operation};
 use metadata::wire::protocol::Reply;
 use metadata::wire::registry::CommandKind;
@@ -51,6 +51,7 @@ pub struct Autopilot {
 struct Term {
     watch: Watch,
     demand: DemandPoll,
+    rates: Rates,
     /// A client without sessions, and the addresses of the nodes that it knows.
     observer: Option<(Client, Vec<(ReplicaId, String)>)>,
 }
@@ -131,6 +132,7 @@ impl Autopilot {
 
         let answers = term.ask(cluster).await;
         let mut view = observe(cluster, roster, &answers, &mut term.watch, now);
+        term.rates.complete(&mut view, now.as_millis() as u64);
         if let Some((client, _)) = &term.observer {
             term.demand.complete(&mut view, client, cluster, now).await;
         }

@@ -6,6 +6,7 @@
 mod demand;
 mod following;
 mod presence;
+mod rates;
 #[cfg(test)]
 mod tests;
 
@@ -17,11 +18,14 @@ use multicast::{MemberChange, MemberRole, Membership};
 pub use demand::{Demand, Readers};
 pub use following::awaited_regions;
 pub use presence::{Presence, Watch};
+pub use rates::Rates;
 
 /// The fewest voters, and the fewest regions, that outlive one of them.
 const REDUNDANT: usize = 3;
 /// A replica that is at most so many entries behind has caught up.
 const LAG_MAX: u64 = 1000;
+/// The entries per second that are expected of a group beyond its present ones.
+const EXPECTED_RATE: u64 = 100;
 
 /// A node.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +71,8 @@ pub struct View {
     pub selective: BTreeSet<u16>,
     /// Their use of each group, where it is known. A promise counts as steady use.
     pub demand: BTreeMap<(GroupId, u16), Demand>,
+    /// Each group's entries per second, where they are known.
+    pub rates: BTreeMap<GroupId, u64>,
     /// The groups whose members an operator has chosen. They only gain learners, and only in selective regions.
     pub pinned: BTreeSet<GroupId>,
     /// The groups.
@@ -134,13 +140,18 @@ impl View {
         Some(())
     }
 
-    /// A server's work, in replicas: a primary does twice as much as another, and the global group is mostly idle.
-    fn work(&self, server: ReplicaId) -> usize {
-        let share = |members: &Membership| {
-            let leads = members.voters().next().is_some_and(|first| first.replica == server);
-            usize::from(members.member(server).is_some()) + usize::from(leads)
+    /// A server's work, in entries per second. A primary does twice as much as another replica, and the global group is
+    /// expected to stay idle.
+    fn work(&self, server: ReplicaId) -> u64 {
+        let work_for = |(id, group): (&GroupId, &Group)| {
+            let expected = if *id == GroupId::GLOBAL { 0 } else { EXPECTED_RATE };
+            let rate = self.rates.get(id).copied().unwrap_or(0).saturating_add(expected);
+
+            let hosts = group.members.member(server).is_some();
+            let leads = group.members.voters().next().is_some_and(|first| first.replica == server);
+            rate.saturating_mul(u64::from(hosts) + u64::from(leads))
         };
-        self.groups.iter().filter(|(id, _)| **id != GroupId::GLOBAL).map(|(_, group)| share(&group.members)).sum()
+        self.groups.iter().map(work_for).fold(0, u64::saturating_add)
     }
 
     fn load(&self, server: ReplicaId) -> usize {

@@ -174,5 +174,32 @@ fn learners_spread_over_the_servers_that_lead_no_group() {
     view.groups.insert(GroupId::GLOBAL, global);
 
     settle(&mut view);
-    assert_eq!(Vec::from_iter(view.servers.keys().map(|server| view.work(*server))), [2; 27]);
+    assert_eq!(Vec::from_iter(view.servers.keys().map(|server| view.work(*server))), [2 * EXPECTED_RATE; 27]);
+}
+
+#[test]
+fn learner_goes_to_the_server_with_the_fewest_entries_to_execute() {
+    // Region 2 has two servers: 2 leads one group, and 12 leads two.
+    let host_after = |entries_per_second: u64| {
+        let mut view = selective_view();
+        view.servers.insert(ReplicaId(12), view.servers[&ReplicaId(2)]);
+        view.following.insert(2);
+        view.groups.retain(|id, _| id.0 <= 4);
+        for id in [3, 4] {
+            view.groups.get_mut(&GroupId(id)).unwrap().members = Membership::genesis(&[ReplicaId(12)]);
+        }
+
+        let mut rates = Rates::default();
+        for second in (0..=3_600).step_by(5) {
+            let busy = Replica { applied: 1_000_000 + second * entries_per_second, version: 0 };
+            view.groups.get_mut(&GroupId(2)).unwrap().replicas.insert(ReplicaId(2), busy);
+            rates.complete(&mut view, second * 1000);
+        }
+        assert!(view.rates[&GroupId(2)].abs_diff(entries_per_second) <= 1);
+
+        view.groups.get_mut(&GroupId(1)).unwrap().replicas.insert(ReplicaId(1), Replica { applied: 1, version: 0 });
+        plan(&view)[&GroupId(1)]
+    };
+    assert_eq!(host_after(0), Step::Host(ReplicaId(2)));
+    assert_eq!(host_after(2_000), Step::Host(ReplicaId(12)));
 }
