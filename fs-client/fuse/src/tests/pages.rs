@@ -7,7 +7,8 @@ use super::*;
 #[test]
 fn opening_a_file_again_reads_it_anew_only_if_it_has_changed() {
     let mut fixture = Fixture::new(2, KernelCache::Attributes);
-    let (here, there) = (fixture.path(0, "f"), fixture.path(1, "f"));
+    let here = fixture.path(0, "f");
+    let there = fixture.path(1, "f");
     let content = |round: u8| vec![round; 300_000];
     fs::write(&there, content(0)).unwrap();
     let reads = |expected: &[u8]| {

@@ -91,7 +91,8 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         return Err(Failure::new(ErrorKind::Config, problem));
     };
     let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_kind(ErrorKind::Config)?;
-    let (region, cache) = (entry.region.clone(), Some((folder.to_owned(), Some(size))));
+    let region = entry.region.clone();
+    let cache = Some((folder.to_owned(), Some(size)));
     let memory = ByteSize(cluster.limits.client_memory.0.max(1 << 30));
     let client_options = ClientOptions { region: region.clone(), cache, memory, emulated: true, ..asking };
     process::runtime()?.block_on(async {

@@ -134,12 +134,7 @@ pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
 pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let mount = mount_in_focus(world, random);
-    let new = |_| {
-        let path = new_path(random, &tree);
-        let content = content(&path, BLOB_BYTES);
-        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
-    };
-    let changes = Vec::from_iter((0..UNPACKED_FILES).map(new));
+    let changes = new_files(world, random, &mount, &tree, UNPACKED_FILES);
 
     note(&mount.host.name, format_args!("unpacks {UNPACKED_FILES} files into {tree}"));
     world.calls.push(thread::Builder::new().spawn(move || create_in_turn(&changes))?);
@@ -237,12 +232,7 @@ pub fn remove(world: &mut World, random: &mut Rnd) -> Checked {
 pub fn import(world: &mut World, random: &mut Rnd) {
     let tree = world.tree(random);
     let mount = mount_in_focus(world, random);
-    let new = |_| {
-        let path = new_path(random, &tree);
-        let content = content(&path, BLOB_BYTES);
-        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
-    };
-    let changes = Vec::from_iter((0..300).map(new));
+    let changes = new_files(world, random, &mount, &tree, 300);
     let (before, after) = changes.split_at(random.range(100, 280) as usize);
 
     note(
@@ -253,6 +243,16 @@ pub fn import(world: &mut World, random: &mut Rnd) {
     sleep(Duration::from_secs(2));
     world.earlier_contents = world.fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
     create_all(after);
+}
+
+/// The creation of `count` files in one tree through one mount.
+fn new_files(world: &World, random: &mut Rnd, mount: &Mount, tree: &str, count: usize) -> Vec<Change> {
+    let new = |_| {
+        let path = new_path(random, tree);
+        let content = content(&path, BLOB_BYTES);
+        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
+    };
+    Vec::from_iter((0..count).map(new))
 }
 
 fn create_all(changes: &[Change]) {
