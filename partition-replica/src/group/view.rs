@@ -31,6 +31,9 @@ use crate::storage::state::{GroupState, ReadView};
 /// if the replica lags for another reason, others can answer. Well above the delays of a busy machine.
 const LAG_WAIT_NS: u64 = 200_000_000;
 
+/// The least time between two reports of reads that wait for entries, so that they cannot fill the mailbox.
+const LAG_REPORT_PAUSE_MS: u64 = 100;
+
 /// A read that has not been answered yet.
 pub type PendingRead = replica::PendingRead<Ticket>;
 
@@ -44,6 +47,8 @@ pub struct View {
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<ParkedReads<Ticket>>,
     parked_count: AtomicUsize,
+    /// No waiting read is reported before this time.
+    next_lag_report: Mutex<Time>,
     older_waits: Mutex<OlderWaits>,
     rows_at_once: usize,
     pub(super) long_reads: LongReads,
@@ -62,6 +67,7 @@ impl View {
             subscriptions: Mutex::new(Subscriptions::new(group, limits.interest_keys_max)),
             parked: Mutex::new(ParkedReads::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
+            next_lag_report: Mutex::default(),
             older_waits: Mutex::default(),
             rows_at_once: ROWS_AT_ONCE,
             long_reads: LongReads::new(limits.parked_reads_max),
@@ -160,8 +166,8 @@ impl View {
         self.subscriptions.lock().unsubscribe(client.number());
     }
 
-    /// Answers a read, or parks it until the replica has caught up. True if it waits for entries, and is the only parked
-    /// read.
+    /// Answers a read, or parks it until the replica has caught up. True if it waits for entries, and the replica's
+    /// thread is due to be told.
     pub fn serve(&self, mut read: PendingRead) -> bool {
         let header = self.header.read();
         let lacks_entries = header.applied < read.index;
@@ -170,11 +176,20 @@ impl View {
         }
 
         let Some(read) = self.answer(read, &header) else { return false };
-        let is_first = self.parked_count.load(Ordering::Acquire) == 0;
         self.park(read, &header);
         // This read may have the earliest deadline.
         self.progress.notify_one();
-        lacks_entries && is_first
+        lacks_entries && self.is_lag_report_due()
+    }
+
+    fn is_lag_report_due(&self) -> bool {
+        let now = self.clock.now();
+        let mut next = self.next_lag_report.lock();
+        let is_due = now >= *next;
+        if is_due {
+            *next = now.after_ms(LAG_REPORT_PAUSE_MS);
+        }
+        is_due
     }
 
     /// Answers a short read and queues a long one. Returns the read if it must be parked.
@@ -541,6 +556,18 @@ pub(super) mod tests {
         advance(view, 5, &[], &[]);
         view.serve_parked();
         assert_eq!(taken(&client), ["read 2 at 5"]);
+    }
+
+    #[test]
+    fn read_that_waits_for_entries_is_reported_beside_one_that_waits_for_a_key() {
+        let Fixture { view, .. } = &fixture(&Limits::default());
+        let client = Client::test(1);
+        let key = ReadOp::GetAttr { ino: InodeId::ROOT }.keys()[0];
+        advance(view, 4, &[(key, 4)], &[]);
+
+        assert!(!view.serve(read(&client, 1, 4, later())));
+        assert!(view.serve(read(&client, 2, 9, later())));
+        assert_eq!(taken(&client), [""; 0]);
     }
 
     #[test]

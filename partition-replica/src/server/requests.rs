@@ -261,8 +261,8 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 to_thread(shared, group, ticket, burst, |ticket| Input::Linearize(read(ticket)));
             } else if let Some((group, ticket)) = find(shared, group, ticket) {
                 // Answer inline: it takes microseconds and wakes no other thread.
-                let has_begun_to_wait = group.view.serve(read(ticket));
-                if has_begun_to_wait {
+                let must_report_lag = group.view.serve(read(ticket));
+                if must_report_lag {
                     burst.push(&group.mailbox, Input::ReaderWaits);
                 }
             }
