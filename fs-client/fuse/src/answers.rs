@@ -106,14 +106,15 @@ impl FuseFilesystem {
         self.answer_to(asker, async move { work.await.unwrap_or(Err(Errno::EIO)) }, give);
     }
 
-    /// A request is about to add or remove a name in this directory.
+    /// A request is about to add a name to this directory, or to remove that of a file. Renames and the removal of
+    /// subdirectories count as changes by others, since they revoke the leases that this would allow.
     pub(super) fn note_own_change(&self, parent: INodeNo) {
         self.caches.note_own_change(self.fs.table().directory(self.ino(parent)));
     }
 
     pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
         let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
-        let _request = caches.begin_request(parent.0);
+        let _request = caches.begin_request(parent.0, Some(asker.pid()));
         EntryReplier {
             fs,
             aliases,

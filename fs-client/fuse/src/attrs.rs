@@ -85,7 +85,7 @@ impl FuseFilesystem {
     /// block beyond the reach of signals.
     pub(super) fn begin_locked(&self, number: INodeNo) -> Option<DirectoryRequest> {
         let is_directory = self.fs.node(self.ino(number)).kind == FileKind::Directory;
-        is_directory.then(|| self.caches.begin_request(number.0))?
+        is_directory.then(|| self.caches.begin_request(number.0, None))?
     }
 
     /// `set.kill_privileges` arrives as the kernel's flag, which older kernels never set.

@@ -22,12 +22,14 @@ impl FuseFilesystem {
             return self.open_newest_dir(req, node, reply);
         }
         self.fs.table().open(node.ino, FileKind::Directory, node.home);
-        reply.opened(self.handles.add_directory(node.ino, FileHandle(self.next_handle(0).number)), FopenFlags::empty());
+        let handle = self.handles.add_directory(node.ino, FileHandle(self.next_handle(0).number));
+        let give = move |()| reply.opened(handle, FopenFlags::empty());
+        if self.caches.is_settled() { give(()) } else { self.answer(async {}, give) }
     }
 
     pub(super) fn list(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
-        let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0));
+        let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0, None));
         let work = async move {
             let _request = request;
             fs.names().read_dir(&dir, offset, false).await
@@ -58,7 +60,7 @@ impl FuseFilesystem {
         let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
         let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
-        let request = caches.begin_request(ino.0);
+        let request = caches.begin_request(ino.0, Some(thread));
         self.answer_to(req, async move { asker.names().read_dir(&dir, offset, true).await }, move |listed| {
             let (_request, dir) = (request, fs.table().directory(aliases.inode(ino.0)));
             let entries = match listed {

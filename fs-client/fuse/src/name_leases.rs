@@ -108,6 +108,8 @@ struct Table {
     numbers: Map<u64>,
     /// Unanswered requests that may hold a directory's lock, by its number.
     requests: Map<u32>,
+    /// Those among them whose replies may change leases, by the thread that asks.
+    requests_by_thread: Map<u32>,
     /// Threads that may not have applied their last reply yet.
     applying: BTreeMap<Thread, Applying>,
     /// The latest serial number of a stale name or of an [`Applying`].
@@ -117,7 +119,7 @@ struct Table {
 
 #[derive(Debug)]
 struct Applying {
-    /// The directories whose names the reply changes.
+    /// The directories whose names the reply changes. Empty once it is applied.
     numbers: Vec<u64>,
     since: Instant,
     /// Tells this reply from the thread's later ones.
@@ -174,14 +176,22 @@ enum Step {
 pub struct DirectoryRequest {
     leases: Arc<NameLeases>,
     number: u64,
+    asker: Option<Thread>,
+}
+
+fn count_down(counts: &mut Map<u32>, key: u64) {
+    match counts.get_mut(&key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => _ = counts.remove(&key),
+    }
 }
 
 impl Drop for DirectoryRequest {
     fn drop(&mut self) {
         let mut table = self.leases.table.lock();
-        match table.requests.get_mut(&self.number) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => _ = table.requests.remove(&self.number),
+        count_down(&mut table.requests, self.number);
+        if let Some(thread) = self.asker {
+            count_down(&mut table.requests_by_thread, thread.into());
         }
         drop(table);
         self.leases.note_progress();
@@ -191,11 +201,19 @@ impl Drop for DirectoryRequest {
 impl NameLeases {
     /// No leases yet. The kernel must support [`Device::expire_name`].
     pub fn new(device: Device, runtime: Handle) -> Arc<NameLeases> {
-        let (directories, numbers, requests, applying) = Default::default();
+        let table = Table {
+            directories: Map::default(),
+            numbers: Map::default(),
+            requests: Map::default(),
+            requests_by_thread: Map::default(),
+            applying: BTreeMap::new(),
+            serial: 0,
+            pruned: Instant::now(),
+        };
         Arc::new(NameLeases {
             device,
             runtime,
-            table: Mutex::new(Table { directories, numbers, requests, applying, serial: 0, pruned: Instant::now() }),
+            table: Mutex::new(table),
             closed: AtomicUsize::new(0),
             progress: Notify::new(),
             opened: Notify::new(),
@@ -203,10 +221,14 @@ impl NameLeases {
         })
     }
 
-    /// A request in this directory has arrived.
-    pub fn begin_request(self: &Arc<Self>, number: u64) -> DirectoryRequest {
-        *self.table.lock().requests.entry(number).or_default() += 1;
-        DirectoryRequest { leases: self.clone(), number }
+    /// A request in this directory has arrived. It must name its `asker` if its reply may grant, move or remove a lease.
+    pub fn begin_request(self: &Arc<Self>, number: u64, asker: Option<Thread>) -> DirectoryRequest {
+        let mut table = self.table.lock();
+        *table.requests.entry(number).or_default() += 1;
+        if let Some(thread) = asker {
+            *table.requests_by_thread.entry(thread.into()).or_default() += 1;
+        }
+        DirectoryRequest { leases: self.clone(), number, asker }
     }
 
     /// A thread waits for a new request, so it has applied all earlier replies. Returns the inodes whose attributes the
@@ -385,16 +407,16 @@ impl NameLeases {
     /// Finds the threads that have applied their replies and made no further request.
     fn check_on(&self, threads: Vec<Thread>) {
         // A thread also sleeps while it waits for the reply.
-        let answered = |table: &Table, thread| {
-            let applying = table.applying.get(&thread).filter(|applying| applying.overtaken.is_empty())?;
-            applying.numbers.iter().all(|number| !table.requests.contains_key(number)).then_some(applying.since)
+        let answered = |table: &Table, thread: Thread| {
+            let applying = table.applying.get(&thread).filter(|applying| !applying.numbers.is_empty())?;
+            (!table.requests_by_thread.contains_key(&thread.into())).then_some(applying.since)
         };
         for thread in threads {
             let before = answered(&self.table.lock(), thread);
             if before.is_some() && is_at_rest(thread) {
                 let mut table = self.table.lock();
                 if answered(&table, thread) == before {
-                    table.applying.remove(&thread);
+                    table.note_applied(thread);
                 }
             }
         }
@@ -436,6 +458,14 @@ impl Table {
         applying.since = now;
         if !applying.numbers.contains(&number) {
             applying.numbers.push(number);
+        }
+    }
+
+    /// Nothing waits for the thread any longer. Its record stays only for the sake of [`Applying::overtaken`].
+    fn note_applied(&mut self, thread: Thread) {
+        match self.applying.get_mut(&thread) {
+            Some(applying) if !applying.overtaken.is_empty() => applying.numbers.clear(),
+            _ => _ = self.applying.remove(&thread),
         }
     }
 

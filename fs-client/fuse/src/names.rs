@@ -65,7 +65,10 @@ impl FuseFilesystem {
     }
 
     pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
-        self.note_own_change(parent);
+        if !directory {
+            self.note_own_change(parent);
+        }
+
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = self.entry_replier(req, parent, &name);
         let work = async move { fs.names().remove(fs.table().directory(dir), &name, directory).await };
@@ -86,9 +89,6 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let (parent, newparent) = (from.parent, to.parent);
-        self.note_own_change(parent);
-        self.note_own_change(newparent);
-
         let (fs, aliases, name, newname) =
             (self.fs.clone(), self.aliases.clone(), to_name(from.name), to_name(to.name));
         let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));

@@ -46,7 +46,7 @@ impl FuseFilesystem {
         }
         let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.keeps_open_files(node.home);
-        if is_kept && removal.is_none() && !asks && opening.is_settled() {
+        if is_kept && removal.is_none() && !asks && opening.is_settled() && self.caches.is_settled() {
             opening.end();
             return reply.opened(self.handles.add_file(node.ino, handle), with_keep_cache(caching, &self.fs, node.ino));
         }
@@ -101,7 +101,7 @@ impl FuseFilesystem {
             return reply.created(&NO_TTL, &file_attr(&self.fs, &attr), GENERATION, handle, caching);
         }
         drop(context);
-        let (request, pages) = (self.caches.begin_request(parent.0), self.pages.clone());
+        let (request, pages) = (self.caches.begin_request(parent.0, None), self.pages.clone());
         let work = async move {
             let _request = request;
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;

@@ -11,6 +11,10 @@ use super::*;
 use crate::convert::system_time;
 use crate::name_leases::{DirectoryRequest, HeldName, Place, Term};
 
+/// A directory that only the mount has changed counts as unchanged for at most this long. Leases of half that time save
+/// nearly all lookups, and keep the wait short if the mount then removes such a name beside a thread that computes.
+const OWN_CHANGES_CREDIT: Duration = Duration::from_millis(250);
+
 impl KernelCaches {
     /// Starts granting short leases on names, if the mode allows them.
     pub fn start_names(&self, leases: Arc<NameLeases>) {
@@ -20,8 +24,8 @@ impl KernelCaches {
     }
 
     /// See [`NameLeases::begin_request`].
-    pub fn begin_request(&self, number: u64) -> Option<DirectoryRequest> {
-        self.names.get().map(|names| names.begin_request(number))
+    pub fn begin_request(&self, number: u64, asker: Option<Thread>) -> Option<DirectoryRequest> {
+        self.names.get().map(|names| names.begin_request(number, asker))
     }
 
     /// See [`NameLeases::heard_from`].
@@ -32,7 +36,7 @@ impl KernelCaches {
         }
     }
 
-    /// The mount is about to add or remove a name in this directory.
+    /// The mount is about to add a name to this directory, or to remove that of a file.
     pub fn note_own_change(&self, dir: NodeRef) {
         if let Some(attr) = self.names.get().and_then(|_| self.cache.attr_hint(dir.home, dir.ino)) {
             self.own_changes.note_change(&attr);
@@ -80,13 +84,14 @@ impl KernelCaches {
             let kind = dirent?.kind;
             let dir = self.cache.attr_hint(place.dir.home, place.dir.ino)?;
 
+            let age = |time| SystemTime::now().duration_since(time).unwrap_or_default();
+            let mut unchanged_for = age(system_time(dir.modified_ns()));
+
             // Own updates revoke all listed names, and programs often remove the files that they have just made.
-            let outlasts_own_changes = kind == FileKind::Directory && !noted.is_listed;
-            let modified = match outlasts_own_changes {
-                true => self.own_changes.changed_by_others(&dir),
-                false => system_time(dir.modified_ns()),
-            };
-            let unchanged_for = SystemTime::now().duration_since(modified).ok()?;
+            if kind == FileKind::Directory && !noted.is_listed {
+                let by_others = age(self.own_changes.changed_by_others(&dir));
+                unchanged_for = unchanged_for.max(by_others.min(OWN_CHANGES_CREDIT));
+            }
             self.lease_briefly(place, usable, noted, Term::New { unchanged_for }, thread)
         });
         granted.unwrap_or_default()

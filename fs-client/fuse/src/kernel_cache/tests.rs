@@ -247,7 +247,7 @@ fn introduced_attributes_are_invalidated_again_when_their_thread_has_applied_the
 
         let thread = std::process::id();
         let place = crate::name_leases::Place { number: 1, dir: ROOT, name: b"f" };
-        let _lookup = kernel.caches.begin_request(1);
+        let _lookup = kernel.caches.begin_request(1, Some(thread));
         // Only a directory that has been unchanged for a while gets leases.
         tokio::time::sleep(Duration::from_millis(250)).await;
         let began = Instant::now();

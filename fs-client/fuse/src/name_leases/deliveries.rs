@@ -32,7 +32,9 @@ pub struct Delivery {
 impl Table {
     /// The record of a reply, unless that is known to be applied.
     fn pending(&mut self, delivery: Delivery) -> Option<&mut Applying> {
-        self.applying.get_mut(&delivery.thread).filter(|applying| applying.serial == delivery.serial)
+        self.applying
+            .get_mut(&delivery.thread)
+            .filter(|applying| applying.serial == delivery.serial && !applying.numbers.is_empty())
     }
 }
 

@@ -83,7 +83,7 @@ async fn expiry_does_not_overtake_the_reply_with_the_lease() {
 async fn lease_runs_out_behind_a_request_that_may_hold_the_lock() {
     let (leases, now) = closed();
     leases.heard_from(1);
-    let _request = leases.begin_request(DIR.ino.0);
+    let _request = leases.begin_request(DIR.ino.0, None);
     assert!(matches!(step(&leases, now + 59 * LIFETIME_MAX), Step::Wait(_)) && leases.is_closed(DIR.ino.0));
     assert!(matches!(step(&leases, now + 60 * LIFETIME_MAX), Step::Done) && !leases.is_closed(DIR.ino.0));
 }
@@ -92,9 +92,28 @@ async fn lease_runs_out_behind_a_request_that_may_hold_the_lock() {
 async fn name_that_the_kernel_removes_itself_needs_no_expiry_and_no_lock() {
     let (leases, now) = closed();
     leases.heard_from(1);
-    let _request = leases.begin_request(DIR.ino.0);
+    let _request = leases.begin_request(DIR.ino.0, None);
     assert!(leases.removed(place("a"), None, 1).is_some());
     assert!(matches!(step(&leases, now), Step::Wait(_)), "the kernel may not have applied the reply");
     leases.heard_from(1);
     assert!(matches!(step(&leases, now), Step::Done));
+}
+
+#[tokio::test]
+async fn thread_that_is_gone_holds_up_nothing_although_others_have_requests_in_its_directory() {
+    const GONE: Thread = u32::MAX;
+    let (leases, _heard) = start();
+    let lookup = leases.begin_request(DIR.ino.0, Some(GONE));
+    leases.grant(place("a"), ASKED, Term::Until(Instant::now() + 60 * LIFETIME_MAX), GONE).unwrap();
+    let delivery = leases.delivery(place("a"), GONE).unwrap();
+    assert!(!leases.await_delivery(delivery, 8, Duration::ZERO), "the reply is not sent yet");
+    drop(lookup);
+
+    let unlink = leases.begin_request(DIR.ino.0, Some(2));
+    assert!(leases.await_delivery(delivery, 8, Duration::ZERO));
+    drop(unlink);
+
+    leases.revoke(&[place("a").key()]);
+    assert!(matches!(step(&leases, Instant::now()), Step::Expire { .. }));
+    assert_eq!(leases.heard_from(GONE), [8]);
 }
