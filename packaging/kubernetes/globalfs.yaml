@@ -64,10 +64,7 @@ spec:
             - { name: config, mountPath: /etc/globalfs, readOnly: true }
             - { name: shared, mountPath: /globalfs, mountPropagation: Bidirectional }
             - { name: program, mountPath: /program, readOnly: true }
-            - { name: cache, mountPath: /var/cache/globalfs }
       volumes:
-        # On the container's own layer, the disk cache would stay at 1 GiB.
-        - { name: cache, emptyDir: {} }
         - { name: config, secret: { secretName: globalfs, defaultMode: 256 } }
         - { name: shared, hostPath: { path: /var/lib/globalfs-csi, type: DirectoryOrCreate } }
         - { name: program, hostPath: { path: /var/lib/kubelet/globalfs, type: DirectoryOrCreate } }

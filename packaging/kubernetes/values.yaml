@@ -44,4 +44,6 @@ driver:
   # Options for `globalfs mount`. Raise the memory and its request together.
   options: -o metrics=0.0.0.0:9401
   memory: 256MiB
+  # The disk cache, on each machine's own disk; at most half of the free room. Empty leaves it to `limits.cache`, or at 1 GiB.
+  cacheSize: 16GiB
   resources: { requests: { cpu: 250m, memory: 384Mi } }

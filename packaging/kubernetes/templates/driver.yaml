@@ -8,6 +8,9 @@ data:
   GLOBALFS_CONFIG: /globalfs/machine/cluster.toml
   GLOBALFS_REGION: {{ required "set region to the name of this region" .Values.region | quote }}
   GLOBALFS_MEMORY: {{ quote .Values.driver.memory }}
+  {{- with .Values.driver.cacheSize }}
+  GLOBALFS_CACHE_SIZE: {{ quote . }}
+  {{- end }}
   OPTIONS: {{ quote .Values.driver.options }}
 
 {{- $annotations := .Values.serviceAccountAnnotations }}
@@ -28,6 +31,10 @@ metadata: { name: globalfs-mount, namespace: {{ quote .Release.Namespace }}, ann
     {{- $mount := set (first $pod.containers) "resources" $.Values.driver.resources }}
     {{- $unpack := dict "name" "unpack" "command" (list "bash" "-c" ($.Files.Get "scripts/unpack")) }}
     {{- $_ := set $pod "initContainers" (list (merge $unpack (pick $mount "image" "securityContext" "volumeMounts"))) }}
+    {{- if $.Values.driver.cacheSize }}
+      {{- $_ := set $pod "volumes" (append $pod.volumes (dict "name" "cache" "emptyDir" (dict))) }}
+      {{- $_ := set $mount "volumeMounts" (append $mount.volumeMounts (dict "name" "cache" "mountPath" "/var/cache/globalfs")) }}
+    {{- end }}
     {{- if $annotations }}{{ $_ := set $pod "serviceAccountName" "globalfs-mount" }}{{ end }}
   {{- end }}
   {{- if eq $object.kind "DaemonSet" }}
