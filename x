@@ -48,6 +48,8 @@ usage() {
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x peers cores      measure a mount's CPU time per GiB, and that of its busiest thread (options: ./x peers cores --help)
 ./x peers updates    measure the CPU time of an update in a mount, a primary and a learner (options: ./x peers updates --help)
+./x peers costs --out FILE
+                     write a table of costs for the lab, with history and the backup (options: ./x peers costs --help)
 ./x peers lines      measure two regions on lines with loss or little bandwidth (options: ./x peers lines --help)
 ./x peers tunnel     measure a mount whose network drops UDP (options: ./x peers tunnel --help)
 ./x peers scale      measure checks, a new mirror and a restore on 13 million files (options: ./x peers scale --help)
@@ -319,7 +321,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | cores | updates | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | cores | updates | costs | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)

@@ -35,10 +35,12 @@ def parser(
     add("--server", type=Path, required=True, help=argparse.SUPPRESS)
     if has_peer:
         add("--juicefs", type=executable, default=shutil.which("juicefs"), metavar="BINARY", help="left out by default")
-    add("--only", type=some_workloads, default=",".join(workloads), metavar="NAMES", help="some of %(default)s")
+    if workloads:
+        add("--only", type=some_workloads, default=",".join(workloads), metavar="NAMES", help="some of %(default)s")
     add("--scale", type=float, default=1, metavar="X", help=f"multiplies {scaled} (default 1)")
     add("--folder", type=Path, default="/var/tmp", metavar="DIR", help="on the disk to use (default /var/tmp)")
-    add("--json", action="store_true", help="print one JSON object")
+    if workloads:
+        add("--json", action="store_true", help="print one JSON object")
     add("--inside", type=Path, help=argparse.SUPPRESS)
     return options
 

@@ -120,6 +120,9 @@ pub struct Cpu {
     pub lent: f64,
     /// The emulation of distances holds a packet. Only where all is emulated on one machine.
     pub hold: f64,
+    /// The backup, for each entry of a group that the node leads.
+    #[serde(default)]
+    pub backup: f64,
     /// Overrides of `store_update`, by operation.
     #[serde(default)]
     pub store_updates: BTreeMap<Op, f64>,
@@ -187,6 +190,7 @@ impl Cpu {
             &mut self.mount_call,
             &mut self.lent,
             &mut self.hold,
+            &mut self.backup,
         ];
         for cost in all.into_iter().chain(self.store_updates.values_mut()) {
             change(cost);

@@ -11,7 +11,7 @@ const BUILT_IN: [&str; 10] = [
     include_str!("../experiments/e-faults.toml"),
     include_str!("../experiments/f-far-readers.toml"),
     include_str!("../experiments/g-wide-area.toml"),
-    include_str!("../experiments/h-following.toml"),
+    include_str!("../experiments/h-scaling.toml"),
     include_str!("../experiments/talk.toml"),
     include_str!("../experiments/small.toml"),
 ];
@@ -29,13 +29,15 @@ pub fn all() -> Result<Vec<Experiment>> {
 /// # Errors
 /// If there is neither, or the file makes no sense.
 pub fn find(name: &str) -> Result<Experiment> {
+    // Earlier releases knew the scaling figure only by its letter.
+    let name = if name == "scaling" { "h" } else { name };
     if let Some(found) = all()?.into_iter().find(|experiment| experiment.name == name) {
         return Ok(found);
     }
     let path = std::path::Path::new(name);
     let text = std::fs::read_to_string(path).map_err(|error| Error::File {
         path: path.into(),
-        problem: format!("not an experiment (a to h, talk, small) or a readable file: {error}"),
+        problem: format!("not an experiment (a to h, scaling, talk, small) or a readable file: {error}"),
     })?;
     Experiment::parse(&text).map_err(|error| Error::File { path: path.into(), problem: error.to_string() })
 }

@@ -7,6 +7,9 @@ use crate::error::{Error, Result};
 
 /// The regions of the talk's first figure.
 pub const TALK_REGIONS: usize = 3;
+/// The most regions that all follow each other in the scaling figure. The time of such a run grows with their square.
+const FOLLOWING_REGIONS_MAX: usize = 9;
+const SEEDS_MAX: usize = 100;
 
 /// A `follow` setting in a caption.
 pub(crate) fn following(follow: Follow) -> &'static str {
@@ -318,6 +321,8 @@ pub enum Figure {
     Cost,
     /// The two figures of the GlobalFS talk: throughput in three regions, and per region as regions are added.
     Talk,
+    /// Bars of throughput per region, one region being 100 %, as medians over the seeds.
+    Scaling,
 }
 
 /// Settings that are run in all combinations.
@@ -361,12 +366,19 @@ pub struct Experiment {
     pub caveat: String,
     /// The kind of plot.
     pub figure: Figure,
+    /// How many consecutive seeds each point is run with.
+    #[serde(default = "one_seed")]
+    pub seeds: usize,
     /// Settings common to all points.
     #[serde(default)]
     pub base: Point,
     /// Settings that vary.
     #[serde(default)]
     pub sweep: Sweep,
+}
+
+fn one_seed() -> usize {
+    1
 }
 
 impl Experiment {
@@ -385,6 +397,10 @@ impl Experiment {
     /// # Errors
     /// If a point makes no sense.
     pub fn points(&self) -> Result<Vec<Point>> {
+        if !(1..=SEEDS_MAX).contains(&self.seeds) {
+            return Err(Error::Invalid(format!("{} seeds: the number must be 1 to {SEEDS_MAX}", self.seeds)));
+        }
+
         let sweep = &self.sweep;
         let mut points = vec![self.base.clone()];
         points = each(points, &sweep.follow, |point, &follow| point.follow = follow);
@@ -410,6 +426,9 @@ impl Experiment {
         points.retain(Point::is_possible);
         if self.figure == Figure::Talk {
             points.retain(|point| point.locality >= 1.0 || point.regions == TALK_REGIONS);
+        }
+        if self.figure == Figure::Scaling {
+            points.retain(|point| point.follow != Follow::All || point.regions <= FOLLOWING_REGIONS_MAX);
         }
         points.dedup();
         points.iter().try_for_each(Point::check)?;

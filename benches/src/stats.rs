@@ -225,6 +225,9 @@ pub struct Outcome {
     /// Well below 1, the throughput cannot last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub followed: Option<f64>,
+    /// [`Outcome::per_region`] with each further seed, if the experiment has several. All else is of the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_seeds: Vec<f64>,
     /// CPU per operation in microseconds, by the kind of thread.
     #[serde(default)]
     pub cpu_us_per_op: BTreeMap<ThreadKind, f64>,
@@ -247,6 +250,12 @@ impl Outcome {
     #[must_use]
     pub fn per_region(&self) -> f64 {
         self.per_second() / self.regions.len().max(1) as f64
+    }
+
+    /// [`Outcome::per_region`] with each seed.
+    #[must_use]
+    pub fn per_region_by_seed(&self) -> Vec<f64> {
+        [&[self.per_region()], &self.other_seeds[..]].concat()
     }
 
     /// The results of an operation.
@@ -285,6 +294,8 @@ pub struct Recorder {
     woken: BTreeMap<ThreadKind, u64>,
     /// Time that applications spent preparing their operations.
     prepared_ns: u64,
+    /// By application: when it ended its last operation of the warm-up, and its last measured one.
+    cycles: BTreeMap<usize, (Option<u64>, Option<u64>)>,
 }
 
 impl Recorder {
@@ -317,6 +328,23 @@ impl Recorder {
                 moment.1.record(latency_ns);
             }
         }
+    }
+
+    /// An application has ended an operation, and begins its next cycle.
+    pub fn end_cycle(&mut self, application: usize, now: u64) {
+        let (before, during) = self.cycles.entry(application).or_default();
+        *(if self.since.is_some() { during } else { before }) = Some(now);
+    }
+
+    /// The mean time that an application took for its measured operations. `None` unless all have ended one during the
+    /// warm-up, and one since.
+    ///
+    /// Applications that are answered together stay together, so a fixed interval gains or loses a whole batch at its ends.
+    #[must_use]
+    pub fn cycles_ns(&self, applications: usize) -> Option<u64> {
+        let spans = self.cycles.values().map(|(before, during)| Some((*during)? - (*before)?));
+        let total = spans.sum::<Option<u64>>().filter(|_| self.cycles.len() == applications)?;
+        total.checked_div(applications as u64)
     }
 
     /// Excludes an application's preparation from the measured time.
@@ -410,6 +438,7 @@ impl Recorder {
             wide: WanTraffic { messages_per_op: each(self.wide_messages), bytes_per_op: each(self.wide_bytes) },
             lag,
             followed: None,
+            other_seeds: Vec::new(),
             cpu_us_per_op: self.used_us.iter().map(|(&part, &used)| (part, each_us(used))).collect(),
             wakes_per_op: self.woken.iter().map(|(&part, &woken)| (part, each(woken))).collect(),
             events,

@@ -136,7 +136,7 @@ impl Measurements {
             }
         }
         let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
-        let played = sweep::run(&points, Settings { costs, seed, threads }, stop, &|_| ());
+        let played = sweep::run(&points, Settings { costs, seed, seeds: 1, threads }, stop, &|_| ());
         let played = played.into_iter().collect::<crate::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
         let mut checked = Vec::new();
         for real in real {

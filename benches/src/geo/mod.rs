@@ -54,9 +54,9 @@ pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
     make_folder(&plan.out)?;
     for (experiment, points) in sweeps {
         let runs = progress.count("runs");
-        runs.set_total(points.len() as u64);
+        runs.set_total((points.len() * experiment.seeds) as u64);
         runs.set_subject(&experiment.title);
-        let settings = Settings { costs: &plan.costs, seed: plan.seed, threads: plan.threads };
+        let settings = Settings { costs: &plan.costs, seed: plan.seed, seeds: experiment.seeds, threads: plan.threads };
         let done = |point: &crate::spec::Point| {
             runs.set_subject(format!("{}: {}", experiment.name, point.label()));
             runs.advance(1);

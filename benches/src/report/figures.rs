@@ -37,6 +37,7 @@ pub fn draw(part: &Section) -> Vec<Plot> {
         Figure::Timeline => timelines(part),
         Figure::Lag => lag(part),
         Figure::Cost => cost(part),
+        Figure::Scaling => super::scaling::draw(&part.outcomes),
         Figure::Talk => super::talk::draw(&part.outcomes),
     }
 }
@@ -356,7 +357,7 @@ fn cost(part: &Section) -> Vec<Plot> {
 pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, String)> {
     let mut found = Vec::new();
     match experiment.figure {
-        Figure::Normalised | Figure::Talk => {
+        Figure::Normalised | Figure::Scaling | Figure::Talk => {
             let regions = outcomes.iter().map(|outcome| outcome.point.regions).max().unwrap_or(1);
             let local = |count: usize| {
                 outcomes.iter().filter(move |outcome| outcome.point.regions == count && outcome.point.locality >= 1.0)
@@ -445,6 +446,7 @@ mod tests {
             wide: WanTraffic::default(),
             lag: None,
             followed: None,
+            other_seeds: Vec::new(),
             cpu_us_per_op: Default::default(),
             wakes_per_op: Default::default(),
             events: 1,
@@ -458,6 +460,7 @@ mod tests {
             question: String::new(),
             caveat: String::new(),
             figure,
+            seeds: 1,
             base: Point::default(),
             sweep: crate::spec::Sweep::default(),
         };
@@ -476,6 +479,18 @@ mod tests {
         let drawn = draw(&some);
         assert!(drawn[0].caption.contains("normalised to 6 regions (995/s)"), "{}", drawn[0].caption);
         assert!(!drawn[0].html.contains("50 % local"), "a line without a baseline is not drawn");
+    }
+
+    #[test]
+    fn shares_are_relative_to_the_median_of_a_single_region() {
+        let run = |regions, first, other_seeds: &[f64]| Outcome {
+            other_seeds: other_seeds.to_vec(),
+            ..outcome(Point { regions, ..Point::default() }, first)
+        };
+        let outcomes = [run(1, 1_100.0, &[1_000.0, 990.0]), run(9, 800.0, &[950.0, 900.0])];
+        let nine = crate::report::scaling::shares(&outcomes)[1];
+        assert_eq!((nine.regions, nine.per_second, nine.least, nine.median, nine.most), (9, 900.0, 0.8, 0.9, 0.95));
+        assert!(crate::report::scaling::shares(&outcomes[1..]).is_empty(), "interrupted before the single region");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod figures;
 mod page;
+pub mod scaling;
 pub mod svg;
 mod talk;
 
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::costs::Calibration;
 use crate::error::{Error, Result};
-use crate::spec::{Experiment, Op, Point, Scope};
+use crate::spec::{Experiment, Figure, Op, Point, Scope};
 use crate::stats::{Outcome, median};
 
 pub use page::html;
@@ -175,7 +176,8 @@ impl Report {
         Ok(report)
     }
 
-    /// Writes `report.json`, `report.csv` and `report.html` into a folder, which is made.
+    /// Writes `report.json`, `report.csv` and `report.html` into a folder, which is made, and `scaling.svg` if the
+    /// report has that figure.
     ///
     /// # Errors
     /// If that fails.
@@ -187,6 +189,10 @@ impl Report {
             [("report.json", json), ("report.csv", csv(self).into()), ("report.html", html(self).into())]
         {
             std::fs::write(folder.join(name), bytes).map_err(bad)?;
+        }
+
+        if let Some(part) = self.parts.iter().find(|part| part.experiment.figure == Figure::Scaling) {
+            std::fs::write(folder.join("scaling.svg"), scaling::svg(&part.outcomes)).map_err(bad)?;
         }
         Ok(())
     }

@@ -10,6 +10,8 @@ const LEFT: f64 = 58.0;
 const RIGHT: f64 = 12.0;
 const TOP: f64 = 12.0;
 const BOTTOM: f64 = 46.0;
+/// The height of the heading, and of the legend, in a file of its own.
+const LINE_HEIGHT: f64 = 26.0;
 /// Series that can be told apart; more begin again.
 pub const STYLES: usize = 8;
 const DASHES: [&str; STYLES] = ["", "7 3", "2 3", "9 3 2 3", "12 4", "1 2", "5 2 1 2 1 2", "4 4"];
@@ -240,6 +242,32 @@ pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band])
 /// Bars in groups: one value for each group and series; nothing where there is none.
 #[must_use]
 pub fn bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>)]) -> String {
+    bars_without_legend(title, x, y, series) + &legend(series.iter().map(|(name, _)| name.as_str()), true)
+}
+
+/// As [`bars`], but as an SVG file, with its own styles, heading and legend.
+#[must_use]
+pub fn standalone_bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>)]) -> String {
+    let height = HEIGHT + 2.0 * LINE_HEIGHT;
+    let styles = include_str!("page.css");
+    let mut out = format!("<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"640\">");
+    put!(out, "<style>{styles}</style>{}", hatches());
+    put!(out, "<rect width=\"{WIDTH}\" height=\"{height}\" style=\"fill:var(--paper)\"/>");
+    put!(out, "<text x=\"{LEFT}\" y=\"19\" style=\"font-size:14px;font-weight:600\">{}</text>", escape(title));
+
+    let slot = (WIDTH - LEFT - RIGHT) / series.len().max(1) as f64;
+    for (style, (name, _)) in series.iter().enumerate() {
+        put!(out, "<g transform=\"translate({} {LINE_HEIGHT})\">", LEFT + style as f64 * slot);
+        put!(out, "<rect class=\"bar b{}\" y=\"6\" width=\"22\" height=\"12\"/>", style % STYLES);
+        put!(out, "<text x=\"28\" y=\"16\">{}</text></g>", escape(name));
+    }
+
+    let plot = bars_without_legend(title, x, y, series);
+    put!(out, "<svg y=\"{}\" width=\"{WIDTH}\" height=\"{HEIGHT}\">{plot}</svg></svg>", 2.0 * LINE_HEIGHT);
+    out + "\n"
+}
+
+fn bars_without_legend(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>)]) -> String {
     let values = || series.iter().flat_map(|(_, values)| values.iter().flatten().copied());
     let (mx, my) = (AxisMap::of(x, std::iter::empty()), AxisMap::of(y, values()));
     let mut out = open(title);
@@ -276,7 +304,6 @@ pub fn bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>
         }
     }
     out.push_str("</svg>");
-    out.push_str(&legend(series.iter().map(|(name, _)| name.as_str()), true));
     out
 }
 

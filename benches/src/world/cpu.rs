@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// A thread's time slice while others wait: Linux's `base_slice_ns` on two CPUs, 0.7 ms × (1 + log2(CPUs)).
-const SLICE_NS: u64 = 1_400_000;
+pub const SLICE_NS: u64 = 1_400_000;
 
 /// A thread's number.
 pub type ThreadId = usize;

@@ -69,6 +69,8 @@ pub enum Input {
     Message((GroupId, ReplicaId), Message),
     /// The log is durable up to this token.
     Persisted(u64),
+    /// A read was parked because the replica lacks entries.
+    ReaderWaits,
     /// From a client.
     Request(Ticket, Request),
 }
@@ -83,7 +85,7 @@ impl Input {
         match self {
             Input::Persisted(_) => unhurried.persisted,
             Input::Message(_, Message::Appended { matched, .. }) => *matched <= unhurried.appended_through,
-            Input::Message(..) | Input::Request(..) => false,
+            Input::Message(..) | Input::ReaderWaits | Input::Request(..) => false,
         }
     }
 }
@@ -286,6 +288,7 @@ impl Member {
         match input {
             Input::Message(from, message) => self.core.handle_message(now, from, message),
             Input::Persisted(token) => self.core.handle_persisted(now, token),
+            Input::ReaderWaits => self.core.handle_waiting_reader(now),
             Input::Request(ticket, request) => return self.request(now, ticket, request),
         }
         false

@@ -13,6 +13,7 @@ mod mount;
 mod nodes;
 mod setup;
 mod traffic;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,6 +27,7 @@ use self::member::Outputs;
 pub(crate) use self::member::{Input, Link, Member, Ticket};
 pub(crate) use self::mount::root;
 use self::mount::{Client, Dirs, Lock, Mount};
+use self::turns::Turn;
 use crate::costs::Calibration;
 use crate::distances::Distances;
 use crate::error::{Error, Result};
@@ -77,8 +79,12 @@ pub(crate) enum Job {
     Arrived(Box<Frame>),
     /// Sends a replica's outputs.
     Post(usize, Box<Outputs>),
-    /// A replica's turn.
+    /// A replica's turn begins.
     Turn(usize),
+    /// A further time slice of that turn.
+    Slice(usize),
+    /// The backup takes so many entries from a primary's log.
+    Backup(usize),
     /// A node's log is written; then it is flushed.
     Log(usize),
     /// The log thread reports a finished flush to the replicas.
@@ -97,7 +103,7 @@ impl Job {
     /// True if one thread does the whole job, so that it can hand on the result early and keep its CPU. FUSE jobs
     /// alternate between the application and a thread of the mount.
     fn is_alone(&self) -> bool {
-        matches!(self, Job::Arrived(_) | Job::Post(..) | Job::Turn(_) | Job::Log(_) | Job::Logged(_) | Job::Call(_))
+        !matches!(self, Job::Fuse(_) | Job::Late(..) | Job::Hold)
     }
 
     /// The kind of thread that is charged for the job.
@@ -108,8 +114,8 @@ impl Job {
                 Endpoint::Mount(_) => ThreadKind::MountNetwork,
             },
             Job::Post(..) => ThreadKind::NodeNetwork,
-            Job::Turn(_) => ThreadKind::Replica,
-            Job::Log(_) | Job::Logged(_) => ThreadKind::Log,
+            Job::Turn(_) | Job::Slice(_) => ThreadKind::Replica,
+            Job::Log(_) | Job::Logged(_) | Job::Backup(_) => ThreadKind::Log,
             Job::Fuse(_) | Job::Late(..) => ThreadKind::Kernel,
             Job::Call(_) => ThreadKind::MountNetwork,
             Job::Hold => ThreadKind::Emulation,
@@ -149,6 +155,7 @@ pub(crate) struct Node {
     up: bool,
     net: ThreadId,
     log: ThreadId,
+    backup: ThreadId,
     members: Vec<usize>,
     /// Written and not under a flush: replica, token, bytes.
     unflushed: Vec<(usize, u64, usize)>,
@@ -163,8 +170,10 @@ pub(crate) struct Node {
 }
 
 /// The scheduling state of a replica's thread.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct MemberThread {
+    /// The latest turn.
+    turn: Turn,
     /// A turn is running or queued.
     woken: bool,
     /// The last turn left work undone.
@@ -244,7 +253,11 @@ impl World<'_> {
                 return Err(failure);
             }
             if self.finished {
-                let (measured, followed) = (self.point.duration_ms * MS, self.followed());
+                // A timeline needs the fixed interval.
+                let cycles = self.recorder.cycles_ns(self.point.clients * self.point.regions);
+                let measured =
+                    cycles.filter(|_| self.point.fault == Fault::None).unwrap_or(self.point.duration_ms * MS);
+                let followed = self.followed();
                 return Ok(Some(Outcome {
                     followed,
                     ..self.recorder.outcome(self.point, measured, self.queue.pushed())
@@ -374,8 +387,12 @@ impl World<'_> {
                 let member = *member;
                 // The wake-up after a flush is included in the flush time.
                 let waking = if self.threads[member].resumed { 0.0 } else { waking };
-                return (self.turn(member, waking), job);
+                self.threads[member].turn = Turn::default();
+                self.threads[member].turn.cost_us = self.turn(member, waking);
+                return (self.run_slice(member), job);
             }
+            Job::Slice(member) => return (self.run_slice(*member), job),
+            Job::Backup(entries) => *entries as f64 * cpu.backup,
             Job::Log(_) => cpu.log_batch / 2.0,
             // The wake-up after a flush is included in the flush time.
             Job::Logged(_) => return (cpu.log_batch / 2.0, job),
@@ -403,12 +420,13 @@ impl World<'_> {
         match job {
             Job::Arrived(frame) => self.take_in(*frame),
             Job::Post(node, round) => self.post(node, *round),
-            Job::Turn(member) => self.after_turn(member),
+            Job::Turn(member) | Job::Slice(member) if self.threads[member].turn.is_over() => self.after_turn(member),
+            Job::Turn(member) | Job::Slice(member) => self.submit(self.member_at[member].1, Job::Slice(member)),
             Job::Log(node) => self.begin_flush(node),
             Job::Logged(node) => self.flushed(node),
             Job::Fuse(client) => self.served(client),
             Job::Call(client) => self.call(client),
-            Job::Late(..) | Job::Hold => {}
+            Job::Late(..) | Job::Hold | Job::Backup(_) => {}
         }
     }
 

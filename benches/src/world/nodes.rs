@@ -133,6 +133,10 @@ impl World<'_> {
                 self.answer(node, mount, &[reply]);
             }
             Request::Read { session, clock, op, .. } => {
+                if self.members[member].applied() < clock.index(group) {
+                    self.gather(member, Input::ReaderWaits);
+                }
+
                 let time = self.time();
                 match self.members[member].read(time, ticket, session, &clock, op) {
                     Ok(answer) => self.answer(node, mount, &answer),
@@ -161,7 +165,7 @@ impl World<'_> {
             self.members[at].drop_mail();
             return 0.0;
         }
-        let cpu = self.costs.cpu_us.clone();
+        let cpu = &self.costs.cpu_us;
         let resumed = std::mem::replace(&mut self.threads[at].resumed, false);
         let mut cost = if resumed { 0.0 } else { waking + cpu.turn };
         for input in self.members[at].take_mail(self.now) {
@@ -191,8 +195,11 @@ impl World<'_> {
                 // Replies leave before the state is written.
                 let told = self.members[at].take_outputs();
                 self.release(node, at, Ok(told), cost);
-                cost += cpu.store_batch + applied.entries as f64 * cpu.store_update + applied.store_more(&cpu);
+                cost += cpu.store_batch + applied.entries as f64 * cpu.store_update + applied.store_more(cpu);
                 self.note_progress(at, ns(cost));
+                if cpu.backup > 0.0 && self.members[at].ordering().is_ready() {
+                    self.submit(self.nodes[node].backup, Job::Backup(applied.entries));
+                }
             }
             if !said && applied.entries == 0 {
                 more = false;
@@ -222,7 +229,7 @@ impl World<'_> {
             self.threads[at].flushes = round.persist.take();
             found.is_logging = self.threads[at].flushes.is_some();
         }
-        self.after(ns(cost), Event::Leave(node, Box::new(round)));
+        self.threads[at].turn.outputs.push_back((cost, Box::new(round)));
         true
     }
 

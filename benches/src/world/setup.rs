@@ -131,6 +131,7 @@ impl<'a> World<'a> {
                 up: true,
                 net,
                 log,
+                backup: self.machines.add_thread(machine),
                 members,
                 unflushed: Vec::new(),
                 flushing: Vec::new(),
@@ -188,40 +189,42 @@ impl<'a> World<'a> {
     }
 
     fn begin_script(&mut self) {
-        let regions = self.point.regions;
+        let Point { regions, locality, multi_group, far_readers, one_machine, .. } = *self.point;
+        // A real run makes all directories, whatever its workload.
+        let is_local = locality >= 1.0 && multi_group == 0.0 && far_readers == 0 && !one_machine;
         self.script.left.extend((0..regions).map(|region| (None, region, group_of(region))));
         for asks in 0..regions {
-            self.script.left.extend((0..regions).map(|region| (Some(asks), region, group_of(region))));
+            let used = (0..regions).filter(|region| *region == asks || !is_local);
+            self.script.left.extend(used.map(|region| (Some(asks), region, group_of(region))));
             self.script.left.push_back((Some(asks), 0, GroupId::GLOBAL));
         }
         // Groups need their primaries first.
         self.after(2_000 * MS, Event::Begin(0));
     }
 
-    /// Tries to add the next learner; false once none is left.
-    fn add_learner(&mut self) -> Result<bool> {
-        let Some((&group, _)) = self.left_to_add.first_key_value() else { return Ok(false) };
-        let Some(&replica) = self.left_to_add.get(&group).and_then(|left| left.last()) else {
-            self.left_to_add.remove(&group);
-            return Ok(true);
-        };
+    /// Tries to add the next learner of each group; false once none is left.
+    fn add_learners(&mut self) -> Result<bool> {
+        self.left_to_add.retain(|_, left| !left.is_empty());
         let time = self.time();
-        let found = self.members.iter().position(|member| member.group == group && member.ordering().is_ready());
-        let Some(primary) = found else { return Ok(true) };
-        let change = MemberChange::AddLearner { replica, incarnation: ADDED };
-        match self.members[primary].core.change_membership(time, change) {
-            Ok(_) => drop(self.left_to_add.get_mut(&group).and_then(Vec::pop)),
-            // The caller retries.
-            Err(ChangeRefused::NotReady | ChangeRefused::UnderWay) => {}
-            Err(refused) => return Err(Error::Broken(refused.to_string())),
+        for at in 0..self.members.len() {
+            let member = &mut self.members[at];
+            let Some(left) = self.left_to_add.get_mut(&member.group) else { continue };
+            let Some(&replica) = left.last().filter(|_| member.ordering().is_ready()) else { continue };
+
+            match member.core.change_membership(time, MemberChange::AddLearner { replica, incarnation: ADDED }) {
+                Ok(_) => drop(left.pop()),
+                // The caller retries.
+                Err(ChangeRefused::NotReady | ChangeRefused::UnderWay) => {}
+                Err(refused) => return Err(Error::Broken(refused.to_string())),
+            }
+            self.wake(at);
         }
-        self.wake(primary);
-        Ok(true)
+        Ok(!self.left_to_add.is_empty())
     }
 
     /// Creates the next directory, or starts the applications after the last.
     pub(super) fn next_dir(&mut self) {
-        match self.add_learner() {
+        match self.add_learners() {
             Ok(false) => {}
             Ok(true) => return self.after(LEARN_NS, Event::Begin(0)),
             Err(error) => return self.fail(error),
@@ -237,8 +240,8 @@ impl<'a> World<'a> {
         let name = Bytes::from(name);
         let node = NewNode::Directory { placement };
         let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home: group };
-        // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in every
-        // group. A single region uses an extra mount, as the cluster did on which the
+        // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in their
+        // groups. A single region uses an extra mount, as the cluster did on which the
         // cost table was measured.
         let mount = if self.point.regions > 1 { 1 + asks.unwrap_or(region) * self.point.mounts } else { 0 };
         // This mount must see the directories that the previous one created.

@@ -262,6 +262,7 @@ impl World<'_> {
             self.recorder.far_read(latency, at.is_multiple_of(2));
         } else {
             self.recorder.done(self.now, (region, group.0.into()), operation.op, operation.scope, latency);
+            self.recorder.end_cycle(at, self.now);
         }
         let pause = match self.point.think_ms {
             think_ms if think_ms > 0.0 && !far => (self.clients[at].random.exponential(think_ms) * MS as f64) as u64,

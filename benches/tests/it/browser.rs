@@ -72,7 +72,7 @@ fn report() -> Report {
             experiment.base.duration_ms = 15_000;
         }
         let points = experiment.points().unwrap();
-        let settings = Settings { costs: &costs, seed: 1, threads: 2 };
+        let settings = Settings { costs: &costs, seed: 1, seeds: 1, threads: 2 };
         let outcomes =
             run(&points, settings, &stop, &|_| {}).into_iter().filter_map(|played| played.unwrap()).collect();
         parts.push(Section { experiment, outcomes });

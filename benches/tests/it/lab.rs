@@ -25,7 +25,7 @@ fn same_seed_gives_the_same_bytes_with_any_number_of_threads() {
     let points = experiment.points().unwrap();
     let (costs, stop) = (Calibration::checked_in(), AtomicBool::new(false));
     let bytes = |threads, seed| {
-        let settings = Settings { costs: &costs, seed, threads };
+        let settings = Settings { costs: &costs, seed, seeds: 2, threads };
         let played: Vec<_> = run(&points, settings, &stop, &|_| {}).into_iter().map(|played| played.unwrap()).collect();
         serde_json::to_string(&played).unwrap()
     };
@@ -174,4 +174,15 @@ fn planner_keeps_an_update_out_of_most_of_nine_regions() {
     };
     let share = bytes(Follow::Auto) / bytes(Follow::All);
     assert!((0.2..0.35).contains(&share), "two learners take {share} of the bytes of eight");
+}
+
+#[test]
+fn share_of_three_regions_does_not_depend_on_the_mounts_or_on_who_places_the_learners() {
+    let rate = |regions, mounts, follow| {
+        let load = Point { clients: 128, rtt: "140ms".into(), warmup_ms: 400, duration_ms: 300, ..Point::default() };
+        played(&Point { regions, mounts, follow, ..load }, 1).per_region()
+    };
+    let shares =
+        [(3, Follow::All), (4, Follow::Auto)].map(|(mounts, follow)| rate(3, mounts, follow) / rate(1, mounts, follow));
+    assert!(shares[0] > 0.85 && (shares[0] - shares[1]).abs() < 0.05, "{shares:?}");
 }

@@ -12,7 +12,7 @@ use geo_bench::experiments;
 use geo_bench::geo::calibration::{self, CalibrationPlan};
 use geo_bench::geo::real::{self, RealPlan, RepeatPlan};
 use geo_bench::geo::{self, GeoPlan};
-use geo_bench::report::{MEDIAN_TOLERANCE, Report, Validation, compare};
+use geo_bench::report::{MEDIAN_TOLERANCE, Report, Section, Validation, compare, scaling};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
 use crate::exit::Exit;
@@ -42,9 +42,10 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
 /// Options of `bench geo`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
+  globalfs bench geo --experiment scaling --out scaling    the scaling figure, and its chart
   globalfs bench geo --experiment talk --out talk          the figures of the GlobalFS talk
   globalfs bench geo --experiment b --out b                throughput per region at 1, 3, 6 and 9 regions
-  globalfs bench geo --experiment a,c,d,e,f,g,h --out all  the other built-in experiments
+  globalfs bench geo --experiment a,c,d,e,f,g --out all    the other built-in experiments
   globalfs bench geo --regions 1,3 --ops create --rtt 80ms --locality 1,0.9 --out mine
   globalfs bench geo --experiment my.toml --out mine
   globalfs bench geo --real ./globalfs-data/mnt/us,./globalfs-data/mnt/eu,./globalfs-data/mnt/ap --rtt geo3 --voters 1 \
@@ -52,7 +53,7 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
   globalfs bench geo --measured checked --calibration calibration.toml --out again
 
 Experiments: a throughput by operation, b regions, c latency by distance, d multi-group commands, e faults, f far \
-readers, g what crosses the wide area, h following what is read, talk, small. A simulation runs the real ordering, namespace and session code in virtual time; \
+readers, g what crosses the wide area, scaling (also h), talk, small. A simulation runs the real ordering, namespace and session code in virtual time; \
 the same seed gives the same numbers. With --real the workloads run on mounts of a cluster, one per region in the \
 order of --rtt, and the report compares them with the simulation. Operations: read, reread, stat, create, write, \
 mkdir, chmod, rename, unlink, move.")]
@@ -102,6 +103,9 @@ pub struct GeoArgs {
     /// Seed of the simulation; the same seed gives the same numbers
     #[arg(long, default_value_t = 1, value_name = "S")]
     seed: u64,
+    /// Run each point with N consecutive seeds, and print the spread [default: 1, or what the experiment says]
+    #[arg(long, value_name = "N", conflicts_with_all = ["real", "measured"])]
+    seeds: Option<usize>,
     /// Number of parallel runs [default: the number of CPUs]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
@@ -176,8 +180,9 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
         real::resimulate(plan, &progress)?
     } else if args.real.is_empty() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let with_seeds = |one: Experiment| Experiment { seeds: args.seeds.unwrap_or(one.seeds), ..one };
         let plan = GeoPlan {
-            experiments: experiments(args)?,
+            experiments: experiments(args)?.into_iter().map(with_seeds).collect(),
             costs: calibration,
             seed: args.seed,
             threads: args.threads.unwrap_or(cpus),
@@ -240,6 +245,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
         question: "Settings are with each number below.".into(),
         caveat: String::new(),
         figure,
+        seeds: 1,
         base,
         sweep,
     };
@@ -259,24 +265,57 @@ fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     args.ops.iter().map(|name| Op::by_name(name).ok_or_else(|| unknown(name))).collect()
 }
 
+fn operations_table(part: &Section) -> Table {
+    let heading = ["settings", "operation", "ops/s/region", "p50 ms", "p95 ms", "p99 ms"];
+    let mut table = Table::new(heading).right(&[2, 3, 4, 5]);
+    for outcome in &part.outcomes {
+        for op in &outcome.ops {
+            table.row(vec![
+                outcome.point.label(),
+                format!("{} {}", op.op.name(), op.scope.name()),
+                format!("{:.0}", op.per_second / outcome.point.regions as f64),
+                format!("{:.2}", op.latency.p50_ms),
+                format!("{:.2}", op.latency.p95_ms),
+                format!("{:.2}", op.latency.p99_ms),
+            ]);
+        }
+    }
+    table
+}
+
+fn shares_table(part: &Section) -> Table {
+    let heading = ["metadata", "regions", "ops/s/region", "share", "over the seeds"];
+    let mut table = Table::new(heading).right(&[1, 2, 3, 4]);
+    for share in scaling::shares(&part.outcomes) {
+        table.row(vec![
+            scaling::replicas(share.follow).into(),
+            share.regions.to_string(),
+            format!("{:.0}", share.per_second),
+            format!("{:.2}", share.median),
+            format!("{:.2} to {:.2}", share.least, share.most),
+        ]);
+    }
+    table
+}
+
+fn seeds_table(part: &Section) -> Table {
+    let mut table = Table::new(["settings", "ops/s/region with each seed"]);
+    for outcome in &part.outcomes {
+        let rates = Vec::from_iter(outcome.per_region_by_seed().iter().map(|rate| format!("{rate:.0}")));
+        table.row(vec![outcome.point.label(), rates.join(" ")]);
+    }
+    table
+}
+
 fn as_text(report: &Report) -> String {
     let mut text = String::new();
     for part in &report.parts {
-        let heading = ["settings", "operation", "ops/s/region", "p50 ms", "p95 ms", "p99 ms"];
-        let mut table = Table::new(heading).right(&[2, 3, 4, 5]);
-        for outcome in &part.outcomes {
-            for op in &outcome.ops {
-                table.row(vec![
-                    outcome.point.label(),
-                    format!("{} {}", op.op.name(), op.scope.name()),
-                    format!("{:.0}", op.per_second / outcome.point.regions as f64),
-                    format!("{:.2}", op.latency.p50_ms),
-                    format!("{:.2}", op.latency.p95_ms),
-                    format!("{:.2}", op.latency.p99_ms),
-                ]);
-            }
+        text.push_str(&format!("{}\n{}\n", part.experiment.title, operations_table(part).render()));
+        if part.experiment.figure == Figure::Scaling {
+            text.push_str(&format!("{}\n", shares_table(part).render()));
+        } else if part.experiment.seeds > 1 {
+            text.push_str(&format!("{}\n", seeds_table(part).render()));
         }
-        text.push_str(&format!("{}\n{}\n", part.experiment.title, table.render()));
     }
     if !report.validation.is_empty() {
         let heading = [

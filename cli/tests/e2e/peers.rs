@@ -96,6 +96,19 @@ fn each_kind_of_update_has_a_rate_and_three_costs() {
 }
 
 #[test]
+fn table_of_costs_is_one_that_the_lab_reads() {
+    let folder = tempfile::tempdir().unwrap();
+    let table = folder.path().join("costs.toml");
+    let output = measure("costs", folder.path(), &format!("{} --scale 0.1 --out {}", server_option(), table.display()));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let costs = geo_bench::costs::Calibration::load(&table).unwrap().cpu_us;
+    let store = |op| costs.store_update_of(op);
+    assert!(store(geo_bench::spec::Op::Create) > 0.0, "{costs:?}");
+    assert!((store(geo_bench::spec::Op::Chmod) - costs.store_update).abs() < 0.01, "{costs:?}");
+}
+
+#[test]
 fn longer_times_and_lower_rates_than_before_are_marked() {
     let script = r#"
 import regressions as r
