@@ -25,7 +25,7 @@ const ROUNDS_MAX: usize = 4;
 
 /// A file is compacted when it has not changed for this long. Each rewritten byte is paid for, and may change again.
 const QUIET: Duration = Duration::from_secs(10);
-/// Tails alone, and files that never rest, wait for this long.
+/// The tails of a file with blobs, and files that never rest, wait for this long.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A file does not wait once it has got this many short pieces,
 const SHORT_PIECES_MAX: u64 = 16_384;
@@ -42,7 +42,9 @@ pub fn is_due(file: &Listed, now: TimeNs) -> bool {
     let is_urgent = candidate.wear.wasted_bytes >= file.bytes.max(WASTED_BYTES_MIN)
         || candidate.wear.short_pieces >= SHORT_PIECES_MAX
         || candidate.tails >= TAIL_ROWS_MAX * 3 / 4;
-    let is_quiet = candidate.wear != Wear::default() && age(candidate.changed) >= QUIET;
+    // Such a file has no copy in any bucket, and no policy counts it as missing: its mount has failed to upload it.
+    let is_in_log = candidate.tails > 0 && file.pieces <= candidate.tails.into();
+    let is_quiet = (is_in_log || candidate.wear != Wear::default()) && age(candidate.changed) >= QUIET;
     (is_urgent || is_quiet || waited >= WAIT_MAX)
         && waited >= PAUSE_PER_PIECE.saturating_mul(u32::try_from(file.pieces).unwrap_or(u32::MAX))
 }
@@ -50,7 +52,7 @@ pub fn is_due(file: &Listed, now: TimeNs) -> bool {
 /// Which pieces may be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only tails, which needs no download.
+    /// Only tails, which needs no download. Their writer uses this.
     Tails,
     /// Also short pieces, and those of blobs that are mostly unused.
     All,
@@ -125,7 +127,11 @@ pub fn plan(layout: &Layout, scope: Scope, regions: Regions<'_>) -> Vec<Batch> {
         }
         bytes += piece.len;
     }
-    batches.into_iter().map(|pieces| place(pieces, &layout.regions, regions)).collect()
+
+    // A mount commits a whole file to the log only beside the group's primary, which is also its compactor.
+    let is_in_log = layout.pieces.iter().all(|piece| blob_of(piece).is_none());
+    let is_written_here = (scope == Scope::Tails || is_in_log) && (regions.is_in_use)(regions.local);
+    batches.into_iter().map(|pieces| place(pieces, &layout.regions, regions, is_written_here)).collect()
 }
 
 fn zone(piece: &StoredPiece) -> u64 {
@@ -180,8 +186,9 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
 }
 
 /// A blob is kept in its origin and in the regions of the policies. So if an old blob's origin is not among those, the
-/// new one needs such an origin, too, or the bytes would be in fewer regions than before.
-fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batch {
+/// new one needs such an origin, too, or the bytes would be in fewer regions than before. Likewise, tails that
+/// were written here get the origin that a put would have given them.
+fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>, is_written_here: bool) -> Batch {
     let mut bytes_by_origin: BTreeMap<u16, u64> = BTreeMap::new();
     for piece in &pieces {
         if let Some(blob) = blob_of(piece).filter(|blob| (regions.is_in_use)(blob.id.origin)) {
@@ -189,7 +196,8 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
         }
     }
     let old = bytes_by_origin.into_iter().max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
-    let without_blobs = policy.first().filter(|_| !policy.contains(&regions.local)).unwrap_or(&regions.local);
+    let may_stay = is_written_here || policy.contains(&regions.local);
+    let without_blobs = policy.first().filter(|_| !may_stay).unwrap_or(&regions.local);
     let mut origin = old.map_or(*without_blobs, |(origin, _)| origin);
     // Tails were in the replicas of more regions than such a policy names.
     let has_tails = pieces.iter().any(|piece| blob_of(piece).is_none());
@@ -260,14 +268,28 @@ mod tests {
     #[test]
     fn tails_of_a_file_with_sync_are_not_folded_into_too_few_regions() {
         let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
-        let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }).places;
+        let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }, false).places;
         assert_eq!([places(&[1], 0), places(&[1], 1), places(&[1, 2], 1)], [vec![1], vec![1, 9], vec![1, 2]]);
+    }
+
+    #[test]
+    fn tails_are_kept_where_they_were_written() {
+        let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
+        let places = |pieces: &[StoredPiece], scope| {
+            let file = Layout { has_tails: true, regions: vec![1], ..layout(pieces.to_vec()) };
+            plan(&file, scope, ALL).remove(0).places
+        };
+
+        let large = [tail.clone(), piece(MIB, 4 * MIB, 4 * MIB, 1)];
+        assert_eq!(places(&large, Scope::Tails), [1, 9]);
+        assert_eq!(places(&large, Scope::All), [1], "the compactor has no reason to think that it was written here");
+        assert_eq!(places(&[tail], Scope::All), [1, 9]);
     }
 
     #[test]
     fn new_blob_is_in_as_many_regions_as_the_old_ones() {
         let places = |origins: &[u16], policy: &[u16]| {
-            let batch = place(origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(), policy, ALL);
+            let batch = place(origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(), policy, ALL, false);
             (batch.origin, batch.places)
         };
         assert_eq!(places(&[1, 2, 1], &[]), (1, vec![1]));
@@ -288,5 +310,12 @@ mod tests {
         assert!(!due(MIB, 0, 50, 59) && due(MIB, 0, 50, 60) && due(MIB, 0, 600, 600));
         assert!(due(8 * MIB, 0, 2, 2) && !due(8 * MIB, 0, 1, 1), "a long map is not read again at once");
         assert!(!due(0, 1, 0, 599) && due(0, 1, 0, 600) && due(0, TAIL_ROWS_MAX, 5, 5));
+    }
+
+    #[test]
+    fn file_that_is_only_in_the_log_is_due_when_quiet() {
+        let candidate = Candidate { tails: 1, ..Candidate::default() };
+        let file = Listed { ino: InodeId(7), candidate, pieces: 1, bytes: 20 * KIB };
+        assert_eq!([9, 10].map(|second| is_due(&file, TimeNs(second * 1_000_000_000))), [false, true]);
     }
 }

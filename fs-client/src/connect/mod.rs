@@ -305,8 +305,9 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
-        // A put into a directory takes no longer than a commit.
+        // Only a compactor uploads the files of a dead mount. A put into a directory takes no longer than a commit.
         log_first: client_options.log_first
+            && cluster.limits.compact.0 > 0
             && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder()),
         ignores_lost_locks: client_options.ignores_lost_locks,
         snapshots: client_options.snapshots,

@@ -344,6 +344,10 @@ impl Volume for Engine {
         self.voter_regions(group).is_ok_and(|voters| multicast::membership::vital(&voters).is_none())
     }
 
+    fn has_local_primary(&self, group: GroupId) -> bool {
+        self.group(group).is_ok_and(|group| group.route().has_local_primary())
+    }
+
     fn groups(&self) -> Vec<GroupId> {
         let groups = self.core().groups().iter().filter(|(_, group)| !group.is_deleted());
         groups.map(|(&id, _)| id).collect()

@@ -121,6 +121,11 @@ pub trait Volume: Send + Sync + 'static {
         false
     }
 
+    /// Whether the group's primary is in this client's region, as far as known.
+    fn has_local_primary(&self, _group: GroupId) -> bool {
+        true
+    }
+
     /// How long an answer from the farthest node takes, of those that this client is connected to.
     fn distance(&self) -> Duration {
         Duration::ZERO

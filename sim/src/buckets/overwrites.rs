@@ -270,7 +270,11 @@ impl World {
         let answer = self.groups.read(self.file.home, &ReadOp::Layout { ino: self.file.ino, offset: 0 })?;
         let ReadAnswer::Layout(layout) = answer else { return Err(format!("unexpected reply to Layout: {answer:?}")) };
         let sync = if self.bug == Some(BucketBug::FoldIgnoresSync) { 0 } else { self.policy.sync };
-        for batch in plan(&layout, Scope::Tails, Regions { local: LOCAL, is_in_use: &|_| true, sync }) {
+        let scope = *self.rnd.pick(&[Scope::Tails, Scope::All]);
+        for batch in plan(&layout, scope, Regions { local: LOCAL, is_in_use: &|_| true, sync }) {
+            if scope == Scope::Tails && !batch.places.contains(&LOCAL) {
+                return Err(format!("a writer folds its tails into {:?}, and not into its own region", batch.places));
+            }
             if batch.places.iter().all(|region| !self.dead.contains(region)) {
                 let blob =
                     StoredBlob { id: self.new_blob(batch.origin, &batch.places), len: batch.bytes() as u32, crc32c: 1 };

@@ -2,7 +2,8 @@
 //! afterwards. [`client_core::log_first`] decides which files take this way.
 //!
 //! A file is durable from its commit on, and only its number is queued here. Whatever this mount fails to upload stays
-//! readable in the metadata, until a node's compactor moves it.
+//! readable in the metadata, until a node's compactor moves it. That compactor runs on the group's primary, and takes its
+//! own region for the writer's. So files of far groups wait for their puts, which adds little to their round trip.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -71,6 +72,7 @@ impl Writes<'_> {
         let is_empty = || self.fs.volume.cache().attr_hint(holder.home, holder.ino).is_some_and(|attr| attr.size == 0);
         (file.draft().is_some() || is_empty())
             && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
+            && self.fs.volume.has_local_primary(holder.home)
             && self.fs.known_label(holder).is_some_and(|label| !label.is_encrypted())
             && self.may_wait_for_copies(holder.ino) == Some(false)
             && !self.is_bucket_failing()
