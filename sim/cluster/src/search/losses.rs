@@ -35,9 +35,10 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         conditions::silence_server(world, random)?;
     }
     sleep(Duration::from_secs(random.range(2, 8)));
+    let has_shrunk_global = world.model.lock().has_shrunk_global;
     match fail_over(world, random, &doomed, &servers.concat()) {
         // Only the backup has the root directory then.
-        Err(failure) if world.has_shrunk_global && failure.detail.contains("replica of group global answers") => {
+        Err(failure) if has_shrunk_global && failure.detail.contains("replica of group global answers") => {
             world.is_over = true;
             return Ok(());
         }

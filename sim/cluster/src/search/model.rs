@@ -88,6 +88,8 @@ pub struct Model {
     pub unavailable_until: BTreeMap<usize, Duration>,
     /// The region that stands in for each lost one.
     pub substitutes: BTreeMap<usize, usize>,
+    /// An operator has removed replicas of `global`, so a region may have its last one.
+    pub has_shrunk_global: bool,
 }
 
 impl Model {

@@ -166,6 +166,10 @@ fn heed_warnings(world: &World, done: &Done) {
     if ["breaks the promise", "ends the promise"].iter().any(|words| done.said().contains(words)) {
         world.model.lock().withdraw("/");
     }
+    // A drain says this if the region's other servers cannot take its replica over.
+    if done.said().contains("has no learner of group global") {
+        world.model.lock().has_shrunk_global = true;
+    }
 }
 
 /// The values of the placeholders for one operator.
@@ -230,7 +234,7 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
                 Effect::Copies(copy) if done.code == 0 && was_calm => {
                     check_copy(world, &name, &originals, &arguments.fill(copy)).unwrap_or_else(report::fail)
                 }
-                Effect::ShrinksGlobal => world.has_shrunk_global = true,
+                Effect::ShrinksGlobal => world.model.lock().has_shrunk_global = true,
                 Effect::RemovesNode if done.code == 0 || is_removed_anyway(world, done, &arguments.fill("{local}")) => {
                     drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
                 }

@@ -42,8 +42,6 @@ pub struct World {
     pub earlier_contents: Vec<Contents>,
     /// A loss that nothing was promised to outlive has left no cluster to go on with.
     pub is_over: bool,
-    /// An operator has removed replicas of `global`, so a region may have its last one.
-    pub has_shrunk_global: bool,
     /// The operator names a substitute at a failover.
     pub names_substitute: bool,
     /// The operator takes lost regions out of the policies, as for a permanent loss.
@@ -117,7 +115,6 @@ impl World {
             conditions: Vec::new(),
             earlier_contents,
             is_over: false,
-            has_shrunk_global: false,
             names_substitute: random.chance(500),
             drops_lost_regions: random.chance(250),
         })

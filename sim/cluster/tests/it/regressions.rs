@@ -158,3 +158,8 @@ fn failover_names_a_node_from_which_global_can_be_recovered() {
 fn two_regions_without_servers_are_failed_over() {
     expect_pass("--seed 1798937576491241");
 }
+
+#[test]
+fn global_is_lost_with_its_region_after_a_drain_has_warned_of_its_last_learner() {
+    expect_pass("--seed 1798960698790558");
+}
