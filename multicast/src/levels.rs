@@ -115,8 +115,8 @@ pub const ENFORCEMENT_LEVEL: Level = Level(8);
 pub const SUSPENSION_LEVEL: Level = Level(8);
 /// Clients of this dialect hear which invalidated files have kept their content.
 pub const SAME_CONTENT_LEVEL: Level = Level(8);
-/// An empty file takes a tail beyond the inline limit, one update rewrites many files, and history keeps no tail that
-/// was a file's only piece.
+/// An empty file takes a tail beyond the inline limit, with its writer's region. One update rewrites many files, and
+/// history keeps no tail that was a file's only piece.
 pub const LOG_FIRST_LEVEL: Level = Level(8);
 /// Appends to learners are paced, and all nodes know [`Message::ReaderWaits`](crate::Message::ReaderWaits).
 pub const PACING_LEVEL: Level = Level(8);

@@ -39,6 +39,8 @@ pub enum Safeguard {
     WholeRemedies,
     /// A region's return passes over files whose contents the cluster has.
     KnownUpdates,
+    /// A file that went to the log first is uploaded to its writer's region.
+    LoggedOrigins,
 }
 
 impl Safeguard {

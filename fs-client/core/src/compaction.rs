@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metadata::rows::compaction::Listed;
 use metadata::wire::compaction::{
-    Found, Layout, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
+    Found, Layout, LoggedFile, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
 };
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
@@ -34,17 +34,25 @@ const WASTED_BYTES_MIN: u64 = 1 << 20;
 /// A look reads all of a file's pieces, so looks are this far apart for each of them.
 const PAUSE_PER_PIECE: Duration = Duration::from_micros(100);
 
+fn age(time: TimeNs, now: TimeNs) -> Duration {
+    Duration::from_nanos(u64::try_from(now.0.saturating_sub(time.0)).unwrap_or(0))
+}
+
+/// True if a compactor should upload a file that went to the log first, because its mount has not.
+#[must_use]
+pub fn is_abandoned(file: LoggedFile, now: TimeNs) -> bool {
+    // A time in the future comes from a wrong clock, and must not hold the file back.
+    age(file.since, now).max(age(now, file.since)) >= QUIET
+}
+
 /// True if a compactor should look at the file now.
 #[must_use]
 pub fn is_due(file: &Listed, now: TimeNs) -> bool {
-    let age = |time: TimeNs| Duration::from_nanos(u64::try_from(now.0.saturating_sub(time.0)).unwrap_or(0));
-    let (candidate, waited) = (&file.candidate, age(file.candidate.since));
+    let (candidate, waited) = (&file.candidate, age(file.candidate.since, now));
     let is_urgent = candidate.wear.wasted_bytes >= file.bytes.max(WASTED_BYTES_MIN)
         || candidate.wear.short_pieces >= SHORT_PIECES_MAX
         || candidate.tails >= TAIL_ROWS_MAX * 3 / 4;
-    // Such a file has no copy in any bucket, and no policy counts it as missing: its mount has failed to upload it.
-    let is_in_log = candidate.tails > 0 && file.pieces <= candidate.tails.into();
-    let is_quiet = (is_in_log || candidate.wear != Wear::default()) && age(candidate.changed) >= QUIET;
+    let is_quiet = candidate.wear != Wear::default() && age(candidate.changed, now) >= QUIET;
     (is_urgent || is_quiet || waited >= WAIT_MAX)
         && waited >= PAUSE_PER_PIECE.saturating_mul(u32::try_from(file.pieces).unwrap_or(u32::MAX))
 }
@@ -92,6 +100,8 @@ impl Batch {
 pub struct Regions<'a> {
     /// Its own.
     pub local: u16,
+    /// The one in which the file's tails were written, if that is known.
+    pub writer: Option<u16>,
     /// False for a region that was removed or given up.
     pub is_in_use: &'a dyn Fn(u16) -> bool,
     /// The `sync` of the file's policy.
@@ -128,10 +138,7 @@ pub fn plan(layout: &Layout, scope: Scope, regions: Regions<'_>) -> Vec<Batch> {
         bytes += piece.len;
     }
 
-    // A mount commits a whole file to the log only beside the group's primary, which is also its compactor.
-    let is_in_log = layout.pieces.iter().all(|piece| blob_of(piece).is_none());
-    let is_written_here = (scope == Scope::Tails || is_in_log) && (regions.is_in_use)(regions.local);
-    batches.into_iter().map(|pieces| place(pieces, &layout.regions, regions, is_written_here)).collect()
+    batches.into_iter().map(|pieces| place(pieces, &layout.regions, regions)).collect()
 }
 
 fn zone(piece: &StoredPiece) -> u64 {
@@ -186,9 +193,9 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
 }
 
 /// A blob is kept in its origin and in the regions of the policies. So if an old blob's origin is not among those, the
-/// new one needs such an origin, too, or the bytes would be in fewer regions than before. Likewise, tails that
-/// were written here get the origin that a put would have given them.
-fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>, is_written_here: bool) -> Batch {
+/// new one needs such an origin, too, or the bytes would be in fewer regions than before. Likewise, tails get the
+/// origin that a put would have given them.
+fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batch {
     let mut bytes_by_origin: BTreeMap<u16, u64> = BTreeMap::new();
     for piece in &pieces {
         if let Some(blob) = blob_of(piece).filter(|blob| (regions.is_in_use)(blob.id.origin)) {
@@ -196,9 +203,9 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>, is_writ
         }
     }
     let old = bytes_by_origin.into_iter().max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
-    let may_stay = is_written_here || policy.contains(&regions.local);
-    let without_blobs = policy.first().filter(|_| !may_stay).unwrap_or(&regions.local);
-    let mut origin = old.map_or(*without_blobs, |(origin, _)| origin);
+    let writer = regions.writer.filter(|writer| (regions.is_in_use)(*writer));
+    let named = policy.first().copied().filter(|_| !policy.contains(&regions.local));
+    let mut origin = old.map(|(origin, _)| origin).or(writer).or(named).unwrap_or(regions.local);
     // Tails were in the replicas of more regions than such a policy names.
     let has_tails = pieces.iter().any(|piece| blob_of(piece).is_none());
     if has_tails && policy.len() <= regions.sync.into() && policy.contains(&origin) {
@@ -217,7 +224,7 @@ mod tests {
 
     const KIB: u64 = 1 << 10;
     const MIB: u64 = 1 << 20;
-    const ALL: Regions<'_> = Regions { local: 9, is_in_use: &|region| region != 5, sync: 0 };
+    const ALL: Regions<'_> = Regions { local: 9, writer: None, is_in_use: &|region| region != 5, sync: 0 };
 
     /// A piece that is the only one of its blob.
     fn piece(offset: u64, len: u64, blob_len: u64, origin: u16) -> StoredPiece {
@@ -268,28 +275,22 @@ mod tests {
     #[test]
     fn tails_of_a_file_with_sync_are_not_folded_into_too_few_regions() {
         let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
-        let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }, false).places;
+        let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }).places;
         assert_eq!([places(&[1], 0), places(&[1], 1), places(&[1, 2], 1)], [vec![1], vec![1, 9], vec![1, 2]]);
     }
 
     #[test]
     fn tails_are_kept_where_they_were_written() {
         let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
-        let places = |pieces: &[StoredPiece], scope| {
-            let file = Layout { has_tails: true, regions: vec![1], ..layout(pieces.to_vec()) };
-            plan(&file, scope, ALL).remove(0).places
-        };
-
-        let large = [tail.clone(), piece(MIB, 4 * MIB, 4 * MIB, 1)];
-        assert_eq!(places(&large, Scope::Tails), [1, 9]);
-        assert_eq!(places(&large, Scope::All), [1], "the compactor has no reason to think that it was written here");
-        assert_eq!(places(&[tail], Scope::All), [1, 9]);
+        let places = |writer| place(vec![tail.clone()], &[1], Regions { writer, ..ALL }).places;
+        assert_eq!([places(Some(9)), places(Some(3))], [[1, 9], [1, 3]]);
+        assert_eq!([places(None), places(Some(5))], [[1], [1]], "the writer's region is unknown, or lost");
     }
 
     #[test]
     fn new_blob_is_in_as_many_regions_as_the_old_ones() {
         let places = |origins: &[u16], policy: &[u16]| {
-            let batch = place(origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(), policy, ALL, false);
+            let batch = place(origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(), policy, ALL);
             (batch.origin, batch.places)
         };
         assert_eq!(places(&[1, 2, 1], &[]), (1, vec![1]));
@@ -313,9 +314,9 @@ mod tests {
     }
 
     #[test]
-    fn file_that_is_only_in_the_log_is_due_when_quiet() {
-        let candidate = Candidate { tails: 1, ..Candidate::default() };
-        let file = Listed { ino: InodeId(7), candidate, pieces: 1, bytes: 20 * KIB };
-        assert_eq!([9, 10].map(|second| is_due(&file, TimeNs(second * 1_000_000_000))), [false, true]);
+    fn file_in_the_log_is_left_to_its_mount_for_a_while() {
+        let file = LoggedFile { origin: 0, since: TimeNs(0) };
+        let abandoned = [-10, -9, 9, 10].map(|second| is_abandoned(file, TimeNs(second * 1_000_000_000)));
+        assert_eq!(abandoned, [true, false, false, true]);
     }
 }

@@ -16,12 +16,12 @@ use metadata::wire::values::Topology;
 use metadata::wire::writers::Writers;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
-use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, TOPOLOGY_LEVEL};
+use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, LOG_FIRST_LEVEL, TOPOLOGY_LEVEL};
 
 use super::Client;
 use crate::errno::Errno;
 use crate::error::Result;
-use crate::fs::{Compacted, Compaction};
+use crate::fs::{Compacted, Compaction, Folded};
 use crate::session::quota::Shares;
 use crate::session::volume::Volume;
 
@@ -130,6 +130,21 @@ impl Client {
     pub async fn compact(&self, file: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
         self.has_reached(file.home, COMPACTION_LEVEL).await?;
         self.fs.writes().compact(file, how).await
+    }
+
+    /// Uploads files of a group that went to the log first, and were written in the region `origin`.
+    #[doc(hidden)]
+    pub async fn fold_files(
+        &self,
+        group: GroupId,
+        files: Vec<NodeRef>,
+        origin: u16,
+        is_in_use: &(dyn Fn(u16) -> bool + Sync),
+    ) -> Folded {
+        match self.has_reached(group, LOG_FIRST_LEVEL).await {
+            Ok(_) => self.fs.writes().fold_files(files, origin, is_in_use).await,
+            Err(error) => Folded { bytes: 0, failed: files.iter().map(|node| node.ino).collect(), error: Some(error) },
+        }
     }
 
     /// A group's history, with all that it has acknowledged; `None` below the level of history.

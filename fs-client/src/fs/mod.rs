@@ -52,7 +52,7 @@ use names::facts::Facts;
 
 pub use attrs::Attrs;
 pub use attrs::usage::Usage;
-pub use client_core::compaction::{Scope, is_due};
+pub use client_core::compaction::{Scope, is_abandoned, is_due};
 pub use kernel_view::{Padding, Raise};
 pub use locks::{LockRequest, Locks};
 pub use metadata::wire::publish::PageRequest;
@@ -61,8 +61,8 @@ pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
 pub use reads::Reads;
 pub use trees::{Located, Setting, Trees, Visit, Walk};
 pub use writes::{
-    Cause, Compacted, Compaction, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted, Unpublished, Write, WriteOutcome,
-    Writes, asked_by, known_asker,
+    Cause, Compacted, Compaction, Folded, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted, Unpublished, Write,
+    WriteOutcome, Writes, asked_by, known_asker,
 };
 
 /// Result of an operation, for an application.

@@ -1,4 +1,5 @@
-//! A group's primary compacts the files that writes have marked, and once those that are older than such marks.
+//! A group's primary compacts the files that writes have marked, and once those that are older than such marks. It
+//! also uploads the files that went to the log first, if their mounts have not.
 //!
 //! `client_core::compaction` decides what to rewrite and `fs-client` does it. A compactor keeps nothing that matters, so
 //! it may be killed at any point, and two may work on one file.
@@ -9,17 +10,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use cluster::config::{Cluster, Node};
-use cluster::error::Result;
+use cluster::error::{Failure, Result};
 use cluster::units::ByteSize;
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions};
-use fs_client::fs::{Compaction, Scope, is_due};
+use fs_client::fs::{Compaction, Scope, is_abandoned, is_due};
 use fs_client::{Client, Errno, Error};
 use metadata::rows::compaction::{self, Listed};
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::GroupId;
 use multicast::levels::COMPACTION_LEVEL;
+use multicast::safeguard::Safeguard;
 use partition_replica::LedGroup;
 use partition_replica::status::CompactorStatus;
 use tokio::sync::watch;
@@ -48,6 +50,8 @@ pub struct Compactor {
     pace: Pace,
     /// Where the next page of each group's candidates begins.
     positions: BTreeMap<GroupId, InodeId>,
+    /// The same for the files that went to the log first.
+    logged_positions: BTreeMap<GroupId, InodeId>,
     /// The same for the pass over all files; `None` once that has ended.
     old_positions: BTreeMap<GroupId, Option<InodeId>>,
     /// Files that are left alone until then.
@@ -94,6 +98,7 @@ impl Compactor {
             data: data.into(),
             pace: Pace::new(rate),
             positions: BTreeMap::new(),
+            logged_positions: BTreeMap::new(),
             old_positions: BTreeMap::new(),
             postponed: BTreeMap::new(),
             client: None,
@@ -113,6 +118,7 @@ impl Compactor {
             self.postponed.retain(|_, until| *until > Instant::now());
             let groups = self.groups.borrow().clone();
             for group in groups.iter().filter(|group| group.level >= COMPACTION_LEVEL) {
+                self.upload_logged(group).await;
                 self.compact_marked(group).await;
                 self.compact_old(group).await;
             }
@@ -125,6 +131,44 @@ impl Compactor {
             {
                 tracing::debug!(%error, "cannot close the compactor's sessions");
             }
+        }
+    }
+
+    async fn upload_logged(&mut self, group: &LedGroup) {
+        let from = self.logged_positions.remove(&group.id).unwrap_or(InodeId(0));
+        let Some(page) = group.read(|store| compaction::logged_files(store, from)) else { return };
+        self.logged_positions.extend(page.next.map(|next| (group.id, next)));
+
+        let mut by_origin: BTreeMap<u16, Vec<NodeRef>> = BTreeMap::new();
+        for (ino, file) in page.files {
+            if is_abandoned(file, now()) && !self.postponed.contains_key(&ino) {
+                by_origin.entry(file.origin).or_default().push(NodeRef { ino, kind: FileKind::File, home: group.id });
+            }
+        }
+
+        let cluster = self.cluster.borrow().clone();
+        for (origin, files) in by_origin {
+            // A region that this node has not heard of yet must not be taken for one that is gone.
+            if cluster.regions.iter().any(|region| region.number == origin) || cluster.is_removed(origin) {
+                self.fold(&cluster, group.id, files, origin).await;
+            }
+        }
+    }
+
+    async fn fold(&mut self, cluster: &Cluster, home: GroupId, files: Vec<NodeRef>, origin: u16) {
+        let client = match self.connected(cluster) {
+            Ok(client) => client,
+            Err(failure) => {
+                return self.postpone(cluster, home, &Vec::from_iter(files.iter().map(|node| node.ino)), &failure);
+            }
+        };
+        let is_in_use = |region| is_in_use(cluster, region) && (region != origin || Safeguard::LoggedOrigins.is_on());
+        let folded = client.fold_files(home, files, origin, &is_in_use).await;
+        self.note_use();
+
+        self.status.send_modify(|status| status.rewritten_bytes += folded.bytes);
+        if let Some(error) = folded.error {
+            self.postpone(cluster, home, &folded.failed, &connect::client_failure(error));
         }
     }
 
@@ -176,23 +220,29 @@ impl Compactor {
         }
         let cluster = self.cluster.borrow().clone();
         let compacted = self.try_compact(&cluster, NodeRef { ino: file.ino, kind: FileKind::File, home }).await;
-        if let Some((_, _, used)) = &mut self.client {
-            *used = Instant::now();
-        }
+        self.note_use();
         compacted.unwrap_or_else(|failure| {
-            tracing::warn!(
-                group = cluster.group_name(home),
-                inode = file.ino.0,
-                problem = failure.message(),
-                "cannot compact a file; it stays as it is. Check `globalfs status` and `globalfs fsck`"
-            );
-            self.status.send_modify(|status| status.problem = Some(failure.message().to_owned()));
-            self.postponed.insert(file.ino, Instant::now() + RETRY_PAUSE);
+            self.postpone(&cluster, home, &[file.ino], &failure);
             false
         })
     }
 
-    async fn try_compact(&mut self, cluster: &Cluster, node: NodeRef) -> Result<bool> {
+    fn postpone(&mut self, cluster: &Cluster, home: GroupId, files: &[InodeId], failure: &Failure) {
+        tracing::warn!(
+            group = cluster.group_name(home),
+            inode = files.first().map(|ino| ino.0),
+            files = files.len(),
+            problem = failure.message(),
+            "cannot compact a file; it stays as it is. Check `globalfs status` and `globalfs fsck`"
+        );
+        self.status.send_modify(|status| status.problem = Some(failure.message().to_owned()));
+
+        let until = Instant::now() + RETRY_PAUSE;
+        self.postponed.extend(files.iter().map(|ino| (*ino, until)));
+    }
+
+    /// The compactor's client, which is connected on demand.
+    fn connected(&mut self, cluster: &Cluster) -> Result<Client> {
         let (client, store, _) = match &mut self.client {
             Some(connected) => connected,
             none => {
@@ -201,6 +251,17 @@ impl Compactor {
             }
         };
         connect::learn_regions(cluster, store);
+        Ok(client.clone())
+    }
+
+    fn note_use(&mut self) {
+        if let Some((_, _, used)) = &mut self.client {
+            *used = Instant::now();
+        }
+    }
+
+    async fn try_compact(&mut self, cluster: &Cluster, node: NodeRef) -> Result<bool> {
+        let client = self.connected(cluster)?;
         let (is_in_use, pace) = (&|region| is_in_use(cluster, region), &|bytes| self.pace.reserve(bytes));
         match client.compact(node, &Compaction { scope: Scope::All, is_dry_run: false, is_in_use, pace }).await {
             Ok(compacted) => {

@@ -28,7 +28,7 @@ impl World {
             }
             let node = NodeRef { ino: file.ino, kind: FileKind::File, home };
             let Some(layout) = self.layout(node)?.filter(|layout| !layout.is_busy) else { continue };
-            let regions = Regions { local: *self.rnd.pick(&REGIONS), is_in_use: &|_| true, sync: 0 };
+            let regions = Regions { local: *self.rnd.pick(&REGIONS), writer: None, is_in_use: &|_| true, sync: 0 };
             for batch in plan(&layout, Scope::All, regions) {
                 self.upload_batch(node, &batch);
             }

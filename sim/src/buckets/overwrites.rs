@@ -271,7 +271,8 @@ impl World {
         let ReadAnswer::Layout(layout) = answer else { return Err(format!("unexpected reply to Layout: {answer:?}")) };
         let sync = if self.bug == Some(BucketBug::FoldIgnoresSync) { 0 } else { self.policy.sync };
         let scope = *self.rnd.pick(&[Scope::Tails, Scope::All]);
-        for batch in plan(&layout, scope, Regions { local: LOCAL, is_in_use: &|_| true, sync }) {
+        let writer = (scope == Scope::Tails).then_some(LOCAL);
+        for batch in plan(&layout, scope, Regions { local: LOCAL, writer, is_in_use: &|_| true, sync }) {
             if scope == Scope::Tails && !batch.places.contains(&LOCAL) {
                 return Err(format!("a writer folds its tails into {:?}, and not into its own region", batch.places));
             }

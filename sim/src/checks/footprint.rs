@@ -392,7 +392,11 @@ impl Operation {
         let size = Register::Size(node.ino);
         let ends = changes.iter().filter_map(|change| {
             let (offset, len) = change.range();
-            matches!(change, Change::Inline { .. } | Change::Tail { .. } | Change::Blob { .. }).then_some(offset + len)
+            matches!(
+                change,
+                Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } | Change::Blob { .. }
+            )
+            .then_some(offset + len)
         });
         let end = ends.max().unwrap_or(0).max(size_min);
         if at == WriteAt::End {

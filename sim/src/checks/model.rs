@@ -335,7 +335,10 @@ impl Model {
         expect(appended_at == (at == WriteAt::End).then_some(base), "an append did not write at the end of the file")?;
         for change in changes {
             let (offset, len) = change.range();
-            if matches!(change, Change::Inline { .. } | Change::Tail { .. } | Change::Blob { .. }) {
+            if matches!(
+                change,
+                Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } | Change::Blob { .. }
+            ) {
                 file.size = file.size.max(base + offset + len);
             }
         }

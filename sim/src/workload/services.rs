@@ -230,13 +230,13 @@ impl Application {
         let Ok(ReadAnswer::Layout(layout)) = self.read(node, ReadOp::Layout { ino: node.ino, offset: 0 }).await else {
             return;
         };
-        let regions = Regions { local: REGIONS[0], is_in_use: &|_| true, sync: 0 };
+        let regions = Regions { local: REGIONS[0], writer: None, is_in_use: &|_| true, sync: 0 };
         for batch in plan(&layout, Scope::All, regions) {
             let blob = StoredBlob { id: self.context.upload().await, len: batch.bytes() as u32, crc32c: 0 };
             let places = if self.chance(900) { REGIONS.into() } else { Vec::new() };
             let rewrite = Rewrite { places, ..batch.rewrite(self.at_home(node), blob) };
             let op = match rewrite.ranges.len() {
-                1 => FsOp::RewriteMany { home: rewrite.node.home, rewrites: vec![rewrite] },
+                1 => FsOp::RewriteMany { home: rewrite.node.home, origin: REGIONS[1], rewrites: vec![rewrite] },
                 _ => FsOp::Rewrite(rewrite),
             };
             self.submit(op).await;

@@ -270,6 +270,7 @@ impl GroupRows {
             }
             _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
             keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
+            keys::LOGGED => drop(rows::decode::<crate::wire::compaction::LoggedFile>(key, value)?),
             _ if key == keys::correction() => _ = rows::decode::<crate::rows::Correction>(key, value)?,
             _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
             _ if key == keys::retention() => drop(rows::decode::<Retention>(key, value)?),

@@ -30,6 +30,7 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
     }
     let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
     let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
-        || row.inline_bytes > crate::rows::volume(store)?.inline_bytes_max;
-    Ok(Layout { pieces, more, regions: regions(store, row)?, has_tails, is_busy: is_busy(store, ino)? })
+        || row.inline_bytes > crate::rows::volume(store)?.inline_bytes_max
+        || rows::compaction::logged_file(store, ino)?.is_some();
+    Ok(Layout { pieces, more, regions: regions(store, ino)?, has_tails, is_busy: is_busy(store, ino)? })
 }

@@ -1,13 +1,13 @@
 //! Finds the files that need [compaction](crate::wire::compaction), and reads what a rewrite depends on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::rows::store::Store;
 use crate::rows::{self, LeaseBlock, copies, keys};
-use crate::wire::compaction::{SHORT_BYTES, Wear};
+use crate::wire::compaction::{LoggedFile, SHORT_BYTES, Wear};
 use crate::wire::copies::{InodePolicy, POLICY_XATTR};
 use crate::wire::types::{InodeId, TimeNs};
 use crate::wire::values::InodeRow;
@@ -42,10 +42,10 @@ pub struct Listed {
 }
 
 /// One step through a group's files.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T = Listed> {
     /// By number.
-    pub files: Vec<Listed>,
+    pub files: Vec<T>,
     /// Where the next step begins, unless this is the last.
     pub next: Option<InodeId>,
 }
@@ -69,18 +69,44 @@ pub fn fragmented(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     })
 }
 
+/// The files that went to the log first and are still to be uploaded, from an inode number on.
+pub fn logged_files(store: &dyn Store, from: InodeId) -> Result<Page<(InodeId, LoggedFile)>, Error> {
+    page(store, keys::LOGGED, from, |ino, key, value| Ok(Some((ino, rows::decode(key, value)?))))
+}
+
+pub(crate) fn logged_file(store: &dyn Store, ino: InodeId) -> Result<Option<LoggedFile>, Error> {
+    rows::read(store, &keys::of_inode(keys::LOGGED, ino))
+}
+
+/// The regions that lack such files, each with the time of the oldest. Looks at one page, because each status asks.
+pub(crate) fn upload_debts(store: &dyn Store) -> Result<BTreeMap<u16, TimeNs>, Error> {
+    let mut debts = BTreeMap::new();
+    // A scan would pass over the deleted rows of all recent files.
+    if store.get(&keys::tail_bytes())?.is_none() {
+        return Ok(debts);
+    }
+
+    for (ino, file) in logged_files(store, InodeId(0))?.files {
+        for region in regions(store, ino)? {
+            let since = debts.entry(region).or_insert(file.since);
+            *since = file.since.min(*since);
+        }
+    }
+    Ok(debts)
+}
+
 /// True if a file has more pieces than one that was written in sequence.
 pub(crate) fn is_fragmented(row: &InodeRow) -> bool {
     row.extents > 2 + row.attr.allocated / (2 * SHORT_BYTES)
 }
 
-fn page(
+fn page<T>(
     store: &dyn Store,
     kind: u8,
     from: InodeId,
-    list: impl Fn(InodeId, &[u8], &[u8]) -> Result<Option<Listed>, Error>,
-) -> Result<Page, Error> {
-    let mut page = Page::default();
+    list: impl Fn(InodeId, &[u8], &[u8]) -> Result<Option<T>, Error>,
+) -> Result<Page<T>, Error> {
+    let mut page = Page { files: Vec::new(), next: None };
     for (at, (key, value)) in store.scan(&[kind], &keys::of_inode(kind, from), PAGE_ROWS + 1)?.iter().enumerate() {
         let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
         match at {
@@ -99,8 +125,8 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
 }
 
 /// The regions that must have each of a file's blobs. A suspended one gets its copies when it returns.
-pub(crate) fn regions(store: &dyn Store, row: &InodeRow) -> Result<Vec<u16>, Error> {
-    let own = store.get(&keys::xattr(row.attr.ino, POLICY_XATTR))?;
+pub(crate) fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
+    let own = store.get(&keys::xattr(ino, POLICY_XATTR))?;
     let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
     let named = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own);
     let suspensions = copies::suspensions(store)?.regions;

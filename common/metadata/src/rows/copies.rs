@@ -122,6 +122,9 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
         }
         debts.push(debt);
     }
+    let uploads = rows::compaction::upload_debts(store)?;
+    debts.extend(uploads.into_iter().map(|(target, since)| Debt { target, since, ..Debt::default() }));
+
     let has_uncovered = !uncovered(store, 1)?.is_empty();
     Ok(Obligations {
         policy: regions,

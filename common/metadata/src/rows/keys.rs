@@ -63,6 +63,7 @@
 //! | 38 | registry | | [`RegistryHead`](crate::rows::registry::RegistryHead); in the global group only, as is the next |
 //! | 39 | registered | kind of subject, its number | [`Entry`](crate::wire::registry::Entry) |
 //! | 3a | uncovered | ino, directory | [`Uncovered`] |
+//! | 3b | logged file | ino | [`LoggedFile`](crate::wire::compaction::LoggedFile) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -88,7 +89,7 @@ pub fn is_missed_once(key: &[u8]) -> bool {
 
 /// True for a row that updates look for with each inode, and that few inodes have.
 pub(crate) fn is_rare(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(ORPHAN | LOCKS | DEFERRED_DELETE | CANDIDATE | FILE_TRANSFER)))
+    matches!(key.first(), Some(&(ORPHAN | LOCKS | DEFERRED_DELETE | CANDIDATE | FILE_TRANSFER | LOGGED)))
 }
 
 pub(crate) const INODE: u8 = 0x04;
@@ -131,6 +132,7 @@ pub(crate) const PAST_REFERENCES: u8 = 0x36;
 pub(crate) const FILE_TRANSFER: u8 = 0x37;
 pub(crate) const REGISTERED: u8 = 0x39;
 pub(crate) const UNCOVERED: u8 = 0x3a;
+pub(crate) const LOGGED: u8 = 0x3b;
 
 pub(crate) fn suspensions() -> Vec<u8> {
     vec![0x20, 0x01]

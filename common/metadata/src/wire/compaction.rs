@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::wire::copies::StoredBlob;
-use crate::wire::types::{BlobId, NodeRef};
+use crate::wire::types::{BlobId, NodeRef, TimeNs};
 use crate::wire::values::Source;
 
 /// Most inline bytes of a file with tails. No volume's inline limit is higher, so moves and released mounts cope.
@@ -34,6 +34,15 @@ pub struct Wear {
     pub short_pieces: u64,
     /// Bytes that were removed from the file, and whose blobs stay.
     pub wasted_bytes: u64,
+}
+
+/// A file whose content went to the log first, and is in no blob yet. The record moves with the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedFile {
+    /// Its writer's region. A put would have stored it there, besides the regions of its policies.
+    pub origin: u16,
+    /// The time of its commit, from which its copies are owed.
+    pub since: TimeNs,
 }
 
 /// Moves ranges of a file into a new blob. If none moves, the blob becomes garbage, so no compactor deletes anything.

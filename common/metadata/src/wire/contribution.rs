@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::wire::compaction::LoggedFile;
 use crate::wire::copies::InodePolicy;
 use crate::wire::outcome::OpError;
 use crate::wire::subvolume::Label;
@@ -71,6 +72,8 @@ pub(crate) struct Protection {
     pub(crate) owed_since: Option<TimeNs>,
     /// One of these copies is of a blob that is older than its policy, or has failed.
     pub(crate) is_overdue: bool,
+    /// The files that may move, and are still to be uploaded.
+    pub(crate) logged: Vec<(InodeId, LoggedFile)>,
 }
 
 /// The policies that apply to an inode.
@@ -92,6 +95,7 @@ impl Protection {
         let mut all = Protection::default();
         for Contribution { protection, .. } in parts {
             all.inodes.extend_from_slice(&protection.inodes);
+            all.logged.extend_from_slice(&protection.logged);
             all.note_debt(protection.owed_since, protection.is_overdue);
         }
         all

@@ -250,7 +250,7 @@ pub struct Obligations {
     pub policy: Vec<u16>,
     /// That policy has not reached all older blobs.
     pub is_scanning: bool,
-    /// One for each direction with pending copies.
+    /// One for each direction with pending copies, and one for each region that files in the log are to be uploaded to.
     pub debts: Vec<Debt>,
     /// It has an [`Uncovered`] entry.
     #[serde(default)]

@@ -256,7 +256,7 @@ impl FsOp {
                     footprint.touch(*home, key_inode(*ino), Mode::Write);
                 }
             }
-            FsOp::RewriteMany { home, rewrites } => {
+            FsOp::RewriteMany { home, rewrites, .. } => {
                 footprint.0.entry(*home).or_default();
                 for rewrite in rewrites {
                     footprint.touch(*home, key_inode(rewrite.node.ino), Mode::Write);

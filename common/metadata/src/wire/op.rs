@@ -187,6 +187,14 @@ pub enum Change {
         /// The bytes; at least one.
         bytes: Bytes,
     },
+    /// The whole content of an empty file, as one tail that may exceed the volume's inline limit. The group records a
+    /// [`LoggedFile`](crate::wire::compaction::LoggedFile). If it refuses, the outcome is as for [`Change::Inline`].
+    LogFirst {
+        /// The region into whose bucket the writer would have put the bytes.
+        origin: u16,
+        /// The bytes; at least one.
+        bytes: Bytes,
+    },
 }
 
 /// Where a write goes.
@@ -607,11 +615,14 @@ pub enum FsOp {
         /// The change.
         change: PolicyChange,
     },
-    /// As many [`FsOp::Rewrite`] in one step, each of at most one range. The outcome has the sum of their bytes.
+    /// As many [`FsOp::Rewrite`] in one step, of files that went to the log first. The outcome has the sum of their
+    /// bytes.
     RewriteMany {
         /// The home of all their files.
         home: GroupId,
-        /// At most [`REWRITES_MAX`](crate::wire::compaction::REWRITES_MAX).
+        /// The files' origin as the sender knows it. A blob has another only if that region is out of use.
+        origin: u16,
+        /// At most [`REWRITES_MAX`](crate::wire::compaction::REWRITES_MAX), with as many ranges in all as one may have.
         rewrites: Vec<Rewrite>,
     },
 }
@@ -622,6 +633,7 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            _ if self.changes().iter().any(|change| matches!(change, Change::LogFirst { .. })) => LOG_FIRST_LEVEL,
             _ if self.has_tail() => COMPACTION_LEVEL,
             FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
@@ -671,7 +683,7 @@ impl FsOp {
         }
     }
 
-    /// True for a write with a [`Change::Tail`].
+    /// True for a write with a [`Change::Tail`] or a [`Change::LogFirst`].
     #[must_use]
     pub fn has_tail(&self) -> bool {
         self.changes().iter().any(Change::is_tail)
@@ -714,7 +726,7 @@ pub enum XattrCondition {
 
 impl Change {
     pub(crate) fn is_tail(&self) -> bool {
-        matches!(self, Change::Tail { .. })
+        matches!(self, Change::Tail { .. } | Change::LogFirst { .. })
     }
 
     /// The affected range of the file, as offset and length.
@@ -722,6 +734,7 @@ impl Change {
     pub fn range(&self) -> (u64, u64) {
         match self {
             Change::Inline { offset, bytes } | Change::Tail { offset, bytes } => (*offset, bytes.len() as u64),
+            Change::LogFirst { bytes, .. } => (0, bytes.len() as u64),
             Change::Blob { offset, len, .. }
             | Change::Hole { offset, len }
             | Change::Zero { offset, len }

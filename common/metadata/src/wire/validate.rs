@@ -97,9 +97,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::Accessed { files, .. } => batch(files.len()),
         FsOp::Compacted { files, .. } => batch(files.len()),
         FsOp::Rewrite(moved) => rewrite(moved),
-        FsOp::RewriteMany { home, rewrites } => {
-            let is_fit = |one: &Rewrite| one.node.home == *home && one.ranges.len() <= 1;
-            if rewrites.len() > REWRITES_MAX || !rewrites.iter().all(is_fit) {
+        FsOp::RewriteMany { home, rewrites, .. } => {
+            let ranges: usize = rewrites.iter().map(|one| one.ranges.len()).sum();
+            let is_at_home = |one: &Rewrite| one.node.home == *home;
+            if rewrites.len() > REWRITES_MAX || ranges > RANGES_MAX || !rewrites.iter().all(is_at_home) {
                 return Err(Errno::Malformed);
             }
             rewrites.iter().try_for_each(rewrite)
@@ -326,8 +327,8 @@ fn change(change: &Change) -> Result<(), Errno> {
         return Err(Errno::FileTooBig);
     }
     match change {
-        Change::Tail { .. } if len == 0 => Err(Errno::Malformed),
-        Change::Inline { .. } | Change::Tail { .. } => Ok(()),
+        Change::Tail { .. } | Change::LogFirst { .. } if len == 0 => Err(Errno::Malformed),
+        Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } => Ok(()),
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
             let inside = end.is_some_and(|end| end <= u64::from(source.content_len()));

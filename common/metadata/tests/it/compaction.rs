@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use metadata::rows::compaction::{self, Candidate};
-use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
+use metadata::wire::compaction::{Found, Layout, LoggedFile, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
 use metadata::wire::copies::{InodePolicy, Places, StoredBlob};
 use metadata::wire::journal::{Batch, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, SetAttr};
@@ -34,6 +34,14 @@ fn blob(offset: u64, len: u32, sequence: u64) -> Change {
 
 fn tail(offset: u64, len: usize) -> Change {
     Change::Tail { offset, bytes: vec![offset as u8; len].into() }
+}
+
+fn log_first(origin: u16, len: usize) -> Change {
+    Change::LogFirst { origin, bytes: vec![0; len].into() }
+}
+
+fn logged(cluster: &Cluster, home: GroupId) -> Option<LoggedFile> {
+    compaction::logged_files(&cluster.stores[&home], InodeId(0)).unwrap().files.pop().map(|(_, file)| file)
 }
 
 fn is_too_much(outcome: &Outcome) -> bool {
@@ -96,23 +104,24 @@ fn tails_are_bounded_and_leave_room_for_other_writes() {
 fn only_an_empty_file_without_sync_takes_a_tail_beyond_the_inline_limit() {
     let largest = TAIL_BYTES_MAX as usize;
     let (mut cluster, file) = with_file();
-    assert!(is_too_much(&cluster.write(S, file, vec![tail(0, largest + 1)])));
-    assert!(is_too_much(&cluster.write(S, file, vec![tail(1, 5000)])));
+    assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, largest + 1)])));
+    assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 5000)])));
+    assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, 5000), tail(5000, 1)])));
 
-    let command = cluster.command(S, &write_op(file, vec![tail(0, 5000)]));
+    let command = cluster.command(S, &write_op(file, vec![log_first(0, 5000)]));
     let below_level = cluster.on(file.home, |namespace| {
         namespace.set_level(Level(7));
         namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
     });
-    assert!(is_too_much(&metadata::wire::codec::decode_outcome(&below_level).unwrap()));
+    assert_eq!(metadata::wire::codec::decode_outcome(&below_level).unwrap(), Err(OpError::Errno(Errno::Malformed)));
 
-    cluster.write(S, file, vec![tail(0, largest)]).unwrap();
-    assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 5000)])));
+    cluster.write(S, file, vec![log_first(0, largest)]).unwrap();
+    assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, 5000)])));
 
     let synced = cluster.mkfile(S, ROOT, "synced");
     let policy = InodePolicy { regions: vec![0, 1], sync: 1 };
     cluster.submit(S, &FsOp::SetInodeData { node: synced, policy, from: 0 }).unwrap();
-    assert!(is_too_much(&cluster.write(S, synced, vec![tail(0, 5000)])));
+    assert!(is_too_much(&cluster.write(S, synced, vec![log_first(0, 5000)])));
     cluster.check();
 }
 
@@ -130,7 +139,7 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
     let while_empty = end_moment(&mut cluster);
 
     for file in files {
-        cluster.write(S, file, vec![tail(0, 50_000)]).unwrap();
+        cluster.write(S, file, vec![log_first(0, 50_000)]).unwrap();
     }
     let when_written = end_moment(&mut cluster);
     let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
@@ -138,14 +147,14 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
     let after_chmod = end_moment(&mut cluster);
 
     let rewrites = vec![rewrite_all(&cluster, files[0], 1), rewrite_all(&cluster, files[1], 2)];
-    let outcome = cluster.submit(S, &FsOp::RewriteMany { home: ROOT.home, rewrites });
+    let outcome = cluster.submit(S, &FsOp::RewriteMany { home: ROOT.home, origin: 0, rewrites });
     assert_eq!(outcome, Ok(Done::Rewritten { bytes: 100_000 }));
     end_moment(&mut cluster);
     cluster.check();
 
     let rows = metadata::Store::scan(&cluster.stores[&ROOT.home], &[], &[], usize::MAX).unwrap();
     assert!(rows.iter().all(|(_, value)| value.len() < 50_000), "a tail is left");
-    assert_eq!(candidate(&cluster, ROOT.home), None);
+    assert_eq!((candidate(&cluster, ROOT.home), logged(&cluster, ROOT.home)), (None, None));
 
     let content = ReadOp::Content { ino: files[0].ino, offset: 0, len: 50_000 };
     let blobs = |cluster: &Cluster, op: &ReadOp| match cluster.read(ROOT.home, op) {
@@ -161,6 +170,74 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
         restored.check();
         assert_eq!(blobs(&restored, &content), expected);
     }
+}
+
+#[test]
+fn logged_file_keeps_its_writers_region_through_a_move_and_an_append() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![log_first(3, 5000)]).unwrap();
+    let record = logged(&cluster, file.home).unwrap();
+    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("f"), node: file, to: GroupId(1) }).unwrap();
+    let file = NodeRef { home: GroupId(1), ..file };
+    cluster.write(S, file, vec![tail(5000, 10)]).unwrap();
+    assert_eq!([0, 1].map(|group| logged(&cluster, GroupId(group))), [None, Some(record)]);
+
+    let unaware = rewrite_all(&cluster, file, 1);
+    assert_eq!(moved(&mut cluster, unaware), 0);
+    // The second sender has found the writer's region out of use.
+    for (sequence, origin, bytes) in [(2, 0, 0), (3, 3, 5010)] {
+        let rewrites = vec![rewrite_all(&cluster, file, sequence)];
+        let outcome = cluster.submit(S, &FsOp::RewriteMany { home: file.home, origin, rewrites });
+        assert_eq!(outcome, Ok(Done::Rewritten { bytes }));
+    }
+    assert_eq!(logged(&cluster, file.home), None);
+}
+
+#[test]
+fn record_of_a_logged_file_ends_with_its_tail() {
+    let endings: [&dyn Fn(NodeRef) -> FsOp; 3] = [
+        &|target| FsOp::Unlink { parent: ROOT, name: name("f"), target, keep_open: false },
+        &|node| FsOp::SetAttr { node, set: SetAttr { size: Some(0), ..SetAttr::default() } },
+        &|file| write_op(file, vec![blob(0, 6000, 1)]),
+    ];
+    for ending in endings {
+        let (mut cluster, file) = with_file();
+        cluster.write(S, file, vec![log_first(3, 5000)]).unwrap();
+        cluster.submit(S, &ending(file)).unwrap();
+        cluster.drain();
+        assert_eq!(logged(&cluster, file.home), None, "{:?}", ending(file));
+    }
+}
+
+#[test]
+fn restore_keeps_the_record_of_a_file_that_was_logged_at_its_moment() {
+    let mut cluster = Cluster::new(1);
+    cluster.open_session(S);
+    history::switch_on(&mut cluster, 3600);
+    let file = cluster.mkfile(S, ROOT, "f");
+    let while_empty = cluster.moment;
+    history::beat_after(&mut cluster, 1);
+    cluster.write(S, file, vec![log_first(3, 5000)]).unwrap();
+    let when_written = cluster.moment;
+    history::beat_after(&mut cluster, 1);
+
+    let origin_at = |moment| logged(&history::restore(&cluster, moment), ROOT.home).map(|file| file.origin);
+    assert_eq!([while_empty, when_written].map(origin_at), [None, Some(3)]);
+}
+
+#[test]
+fn logged_file_is_owed_to_the_regions_of_its_policy_until_it_is_uploaded() {
+    let (mut cluster, file) = with_file();
+    cluster.submit(S, &FsOp::SetData { home: file.home, regions: vec![1] }).unwrap();
+    cluster.write(S, file, vec![log_first(0, 5000)]).unwrap();
+    let debts = |cluster: &Cluster| {
+        let obligations = metadata::rows::copies::obligations(&cluster.stores[&file.home]).unwrap();
+        Vec::from_iter(obligations.debts.iter().map(|debt| (debt.target, debt.since)))
+    };
+    assert_eq!(debts(&cluster), [(1, logged(&cluster, file.home).unwrap().since)]);
+
+    let rewrite = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 1) };
+    assert_eq!((moved(&mut cluster, rewrite), debts(&cluster)), (5000, vec![]));
 }
 
 #[test]

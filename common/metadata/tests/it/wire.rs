@@ -914,8 +914,10 @@ fn golden() -> String {
     writeln!(text, "reads {}", hex(&encode_to_node(&reads))).unwrap();
     writeln!(text, "same content {}", hex(&same_content_format())).unwrap();
     let rewrites = ops().into_iter().filter_map(|op| if let FsOp::Rewrite(one) = op { Some(one) } else { None });
-    let many = FsOp::RewriteMany { home: GroupId(1), rewrites: rewrites.collect() };
+    let many = FsOp::RewriteMany { home: GroupId(1), origin: 2, rewrites: rewrites.collect() };
     writeln!(text, "rewrites {}", hex(&encode_op(&many))).unwrap();
+    let logged = support::write_op(node(3), vec![Change::LogFirst { origin: 2, bytes: name("xyz") }]);
+    writeln!(text, "log first {}", hex(&encode_op(&logged))).unwrap();
     text
 }
 

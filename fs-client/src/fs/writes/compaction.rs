@@ -10,14 +10,13 @@ use client_core::compaction::{self, Batch, PIECES_MAX, Regions, Scope};
 use datastore::{BlobStore, Region};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use metadata::wire::compaction::{Layout, REWRITES_MAX, Rewrite};
+use metadata::wire::compaction::{Layout, Rewrite};
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::NodeRef;
 use metadata::wire::values::Source;
-use multicast::ids::GroupId;
 use multicast::levels::{COMPACTION_LEVEL, LOG_FIRST_LEVEL};
 
 use super::Writes;
@@ -30,8 +29,6 @@ use crate::fs::{Fs, MOVES_MAX};
 /// New blobs of one file that are under way, and requests for the pieces of each.
 const BATCHES_AT_ONCE: usize = 2;
 const READS_AT_ONCE: usize = 16;
-/// Small files whose tails are being uploaded.
-const FILES_AT_ONCE: usize = 32;
 
 /// How to compact.
 pub struct Compaction<'a> {
@@ -59,15 +56,25 @@ pub struct Compacted {
 }
 
 /// A new blob whose puts have ended.
-struct Upload {
+pub(super) struct Upload {
     /// Must be sent even if a put has failed: it then only discards the blob.
-    rewrite: Rewrite,
-    stored: Result<()>,
+    pub(super) rewrite: Rewrite,
+    pub(super) stored: Result<()>,
 }
 
 impl<'a> Writes<'a> {
     /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below level 5.
-    pub fn compact(self, mut node: NodeRef, how: &'a Compaction<'_>) -> BoxFuture<'a, Result<Compacted>> {
+    pub fn compact(self, node: NodeRef, how: &'a Compaction<'_>) -> BoxFuture<'a, Result<Compacted>> {
+        self.compact_from(node, how, None)
+    }
+
+    /// As [`Writes::compact`]. `origin`: the file went to the log first, and was written in this region.
+    pub(super) fn compact_from(
+        self,
+        mut node: NodeRef,
+        how: &'a Compaction<'_>,
+        origin: Option<u16>,
+    ) -> BoxFuture<'a, Result<Compacted>> {
         Box::pin(async move {
             let (mut done, mut next) = (Compacted::default(), Some(0));
             while let Some(offset) = next {
@@ -76,10 +83,10 @@ impl<'a> Writes<'a> {
                     return Ok(Compacted { is_busy: true, ..done });
                 }
                 next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
-                let batches = self.plan(node, &layout, how.scope, how.is_in_use).await?;
+                let batches = self.plan(node, &layout, how, origin).await?;
                 let rewrite = |batch: Batch| async move {
                     tokio::time::sleep((how.pace)(batch.bytes())).await;
-                    let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch).await? };
+                    let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch, origin).await? };
                     Ok::<_, Error>((bytes, batch.pieces.len() as u64))
                 };
                 // After a failure the others still end, so that their blobs become referenced or garbage.
@@ -96,73 +103,27 @@ impl<'a> Writes<'a> {
         })
     }
 
-    /// Moves the tails of small files into blobs, with one update for many files. Returns the bytes of the files that
-    /// were still one tail. Goes on after a failure, and returns the first.
-    pub(super) fn fold_files(self, files: Vec<NodeRef>) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let mut result = Ok(());
-            let mut by_group: BTreeMap<GroupId, Vec<Rewrite>> = BTreeMap::new();
-            let mut uploads = stream::iter(files).map(|node| self.upload_tail(node)).buffer_unordered(FILES_AT_ONCE);
-            while let Some(upload) = uploads.next().await {
-                match upload {
-                    Ok(Some(Upload { rewrite, stored })) => {
-                        by_group.entry(rewrite.node.home).or_default().push(rewrite);
-                        result = result.and(stored);
-                    }
-                    // The file is deleted, or its create has failed.
-                    Ok(None) | Err(Error::Posix(Errno::ESTALE)) => {}
-                    Err(error) => result = result.and(Err(error)),
-                }
-            }
-
-            let mut folded_bytes = 0;
-            for (home, rewrites) in by_group {
-                for rewrites in rewrites.chunks(REWRITES_MAX) {
-                    let sent = self.send_rewrite(FsOp::RewriteMany { home, rewrites: rewrites.to_vec() }).await;
-                    result = result.and(sent.map(|bytes| folded_bytes += bytes));
-                }
-            }
-            result.map(|()| folded_bytes)
-        })
-    }
-
-    /// Uploads a file's only tail. A file that has got further pieces is rewritten at once, by updates of its own.
-    async fn upload_tail(self, mut node: NodeRef) -> Result<Option<Upload>> {
-        let layout = self.layout(&mut node, 0).await?;
-        if layout.is_busy {
-            return Ok(None);
-        }
-
-        let is_in_use = &|region| !self.state.suspensions.read().affect(&[region]);
-        let batches = self.plan(node, &layout, Scope::Tails, is_in_use).await?;
-        if let [batch] = &batches[..]
-            && layout.pieces.len() == 1
-            && self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL
-        {
-            return self.upload_batch(node, batch).await.map(Some);
-        }
-
-        for batch in &batches {
-            self.rewrite(node, batch).await?;
-        }
-        Ok(None)
-    }
-
-    async fn plan(
+    pub(super) async fn plan(
         self,
         node: NodeRef,
         layout: &Layout,
-        scope: Scope,
-        is_in_use: &(dyn Fn(u16) -> bool + Sync),
+        how: &Compaction<'_>,
+        origin: Option<u16>,
     ) -> Result<Vec<Batch>> {
-        let local = self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store.local().0;
+        let local = self.local_region()?;
+        let writer = origin.or((how.scope == Scope::Tails).then_some(local));
         let may_sync = layout.has_tails && !layout.regions.is_empty();
         let sync = if may_sync { self.inode_policy(node).await?.sync } else { 0 };
-        Ok(compaction::plan(layout, scope, Regions { local, is_in_use, sync }))
+        Ok(compaction::plan(layout, how.scope, Regions { local, writer, is_in_use: how.is_in_use, sync }))
+    }
+
+    /// The region into whose bucket this client puts its blobs.
+    pub(super) fn local_region(self) -> Result<u16> {
+        Ok(self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store.local().0)
     }
 
     /// Up to [`PIECES_MAX`] pieces from an offset on. Follows the file if it has moved.
-    async fn layout(self, node: &mut NodeRef, mut offset: u64) -> Result<Layout> {
+    pub(super) async fn layout(self, node: &mut NodeRef, mut offset: u64) -> Result<Layout> {
         let (mut pieces, mut moves) = (Vec::new(), 0);
         loop {
             // Not `Fs::ask`: an older node would close the connection on a question that it does not know.
@@ -189,20 +150,24 @@ impl<'a> Writes<'a> {
     }
 
     /// Returns the bytes that have moved.
-    async fn rewrite(self, node: NodeRef, batch: &Batch) -> Result<u64> {
+    async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<u16>) -> Result<u64> {
         let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
-        let moved = self.send_rewrite(FsOp::Rewrite(rewrite)).await;
+        let op = match origin.filter(|_| self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL) {
+            Some(origin) => FsOp::RewriteMany { home: node.home, origin, rewrites: vec![rewrite] },
+            None => FsOp::Rewrite(rewrite),
+        };
+        let moved = self.send_rewrite(op).await;
         stored.and(moved)
     }
 
-    async fn send_rewrite(self, op: FsOp) -> Result<u64> {
+    pub(super) async fn send_rewrite(self, op: FsOp) -> Result<u64> {
         match self.fs.volume.update(op).await? {
             Ok(Done::Rewritten { bytes }) => Ok(bytes),
             _ => Err(Errno::EIO.into()),
         }
     }
 
-    async fn upload_batch(self, node: NodeRef, batch: &Batch) -> Result<Upload> {
+    pub(super) async fn upload_batch(self, node: NodeRef, batch: &Batch) -> Result<Upload> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
         let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?).await;

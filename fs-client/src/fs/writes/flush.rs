@@ -306,11 +306,12 @@ impl<'a> Writes<'a> {
                 return Ok(());
             }
         }
-        if self.admit_to_log(file, delivery) {
-            let bytes = delivery.segments.iter().map(|segment| segment.len).sum();
-            let committed = self.commit_tails(file, delivery, &mut facts).await;
-            self.upload_later(file, bytes, matches!(committed, Ok(false)));
-            if committed? {
+        if let Some(change) = self.admit_to_log(file, delivery) {
+            let (_, bytes) = change.range();
+            delivery.sent = delivery.segments.len();
+            let committed = self.commit(file, vec![change], delivery, &mut facts).await;
+            self.upload_later(file, bytes, committed.as_ref().is_ok_and(|end| !matches!(end, CommitOutcome::Done)));
+            if let CommitOutcome::Done = committed? {
                 return Ok(());
             }
         }
@@ -515,7 +516,8 @@ impl<'a> Writes<'a> {
                         None => facts.learn(&self.fs.table, error).await.map_err(Failure::Retry)?,
                     }
                     if std::mem::take(&mut facts.attr_refused)
-                        && changes.iter().any(|change| matches!(change, Change::Inline { .. } | Change::Tail { .. }))
+                        && (update.op.has_tail()
+                            || changes.iter().any(|change| matches!(change, Change::Inline { .. })))
                     {
                         return Ok(CommitOutcome::NotInline);
                     }

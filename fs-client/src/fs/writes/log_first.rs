@@ -2,8 +2,9 @@
 //! afterwards. [`client_core::log_first`] decides which files take this way.
 //!
 //! A file is durable from its commit on, and only its number is queued here. Whatever this mount fails to upload stays
-//! readable in the metadata, until a node's compactor moves it. That compactor runs on the group's primary, and takes its
-//! own region for the writer's. So files of far groups wait for their puts, which adds little to their round trip.
+//! readable in the metadata, until a node's compactor moves it.
+//!
+//! Files of far groups wait for their puts. That adds little to their round trip, and their bytes stay off the line.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 use client_core::log_first::Budget;
 use futures::future::join_all;
 use metadata::wire::compaction::TAIL_BYTES_MAX;
+use metadata::wire::op::Change;
 use metadata::wire::types::NodeRef;
 use multicast::levels::LOG_FIRST_LEVEL;
 use parking_lot::Mutex;
@@ -59,24 +61,27 @@ impl LogFirst {
 }
 
 impl Writes<'_> {
-    /// Whether the delivery is to be sent as one tail. If so, the caller must call [`Writes::upload_later`], whatever
-    /// becomes of its update. The group checks these conditions again.
-    pub(super) fn admit_to_log(self, file: &OpenFile, delivery: &Delivery) -> bool {
-        let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else { return false };
+    /// The change with which the delivery goes to the log first, if it may. The caller must then call
+    /// [`Writes::upload_later`], whatever becomes of its update. The group checks again what a promise depends on.
+    pub(super) fn admit_to_log(self, file: &OpenFile, delivery: &Delivery) -> Option<Change> {
+        let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else { return None };
+        let Data::Frozen { bytes, .. } = &segment.data else { return None };
         let lens = u64::from(self.fs.limits.inline_bytes_max) + 1..=u64::from(TAIL_BYTES_MAX);
-        if segment.offset > 0 || !lens.contains(&segment.len) || !matches!(segment.data, Data::Frozen { .. }) {
-            return false;
+        if segment.offset > 0 || !lens.contains(&segment.len) {
+            return None;
         }
+        let origin = self.local_region().ok()?;
 
         let holder = self.policy_holder(file);
         let is_empty = || self.fs.volume.cache().attr_hint(holder.home, holder.ino).is_some_and(|attr| attr.size == 0);
-        (file.draft().is_some() || is_empty())
+        let is_admitted = (file.draft().is_some() || is_empty())
             && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
             && self.fs.volume.has_local_primary(holder.home)
             && self.fs.known_label(holder).is_some_and(|label| !label.is_encrypted())
             && self.may_wait_for_copies(holder.ino) == Some(false)
             && !self.is_bucket_failing()
-            && log_first.budget.lock().admit(segment.len, log_first.started.elapsed())
+            && log_first.budget.lock().admit(segment.len, log_first.started.elapsed());
+        is_admitted.then(|| Change::LogFirst { origin, bytes: bytes.clone() })
     }
 
     /// Queues an admitted file for its upload. `is_refused`: its group has not taken the tail.
@@ -96,7 +101,8 @@ impl Writes<'_> {
     }
 
     async fn upload_queued(self) {
-        let Some(log_first) = &self.state.log_first else { return };
+        let (Some(log_first), Ok(origin)) = (&self.state.log_first, self.local_region()) else { return };
+        let is_in_use = |region| !self.state.suspensions.read().affect(&[region]);
         let _folding = self.state.folds.read().await;
         loop {
             sleep(GATHERING).await;
@@ -108,21 +114,22 @@ impl Writes<'_> {
             let nodes = Vec::from_iter(files.iter().map(|(node, _)| *node));
             let groups = BTreeSet::from_iter(nodes.iter().map(|node| node.home));
             let followers = join_all(groups.into_iter().map(|group| self.fs.volume.await_followers(group)));
-            let (folded, followed) = tokio::join!(self.fold_files(nodes), timeout(FOLLOWER_PATIENCE, followers));
+            let folding = self.fold_files(nodes, origin, &is_in_use);
+            let (folded, followed) = tokio::join!(folding, timeout(FOLLOWER_PATIENCE, followers));
 
             let bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
             log_first.budget.lock().release(bytes);
-            match &folded {
-                Ok(folded_bytes) => {
-                    let changed_bytes = bytes.saturating_sub(*folded_bytes);
+            match &folded.error {
+                None => {
+                    let changed_bytes = bytes.saturating_sub(folded.bytes);
                     log_first.budget.lock().note_changed(changed_bytes, log_first.started.elapsed());
                 }
-                Err(error) => tracing::warn!(
+                Some(error) => tracing::warn!(
                     %error,
                     "cannot upload small files; they are safe in the metadata, and a node moves them to the bucket later"
                 ),
             }
-            if folded.is_err() || !followed.is_ok_and(|groups| groups.iter().all(Result::is_ok)) {
+            if folded.error.is_some() || !followed.is_ok_and(|groups| groups.iter().all(Result::is_ok)) {
                 log_first.suspend();
             }
         }

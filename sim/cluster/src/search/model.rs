@@ -88,6 +88,8 @@ pub struct Model {
     pub unavailable_until: BTreeMap<usize, Duration>,
     /// The region that stands in for each lost one.
     pub substitutes: BTreeMap<usize, usize>,
+    /// The region in which each content of an unpacked file was written.
+    pub writers: BTreeMap<Bytes, usize>,
     /// An operator has removed replicas of `global`, so a region may have its last one.
     pub has_shrunk_global: bool,
 }
@@ -98,6 +100,12 @@ impl Model {
         let in_effect = promise.regions.iter().map(|region| self.substitutes.get(region).unwrap_or(region));
         let is_available = |region: &&usize| self.unavailable_until.get(region).is_none_or(|until| *until < since);
         BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
+    }
+
+    /// The region that must have an unpacked file's blob. One that has ever been unavailable may have been passed over.
+    pub fn expected_origin(&self, file: &File) -> Option<usize> {
+        let [content] = &file.contents[..] else { return None };
+        self.writers.get(content).copied().filter(|region| !self.unavailable_until.contains_key(region))
     }
 
     pub fn begin_call(&self) -> Call {

@@ -135,6 +135,7 @@ pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let mount = mount_in_focus(world, random);
     let changes = new_files(world, random, &mount, &tree, UNPACKED_FILES);
+    world.model.lock().writers.extend(changes.iter().map(|change| (change.content.clone(), mount.host.region)));
 
     note(&mount.host.name, format_args!("unpacks {UNPACKED_FILES} files into {tree}"));
     world.calls.push(thread::Builder::new().spawn(move || create_in_turn(&changes))?);

@@ -3,6 +3,7 @@
 use multicast::levels::COMPACTION_LEVEL;
 
 use super::content::FileEdit;
+use super::folding::moves_tails;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::OpResult;
@@ -34,6 +35,10 @@ impl Namespace<'_> {
         if self.level < COMPACTION_LEVEL || !(is_worn || changes.removes_any) {
             return Ok(());
         }
+        if changes.inline_rows < 0 && row.inline_bytes == 0 {
+            self.forget_logged(row.attr.ino)?;
+        }
+
         let before = self.candidate(row.attr.ino)?;
         let mut candidate = before.unwrap_or(Candidate { since: self.now, ..Candidate::default() });
         if is_worn {
@@ -64,12 +69,16 @@ impl Namespace<'_> {
                 || (inline_rows > 1 && row.attr.size > self.volume.inline_bytes_max.into()),
             removes_any: false,
         };
+        if let Some(file) = self.arrived_logged(row.attr.ino) {
+            self.note_logged(row.attr.ino, file)?;
+        }
         self.count_tail_bytes(0, row.inline_bytes)?;
         self.note_pieces(row, changes)
     }
 
     /// A file has moved away.
     pub(super) fn note_departed_pieces(&mut self, row: &InodeRow) -> Result<(), Error> {
+        self.forget_logged(row.attr.ino)?;
         self.count_tail_bytes(row.inline_bytes, 0)?;
         self.put_candidate(row.attr.ino, self.candidate(row.attr.ino)?, None)
     }
@@ -136,28 +145,29 @@ impl Namespace<'_> {
     }
 
     /// Is never refused: each blob must end up either referenced or as garbage.
-    pub(crate) fn rewrite_all(&mut self, rewrites: &[Rewrite]) -> OpResult<Done> {
+    pub(crate) fn rewrite_all(&mut self, rewrites: &[Rewrite], known_origin: Option<u16>) -> OpResult<Done> {
         let mut bytes = 0;
         for rewrite in rewrites {
-            bytes += self.rewrite(rewrite)?;
+            bytes += self.rewrite(rewrite, known_origin)?;
         }
         Ok(Done::Rewritten { bytes })
     }
 
     /// Returns the bytes that have moved.
-    fn rewrite(&mut self, rewrite: &Rewrite) -> Result<u64, Error> {
+    fn rewrite(&mut self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<u64, Error> {
         let Rewrite { node, blob, places, ranges } = rewrite;
         if self.read::<BlobRow>(&keys::blob(blob.id))?.is_some() {
             return Ok(0);
         }
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
-        let wanted = row.as_ref().map(|row| regions(self.store, row)).transpose()?.unwrap_or_default();
+        let wanted = row.as_ref().map(|row| regions(self.store, row.attr.ino)).transpose()?.unwrap_or_default();
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
             && !self.is_retired(blob.id)?
             // Without a policy, the only copy would be in a bucket that was given up.
             && !rows::copies::suspensions(self.store)?.regions.affect(&[blob.id.origin])
             && !is_busy(self.store, node.ino)?
+            && self.respects_origin(rewrite, known_origin)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
             let whole = BlobRange { blob: blob.id, blob_len: blob.len, crc32c: blob.crc32c, start: 0 };
@@ -171,7 +181,11 @@ impl Namespace<'_> {
         for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
             self.set_slot(blob.id, region, None)?;
         }
-        let bytes = moved.iter().map(|piece| piece.end - piece.start).sum();
+        let bytes: u64 = moved.iter().map(|piece| piece.end - piece.start).sum();
+        // Tails that are left have been appended since, and are like those of any file.
+        if moves_tails(rewrite) && bytes == ranges.iter().map(|range| u64::from(range.len)).sum::<u64>() {
+            self.forget_logged(node.ino)?;
+        }
         if self.fold(&row, &moved)? {
             return Ok(bytes);
         }

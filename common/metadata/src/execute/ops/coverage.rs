@@ -13,6 +13,7 @@ use super::bundle::blob_counts;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
+use crate::rows::compaction::logged_file;
 use crate::rows::{self, copies, keys};
 use crate::wire::contribution::{Coverage, Facts, Protection, Rank};
 use crate::wire::copies::{Direction, PendingCopy, PolicyChange, Uncovered};
@@ -77,6 +78,10 @@ impl Namespace<'_> {
         for attr in entrances(op).filter_map(|entrance| facts.node(entrance.node.ino)) {
             let coverage = Coverage { own: self.inode_policy(attr)?, of_group: self.group_regions()? };
             protection.inodes.extend((coverage != Coverage::default()).then_some((attr.ino, coverage)));
+        }
+
+        for ino in facts.bundle.iter().map(|bundle| bundle.row.attr.ino) {
+            protection.logged.extend(logged_file(self.store, ino)?.map(|file| (ino, file)));
         }
 
         for blob in facts.bundle.iter().flat_map(|bundle| blob_counts(&bundle.extents).into_keys()) {

@@ -1,8 +1,12 @@
-//! A small new file may be committed as one [tail](crate::wire::compaction), and move to its blob moments later. If
-//! history saved that tail like any replaced row, every replica would keep the bytes of all such files for the whole
-//! window, and for as long as any snapshot of that time.
+//! A small new file may be committed as one [tail](crate::wire::compaction), and move to its blob moments later. It must
+//! then be stored as if its writer had put it.
 //!
-//! The move changes no byte, so it is applied to the past as well: the rows keep their stamps, and no past row is saved.
+//! Whoever uploads it may be in another region, and the file in another group by then. So a [`LoggedFile`] names the
+//! writer's region until the upload, and the tail moves only by a rewrite that has taken it into account.
+//!
+//! If history saved the tail like any replaced row, every replica would keep the bytes of all such files for the whole
+//! window, and for as long as any snapshot of that time. The move changes no byte, so it is applied to the past as well:
+//! the rows keep their stamps, and no past row is saved.
 
 use multicast::Moment;
 use multicast::levels::LOG_FIRST_LEVEL;
@@ -10,11 +14,13 @@ use multicast::levels::LOG_FIRST_LEVEL;
 use super::content::FileEdit;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
+use crate::rows::compaction::logged_file;
 use crate::rows::history::PastRow;
 use crate::rows::history::past::{self, Version};
 use crate::rows::pieces::Piece;
 use crate::rows::{self, keys};
-use crate::wire::op::Change;
+use crate::wire::compaction::{Found, LoggedFile, Rewrite};
+use crate::wire::types::InodeId;
 use crate::wire::values::InodeRow;
 
 /// Most past rows of an inode that one fold corrects, which bounds the work of an entry. A file that has changed more
@@ -22,18 +28,40 @@ use crate::wire::values::InodeRow;
 const PAST_ROWS_MAX: usize = 16;
 
 impl Namespace<'_> {
-    /// Whether these changes give an empty file its content as one tail, which may exceed the volume's inline limit.
+    /// Whether the file may get its content as one tail, beyond the volume's inline limit.
     ///
     /// Nodes must not hold the plain text of encrypted files, a tenant cannot fold its tails, and a policy with `sync`
     /// promises copies in buckets. An inline limit of zero keeps all contents off the nodes.
-    pub(super) fn is_log_first(&self, row: &InodeRow, changes: &[Change]) -> bool {
-        self.level >= LOG_FIRST_LEVEL
-            && matches!(changes, [Change::Tail { offset: 0, .. }])
-            && row.extents == 0
+    pub(super) fn admits_to_log(&self, row: &InodeRow) -> bool {
+        row.extents == 0
             && self.volume.inline_bytes_max > 0
             && !row.attr.label().is_encrypted()
             && !row.attr.waits_for_copies()
             && self.command.scope.is_none()
+    }
+
+    pub(super) fn note_logged(&mut self, ino: InodeId, file: LoggedFile) -> Result<(), Error> {
+        self.put(keys::of_inode(keys::LOGGED, ino), rows::encode(&file))
+    }
+
+    /// The file has been uploaded, has lost its tail, or has left the group.
+    pub(super) fn forget_logged(&mut self, ino: InodeId) -> Result<(), Error> {
+        if self.level < LOG_FIRST_LEVEL || logged_file(self.store, ino)?.is_none() {
+            return Ok(());
+        }
+        self.remove(&keys::of_inode(keys::LOGGED, ino))
+    }
+
+    /// The record that a file which has moved here had in its old group.
+    pub(super) fn arrived_logged(&self, ino: InodeId) -> Option<LoggedFile> {
+        let reported = self.command.protection.logged.iter().find(|(logged, _)| *logged == ino);
+        reported.map(|(_, file)| *file).filter(|_| self.level >= LOG_FIRST_LEVEL)
+    }
+
+    /// False if a rewrite would upload a file elsewhere than to its writer's region, without knowing of that region.
+    pub(super) fn respects_origin(&self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<bool, Error> {
+        let Some(file) = logged_file(self.store, rewrite.node.ino)? else { return Ok(true) };
+        Ok(!moves_tails(rewrite) || rewrite.blob.id.origin == file.origin || known_origin == Some(file.origin))
     }
 
     /// Replaces a file's only piece, if that is a tail, in the present and in history. `moved` has the same bytes in a
@@ -100,4 +128,8 @@ impl Namespace<'_> {
         self.put_recorder(&recorder)?;
         self.put(key, new)
     }
+}
+
+pub(super) fn moves_tails(rewrite: &Rewrite) -> bool {
+    rewrite.ranges.iter().any(|range| matches!(range.from, Found::Inline(_)))
 }

@@ -81,6 +81,10 @@ pub fn rewind(
     for kind in CONTENTS {
         pass.each(kind, |namespace, key, value| namespace.remove_if_left_over(key, value))?;
     }
+    pass.each(keys::LOGGED, |namespace, key, _| {
+        let has_tail = namespace.inode(keys::inode_of(key)?)?.is_some_and(|row| row.inline_bytes > 0);
+        if has_tail { Ok(()) } else { namespace.remove(key) }
+    })?;
     let (mut counted, mut tail_bytes) = (Counters::default(), 0);
     pass.each(keys::INODE, |namespace, key, value| {
         let row: InodeRow = rows::decode(key, value)?;

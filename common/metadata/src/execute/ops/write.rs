@@ -8,6 +8,7 @@ use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::pieces::pieces_from;
 use crate::rows::{BlobRow, keys};
+use crate::wire::compaction::LoggedFile;
 use crate::wire::contribution::Rank;
 use crate::wire::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::wire::outcome::{Done, Errno, Fact};
@@ -73,7 +74,12 @@ impl Namespace<'_> {
         }
         // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
         let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
-        if inline > u64::from(self.volume.inline_bytes_max) && !self.is_log_first(&row, changes) {
+        let origin = changes.iter().find_map(log_first_origin);
+        let is_admitted = match origin {
+            Some(_) => changes.len() == 1 && self.admits_to_log(&row),
+            None => inline <= u64::from(self.volume.inline_bytes_max),
+        };
+        if !is_admitted {
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
@@ -101,6 +107,9 @@ impl Namespace<'_> {
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
         self.check_room(account, Amount::of(&row.attr) - before)?;
+        if let Some(origin) = origin {
+            self.note_logged(row.attr.ino, LoggedFile { origin, since: self.now })?;
+        }
         if !changes.is_empty() || size != size_before {
             row.attr.size = size;
             row.attr.data_version += 1;
@@ -127,7 +136,7 @@ impl Namespace<'_> {
             let (offset, len) = change.range();
             let (start, end) = (base + offset, base + offset + len);
             match change {
-                Change::Inline { .. } | Change::Tail { .. } => continue,
+                Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } => continue,
                 Change::Blob { .. } | Change::Hole { .. } | Change::Zero { .. } if !has_inline => {}
                 _ => {
                     let pieces = pieces_from(self.store, row.attr.ino, start, limit)?;
@@ -154,7 +163,9 @@ impl Namespace<'_> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;
         match change {
-            Change::Inline { bytes, .. } | Change::Tail { bytes, .. } => Ok(if bytes.is_empty() { 0 } else { end }),
+            Change::Inline { bytes, .. } | Change::Tail { bytes, .. } | Change::LogFirst { bytes, .. } => {
+                Ok(if bytes.is_empty() { 0 } else { end })
+            }
             Change::Blob { source, fresh, .. }
                 if self.level >= ACCESS_LEVEL && source.blob.label().is_encrypted() != label.is_encrypted() =>
             {
@@ -183,7 +194,11 @@ impl Namespace<'_> {
 }
 
 fn is_inline(change: &Change) -> bool {
-    matches!(change, Change::Inline { .. } | Change::Tail { .. })
+    matches!(change, Change::Inline { .. }) || change.is_tail()
+}
+
+fn log_first_origin(change: &Change) -> Option<u16> {
+    if let Change::LogFirst { origin, .. } = change { Some(*origin) } else { None }
 }
 
 fn end_of(base: u64, end: u64) -> OpResult<u64> {
@@ -198,7 +213,7 @@ fn apply_change(edit: &mut FileEdit<'_, '_>, base: u64, change: &Change) -> OpRe
     let start = base + offset;
     match change {
         Change::Inline { bytes, .. } => edit.write_inline(start, bytes)?,
-        Change::Tail { bytes, .. } => edit.write_tail(start, bytes)?,
+        Change::Tail { bytes, .. } | Change::LogFirst { bytes, .. } => edit.write_tail(start, bytes)?,
         Change::Blob { source, .. } => edit.replace(start, len, Source::Blob(*source))?,
         Change::Hole { .. } => edit.clear(start, start + len)?,
         Change::Zero { .. } => edit.replace(start, len, Source::Zero)?,

@@ -87,6 +87,25 @@ async fn files_stay_whole_if_their_upload_fails_and_later_ones_wait_for_their_pu
 }
 
 #[tokio::test(start_paused = true)]
+async fn upload_stops_trying_a_bucket_that_fails_and_names_all_files_that_are_left() {
+    let world = World::new();
+    let writer = world.mount(true);
+    let files = unpack(&writer).await.split_off(8);
+    world.faults.always(Operation::Put, Some(Fault::Deny));
+    writer.writes().finish_folds().await;
+
+    let puts_for = async |files: Vec<NodeRef>| {
+        let before = world.faults.requests(Operation::Put);
+        let folded = writer.writes().fold_files(files.clone(), 0, &|_| true).await;
+        assert_eq!((folded.bytes, folded.failed.len()), (0, files.len()));
+        world.faults.requests(Operation::Put) - before
+    };
+    let for_one_window = puts_for(files.clone()).await;
+    // The number of retries varies a little.
+    assert!(puts_for(files.repeat(4)).await < 2 * for_one_window);
+}
+
+#[tokio::test(start_paused = true)]
 async fn series_waits_for_its_puts_once_many_files_have_changed_before_their_upload() {
     for (changed, tails) in [(FILES - 1..FILES, 1), (0..FILES, 0)] {
         let world = World::new();

@@ -1,0 +1,134 @@
+//! Uploads files that went to the [log first](super::log_first), for their mount or for a node's compactor.
+//!
+//! One update per file would cost what the log has saved, so one moves many files to their blobs. A file leaves the
+//! metadata only when all its buckets have it. A bucket that does not answer therefore costs a timeout, and after the
+//! first the other files with the same policies are left for later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use client_core::compaction::Scope;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use metadata::wire::compaction::{Layout, REWRITES_MAX, Rewrite};
+use metadata::wire::op::FsOp;
+use metadata::wire::types::{InodeId, NodeRef};
+use multicast::ids::GroupId;
+use multicast::levels::LOG_FIRST_LEVEL;
+use parking_lot::Mutex;
+
+use super::Writes;
+use super::compaction::{Compaction, Upload};
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+
+/// Files that are being uploaded.
+const FILES_AT_ONCE: usize = 32;
+
+/// The result of uploading files that went to the log first.
+#[derive(Debug, Default)]
+pub struct Folded {
+    /// The bytes of the files that were still one tail, and are in their blobs now.
+    pub bytes: u64,
+    /// The files that stay in the metadata because of a failure.
+    pub failed: Vec<InodeId>,
+    /// The first of those failures.
+    pub error: Option<Error>,
+}
+
+/// What the files of one call share.
+struct Round<'a> {
+    /// The region in which they were written.
+    origin: u16,
+    how: Compaction<'a>,
+    /// The regions of the policies under which a file has failed.
+    failing: Mutex<BTreeSet<Vec<u16>>>,
+}
+
+/// How far a file has come before the common update.
+enum Step {
+    /// Its only tail has been put, or that has been tried.
+    Uploaded(Upload),
+    /// It needs no part in that update.
+    Finished,
+    /// It was not tried, because a file with the same policies has failed.
+    Skipped,
+}
+
+impl Folded {
+    fn note_failure(&mut self, files: impl IntoIterator<Item = InodeId>, error: Error) {
+        self.failed.extend(files);
+        self.error.get_or_insert(error);
+    }
+}
+
+impl<'a> Writes<'a> {
+    /// Moves the tails of files that were written in the region `origin` into blobs. Goes on after a failure.
+    pub fn fold_files(
+        self,
+        files: Vec<NodeRef>,
+        origin: u16,
+        is_in_use: &'a (dyn Fn(u16) -> bool + Sync),
+    ) -> BoxFuture<'a, Folded> {
+        Box::pin(async move {
+            let how = Compaction { scope: Scope::Tails, is_dry_run: false, is_in_use, pace: &|_| Duration::ZERO };
+            let round = Round { origin, how, failing: Mutex::default() };
+            let upload = |node: NodeRef| self.upload_file(node, &round).map(move |step| (node.ino, step));
+            let mut steps = stream::iter(files).map(upload).buffer_unordered(FILES_AT_ONCE);
+
+            let mut folded = Folded::default();
+            let mut by_group: BTreeMap<GroupId, Vec<Rewrite>> = BTreeMap::new();
+            while let Some((ino, step)) = steps.next().await {
+                match step {
+                    Ok(Step::Uploaded(Upload { rewrite, stored })) => {
+                        by_group.entry(rewrite.node.home).or_default().push(rewrite);
+                        stored.unwrap_or_else(|error| folded.note_failure([ino], error));
+                    }
+                    Ok(Step::Skipped) => folded.failed.push(ino),
+                    // With `ESTALE` the file is deleted, or its create has failed.
+                    Ok(Step::Finished) | Err(Error::Posix(Errno::ESTALE)) => {}
+                    Err(error) => folded.note_failure([ino], error),
+                }
+            }
+
+            for (home, rewrites) in by_group {
+                for rewrites in rewrites.chunks(REWRITES_MAX) {
+                    match self.send_rewrite(FsOp::RewriteMany { home, origin, rewrites: rewrites.to_vec() }).await {
+                        Ok(bytes) => folded.bytes += bytes,
+                        Err(error) => folded.note_failure(rewrites.iter().map(|rewrite| rewrite.node.ino), error),
+                    }
+                }
+            }
+            folded
+        })
+    }
+
+    async fn upload_file(self, mut node: NodeRef, round: &Round<'_>) -> Result<Step> {
+        let layout = self.layout(&mut node, 0).await?;
+        if layout.is_busy {
+            return Ok(Step::Finished);
+        }
+        if round.failing.lock().contains(&layout.regions) {
+            return Ok(Step::Skipped);
+        }
+
+        let step = self.upload_tails(node, &layout, round).await;
+        if matches!(step, Err(Error::Data(_)) | Ok(Step::Uploaded(Upload { stored: Err(_), .. }))) {
+            round.failing.lock().insert(layout.regions);
+        }
+        step
+    }
+
+    /// A file that has got further pieces is rewritten at once, by updates of its own.
+    async fn upload_tails(self, node: NodeRef, layout: &Layout, round: &Round<'_>) -> Result<Step> {
+        if layout.pieces.len() > 1 || self.fs.volume.level(node.home) < LOG_FIRST_LEVEL {
+            self.compact_from(node, &round.how, Some(round.origin)).await?;
+            return Ok(Step::Finished);
+        }
+
+        match self.plan(node, layout, &round.how, Some(round.origin)).await?.first() {
+            Some(batch) => self.upload_batch(node, batch).await.map(Step::Uploaded),
+            None => Ok(Step::Finished),
+        }
+    }
+}
