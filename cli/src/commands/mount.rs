@@ -221,7 +221,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         },
         access_times: !list.no_atime,
         prefetch: settings.prefetch != Some(Prefetch::Off),
-        log_first: settings.log_first == Some(LogFirst::On),
+        log_first: settings.log_first != Some(LogFirst::Off),
         ignores_lost_locks: settings.lost_locks == Some(LostLocks::Ignore),
         snapshots: settings.snapshots != Some(Snapshots::Off),
         root: settings.snapshot,

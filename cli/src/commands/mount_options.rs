@@ -124,7 +124,7 @@ pub enum Prefetch {
 /// What the close of a small new file waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFirst {
-    /// In a series of such files, only the nodes' log; under a data policy a file may then get fewer copies
+    /// In a series of such files, only the nodes' log, which is as durable as the bucket
     On,
     /// The file's upload, so that its bytes never reach the nodes
     Off,
@@ -169,7 +169,7 @@ pub struct Settings {
     /// When changes are committed [default: call]
     #[arg(long, value_enum, env = "GLOBALFS_DURABILITY", hide_env_values = true)]
     pub durability: Option<Durability>,
-    /// Whether a series of new files up to 64 KiB is committed to the nodes first, and uploaded afterwards [default: off]
+    /// Whether a series of new files up to 64 KiB is committed to the nodes first, and uploaded afterwards [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_LOG_FIRST", hide_env_values = true)]
     pub log_first: Option<LogFirst>,
     /// What a program notices when its lock has expired [default: error]
