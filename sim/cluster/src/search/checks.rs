@@ -166,10 +166,8 @@ pub fn read_files(world: &mut World) -> Checked {
     let reader = eventually(PATIENCE, || Mount::start(&world.mounts[0].host, Durability::Call))?;
     // If a group does not answer, the files in it show that.
     let _ = eventually(PATIENCE, || Ok(reader.catch_up()?));
-    let origins = Vec::from_iter(files.values().map(|file| world.model.lock().expected_origin(file)));
     let symptoms = reader.call(|client| {
-        let expected = files.clone().into_iter().zip(origins);
-        let reads = expected.map(|((path, file), origin)| symptom(client, path, file.contents, origin));
+        let reads = files.clone().into_iter().map(|(path, file)| symptom(client, path, file.contents));
         futures::future::join_all(reads).map(Ok)
     })?;
     reader.process.kill();
@@ -229,14 +227,10 @@ pub fn read_through_old_mounts(world: &World) -> Checked {
     Ok(())
 }
 
-/// What is wrong with a file, unless it has one of these contents, and any blob of it has this origin.
-async fn symptom(client: &Client, path: String, contents: Vec<Bytes>, origin: Option<usize>) -> Option<&'static str> {
+/// What is wrong with a file, unless it has one of these contents.
+async fn symptom(client: &Client, path: String, contents: Vec<Bytes>) -> Option<&'static str> {
     match client.read_file(&path).await {
-        Ok(read) if contents.contains(&read) => {
-            let expected = origin?;
-            let found = origin_of(client, &path).await?;
-            (found != expected).then_some("is not stored in its writer's region")
-        }
+        Ok(read) if contents.contains(&read) => None,
         Ok(_) => Some("has other bytes"),
         Err(Error::Posix(Errno::ENOENT)) => Some("is gone"),
         Err(_) if client.stat(&path).await.is_ok() => Some("lacks its contents"),
@@ -244,13 +238,31 @@ async fn symptom(client: &Client, path: String, contents: Vec<Bytes>, origin: Op
     }
 }
 
-/// The region of a file's first blob, if it has one.
-async fn origin_of(client: &Client, path: &str) -> Option<usize> {
-    let node = client.stat(path).await.ok()?.node();
+/// A file that went to the log first must end in its writer's region as after a put, whoever has uploaded it.
+pub fn origins(world: &World) -> Checked {
+    let expected = world.model.lock().expected_origins();
+    if expected.is_empty() {
+        return Ok(());
+    }
+
+    let reader = eventually(PATIENCE, || Mount::start(&world.mounts[0].host, Durability::Call))?;
+    let paths = expected.iter().map(|(path, _)| path.clone());
+    let found = reader.call(|client| futures::future::join_all(paths.map(|path| origin_of(client, path))).map(Ok))?;
+    reader.process.kill();
+
+    for ((path, writer), origin) in expected.iter().zip(found) {
+        let Some(origin) = origin else { continue };
+        require(origin == *writer, "a file is not stored in its writer's region", path)?;
+        report::count("origins checked");
+    }
+    Ok(())
+}
+
+/// The region of a file's first blob. `None` if the file is lost, or has no blob.
+async fn origin_of(client: &Client, path: String) -> Option<usize> {
+    let node = client.stat(&path).await.ok()?.node();
     let answer = client.query(node.home, ReadOp::Layout { ino: node.ino, offset: 0 }).await;
     let Ok(Ok(ReadAnswer::Layout(layout))) = answer else { return None };
     let Source::Blob(range) = layout.pieces.first()?.source else { return None };
-
-    report::count("origins checked");
     Some(range.blob.origin.into())
 }

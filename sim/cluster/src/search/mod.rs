@@ -114,5 +114,6 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     note("", "---- the end");
     world.heal();
     checks::follow_doctor(&mut world)?;
-    checks::read_files(&mut world)
+    checks::read_files(&mut world)?;
+    checks::origins(&world)
 }

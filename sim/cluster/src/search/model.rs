@@ -90,6 +90,8 @@ pub struct Model {
     pub substitutes: BTreeMap<usize, usize>,
     /// The region in which each content of an unpacked file was written.
     pub writers: BTreeMap<Bytes, usize>,
+    /// The same by the paths that have those contents, also if they are no longer expected.
+    origins: BTreeMap<String, usize>,
     /// An operator has removed replicas of `global`, so a region may have its last one.
     pub has_shrunk_global: bool,
 }
@@ -102,10 +104,9 @@ impl Model {
         BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
     }
 
-    /// The region that must have an unpacked file's blob. One that has ever been unavailable may have been passed over.
-    pub fn expected_origin(&self, file: &File) -> Option<usize> {
-        let [content] = &file.contents[..] else { return None };
-        self.writers.get(content).copied().filter(|region| !self.unavailable_until.contains_key(region))
+    /// The unpacked files with their writers' regions. One that has ever been unavailable may have been passed over.
+    pub fn expected_origins(&self) -> Vec<(String, usize)> {
+        self.origins.clone().into_iter().filter(|(_, region)| !self.unavailable_until.contains_key(region)).collect()
     }
 
     pub fn begin_call(&self) -> Call {
@@ -118,6 +119,7 @@ impl Model {
             .promises
             .get(split(path).0)
             .map_or(0, |promise| promise.sync.min(self.margin_max(promise, kernel::now())));
+        self.origins.remove(path);
         if let Some(file) = self.files.get_mut(path) {
             file.contents.push(content);
             file.margin = file.margin.min(sync);
@@ -125,6 +127,8 @@ impl Model {
     }
 
     pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
+        self.origins.extend(self.writers.get(&content).map(|region| (path.into(), *region)));
+
         let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0 && call.obeys_policy);
         let suffered = self.losses.len() - call.losses;
         let ground = match promise {

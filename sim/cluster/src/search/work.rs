@@ -138,8 +138,18 @@ pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
     world.model.lock().writers.extend(changes.iter().map(|change| (change.content.clone(), mount.host.region)));
 
     note(&mount.host.name, format_args!("unpacks {UNPACKED_FILES} files into {tree}"));
-    world.calls.push(thread::Builder::new().spawn(move || create_in_turn(&changes))?);
+    let is_abandoned = random.chance(250);
+    let job = move || if is_abandoned { create_and_vanish(&mount, changes) } else { create_in_turn(&changes) };
+    world.calls.push(thread::Builder::new().spawn(job)?);
     Ok(())
+}
+
+/// A job has a mount of its own, which is killed right after the last file. The nodes must upload what is left.
+fn create_and_vanish(template: &Mount, changes: Vec<Change>) {
+    let Ok(mount) = template.start_again(&template.host) else { return };
+    create_in_turn(&Vec::from_iter(changes.into_iter().map(|change| Change { mount: mount.clone(), ..change })));
+    mount.process.kill();
+    note(&mount.host.name, "the mount of that job is killed");
 }
 
 /// After a failover, every tree with a promise must take writes without a further command.
