@@ -85,6 +85,11 @@ fn failover_waits_for_a_silent_member() {
 }
 
 #[test]
+fn file_that_a_dead_mount_has_logged_is_uploaded_to_its_region() {
+    expect_safeguard("--seed 1798971199970774 --steps 1,2", "LoggedOrigins", "its writer's region");
+}
+
+#[test]
 fn learner_that_is_silent_during_a_failover_follows_again() {
     expect_pass("--seed 1798857086200321");
 }
