@@ -52,7 +52,7 @@ pub async fn run(
 fn show(report: &Report) {
     if report.rows.is_empty() {
         if report.problems.is_empty() {
-            say!("contents are stored only in the region that wrote them; `globalfs data set` changes that");
+            say!("no group has a data policy or pending copies; `globalfs data list` shows the policies of trees");
         }
         return;
     }
