@@ -78,18 +78,26 @@ pub(crate) fn logged_file(store: &dyn Store, ino: InodeId) -> Result<Option<Logg
     rows::read(store, &keys::of_inode(keys::LOGGED, ino))
 }
 
-/// The regions that lack such files, each with the time of the oldest. Looks at one page, because each status asks.
+/// The regions that lack such files, each with the time of the oldest. The group's bound on tails limits the work.
 pub(crate) fn upload_debts(store: &dyn Store) -> Result<BTreeMap<u16, TimeNs>, Error> {
-    let mut debts = BTreeMap::new();
     // A scan would pass over the deleted rows of all recent files.
-    if store.get(&keys::tail_bytes())?.is_none() {
-        return Ok(debts);
+    let mut from = store.get(&keys::tail_bytes())?.map(|_| InodeId(0));
+    let mut oldest_by_policy = BTreeMap::new();
+    while let Some(start) = from {
+        let page = logged_files(store, start)?;
+        for (ino, file) in page.files {
+            let policy = store.get(&keys::xattr(ino, POLICY_XATTR))?;
+            let oldest = oldest_by_policy.entry(policy).or_insert((file.since, ino));
+            *oldest = (file.since, ino).min(*oldest);
+        }
+        from = page.next;
     }
 
-    for (ino, file) in logged_files(store, InodeId(0))?.files {
+    let mut debts = BTreeMap::new();
+    for (since, ino) in oldest_by_policy.into_values() {
         for region in regions(store, ino)? {
-            let since = debts.entry(region).or_insert(file.since);
-            *since = file.since.min(*since);
+            let oldest = debts.entry(region).or_insert(since);
+            *oldest = since.min(*oldest);
         }
     }
     Ok(debts)
