@@ -21,7 +21,7 @@ use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LE
 use super::Client;
 use crate::errno::Errno;
 use crate::error::Result;
-use crate::fs::{Compacted, Compaction, Folded};
+use crate::fs::{Compacted, Compaction, Folded, Origin};
 use crate::session::quota::Shares;
 use crate::session::volume::Volume;
 
@@ -132,13 +132,13 @@ impl Client {
         self.fs.writes().compact(file, how).await
     }
 
-    /// Uploads files of a group that went to the log first, and were written in the region `origin`.
+    /// Uploads files of a group that went to the log first.
     #[doc(hidden)]
     pub async fn fold_files(
         &self,
         group: GroupId,
         files: Vec<NodeRef>,
-        origin: u16,
+        origin: Origin,
         is_in_use: &(dyn Fn(u16) -> bool + Sync),
     ) -> Folded {
         match self.has_reached(group, LOG_FIRST_LEVEL).await {

@@ -14,7 +14,7 @@ use cluster::error::{Failure, Result};
 use cluster::units::ByteSize;
 use datastore::BlobStore;
 use fs_client::connect::{self, ClientOptions};
-use fs_client::fs::{Compaction, Scope, is_abandoned, is_due};
+use fs_client::fs::{Compaction, Origin, Scope, is_abandoned, is_due};
 use fs_client::{Client, Errno, Error};
 use metadata::rows::compaction::{self, Listed};
 use metadata::wire::op::FsOp;
@@ -163,7 +163,8 @@ impl Compactor {
             }
         };
         let is_in_use = |region| is_in_use(cluster, region) && (region != origin || Safeguard::LoggedOrigins.is_on());
-        let folded = client.fold_files(home, files, origin, &is_in_use).await;
+        let substitute = cluster.suspensions().0.get(&origin).copied().flatten();
+        let folded = client.fold_files(home, files, Origin { region: origin, substitute }, &is_in_use).await;
         self.note_use();
 
         self.status.send_modify(|status| status.rewritten_bytes += folded.bytes);

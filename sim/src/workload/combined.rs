@@ -21,7 +21,9 @@ impl Application {
             1 => Change::Zero { offset, len },
             2 => Change::Allocate { offset, len },
             3 => Change::Inline { offset, bytes: Bytes::from(vec![b'i'; len as usize]) },
-            4 if offset % 2 == 0 => Change::LogFirst { origin: 1, bytes: Bytes::from(vec![b'l'; 6 * len as usize]) },
+            4 if offset % 2 == 0 => {
+                Change::LogFirst { origin: 1, offset: 0, bytes: Bytes::from(vec![b'l'; 6 * len as usize]) }
+            }
             4 => Change::Tail { offset: 3 * offset, bytes: Bytes::from(vec![b't'; 3 * len as usize]) },
             _ => super::blob_change(self.context.upload().await, offset, len),
         }

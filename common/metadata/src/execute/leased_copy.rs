@@ -134,7 +134,7 @@ impl LeasedCopy {
     pub fn can_answer(&self, op: &ReadOp) -> bool {
         match (op, op.subject().and_then(|ino| self.inodes.get(&ino))) {
             (_, None)
-            | (ReadOp::TestLock { .. } | ReadOp::Layout { .. }, _)
+            | (ReadOp::TestLock { .. } | ReadOp::Layout { .. } | ReadOp::Logged { .. }, _)
             | (ReadOp::Content { .. }, Some(Held::WithoutContent)) => false,
             (_, Some(_)) => true,
         }

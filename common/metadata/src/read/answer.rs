@@ -75,6 +75,7 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
         }
         ReadOp::Places { blobs } => reader.places(blobs),
         ReadOp::Layout { ino, offset } => reader.layout(*ino, *offset),
+        ReadOp::Logged { ino } => reader.logged(*ino),
         ReadOp::At { .. } => Err(refused(Errno::Malformed)),
         ReadOp::History => Ok(ReadAnswer::History(Box::new(history::status(store)?))),
         ReadOp::Snapshots => Ok(ReadAnswer::Snapshots(history::snapshots(store)?)),
@@ -298,6 +299,11 @@ impl Reader<'_> {
 
     fn layout(&self, ino: InodeId, offset: u64) -> Step<ReadAnswer> {
         Ok(ReadAnswer::Layout(layout(self.store, &self.inode(ino)?, offset)?))
+    }
+
+    fn logged(&self, ino: InodeId) -> Step<ReadAnswer> {
+        self.inode(ino)?;
+        Ok(ReadAnswer::Logged(rows::compaction::logged_file(self.store, ino)?))
     }
 
     /// The whole content of a small file that is entirely inline.

@@ -75,6 +75,7 @@ impl TenantReader<'_> {
             | ReadOp::Content { ino, .. }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino }
+            | ReadOp::Logged { ino }
             | ReadOp::TestLock { ino, .. } => match attr_in(self.store, *ino)? {
                 Some(attr) if !self.grant.may_read(attr.label()) => self.read_outside(attr, op),
                 // Each of these reads begins with that row, and without it only says where the inode went.

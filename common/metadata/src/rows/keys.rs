@@ -47,7 +47,7 @@
 //! | 29 | catalog | | [`Catalog`](crate::wire::history::Catalog); in the global group only, as are the next two |
 //! | 2a | snapshot | name | [`Snapshot`](crate::wire::history::Snapshot) |
 //! | 2b | calendar | number of a beat | its moment and time |
-//! | 2c | past row | a key of the kinds 04 to 09 or 11, the moment of its replacement | the moment of its writing, its value |
+//! | 2c | past row | a key of the kinds 04 to 09, 11 or 3b, the moment of its replacement | the moment of its writing, its value |
 //! | 2d | account | label | [`Account`](crate::wire::subvolume::Account) |
 //! | 2e | ledger | label | [`Ledger`](crate::wire::subvolume::Ledger); in the global group only |
 //! | 2f | correction | | [`Correction`](crate::rows::Correction); present while timestamps are far ahead |

@@ -36,7 +36,8 @@ pub struct Wear {
     pub wasted_bytes: u64,
 }
 
-/// A file whose content went to the log first, and is in no blob yet. The record moves with the file.
+/// A file whose content went to the log first, and is in no blob yet. The record moves with the file, and history
+/// keeps it for as long as the tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedFile {
     /// Its writer's region. A put would have stored it there, besides the regions of its policies.

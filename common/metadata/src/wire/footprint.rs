@@ -323,6 +323,7 @@ impl ReadOp {
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }
+            | ReadOp::Logged { ino }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino } => vec![key_inode(*ino)],
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],

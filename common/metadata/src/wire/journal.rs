@@ -234,6 +234,7 @@ impl ReadOp {
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }
+            | ReadOp::Logged { ino }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino }
             | ReadOp::Ancestors { dir: ino }

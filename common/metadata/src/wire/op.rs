@@ -187,11 +187,13 @@ pub enum Change {
         /// The bytes; at least one.
         bytes: Bytes,
     },
-    /// The whole content of an empty file, as one tail that may exceed the volume's inline limit. The group records a
+    /// The first content of an empty file, as one tail that may exceed the volume's inline limit. The group records a
     /// [`LoggedFile`](crate::wire::compaction::LoggedFile). If it refuses, the outcome is as for [`Change::Inline`].
     LogFirst {
         /// The region into whose bucket the writer would have put the bytes.
         origin: u16,
+        /// The offset in the file, in bytes.
+        offset: u64,
         /// The bytes; at least one.
         bytes: Bytes,
     },
@@ -734,7 +736,7 @@ impl Change {
     pub fn range(&self) -> (u64, u64) {
         match self {
             Change::Inline { offset, bytes } | Change::Tail { offset, bytes } => (*offset, bytes.len() as u64),
-            Change::LogFirst { bytes, .. } => (0, bytes.len() as u64),
+            Change::LogFirst { offset, bytes, .. } => (*offset, bytes.len() as u64),
             Change::Blob { offset, len, .. }
             | Change::Hole { offset, len }
             | Change::Zero { offset, len }

@@ -210,6 +210,11 @@ pub enum ReadOp {
     Uncovered,
     /// The regions that are suspended in the group's policies. Needs level 8.
     Suspensions,
+    /// Whether a file went to the log first, and is still to be uploaded. Needs level 8.
+    Logged {
+        /// The file.
+        ino: InodeId,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -349,6 +354,8 @@ pub enum ReadAnswer {
     Uncovered(Vec<Uncovered>),
     /// To `Suspensions`.
     Suspensions(Suspensions),
+    /// To `Logged`.
+    Logged(Option<crate::wire::compaction::LoggedFile>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -380,6 +387,7 @@ impl ReadAnswer {
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
             | ReadAnswer::Layout(_)
+            | ReadAnswer::Logged(_)
             | ReadAnswer::History(_)
             | ReadAnswer::Snapshots(_)
             | ReadAnswer::Moment(_)
@@ -432,6 +440,7 @@ impl ReadAnswer {
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
             | ReadAnswer::Layout(_)
+            | ReadAnswer::Logged(_)
             | ReadAnswer::History(_)
             | ReadAnswer::Snapshots(_)
             | ReadAnswer::Moment(_)

@@ -37,7 +37,7 @@ fn tail(offset: u64, len: usize) -> Change {
 }
 
 fn log_first(origin: u16, len: usize) -> Change {
-    Change::LogFirst { origin, bytes: vec![0; len].into() }
+    Change::LogFirst { origin, offset: 0, bytes: vec![0; len].into() }
 }
 
 fn logged(cluster: &Cluster, home: GroupId) -> Option<LoggedFile> {
@@ -167,6 +167,7 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
     for (moment, expected) in [(while_empty, vec![]), (when_written, vec![id(1)]), (after_chmod, vec![id(1)])] {
         assert_eq!(blobs(&cluster, &content.at(moment)), expected);
         let restored = history::restore(&cluster, moment);
+        assert_eq!(logged(&restored, ROOT.home), None);
         restored.check();
         assert_eq!(blobs(&restored, &content), expected);
     }
@@ -210,7 +211,7 @@ fn record_of_a_logged_file_ends_with_its_tail() {
 }
 
 #[test]
-fn restore_keeps_the_record_of_a_file_that_was_logged_at_its_moment() {
+fn history_keeps_the_origin_of_a_logged_file_that_is_removed_before_its_upload() {
     let mut cluster = Cluster::new(1);
     cluster.open_session(S);
     history::switch_on(&mut cluster, 3600);
@@ -221,6 +222,12 @@ fn restore_keeps_the_record_of_a_file_that_was_logged_at_its_moment() {
     let when_written = cluster.moment;
     history::beat_after(&mut cluster, 1);
 
+    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    history::beat_after(&mut cluster, 1);
+    cluster.check();
+
+    let answer = cluster.read(file.home, &ReadOp::Logged { ino: file.ino }.at(when_written));
+    assert!(matches!(answer, Ok(ReadAnswer::Logged(Some(LoggedFile { origin: 3, .. })))), "{answer:?}");
     let origin_at = |moment| logged(&history::restore(&cluster, moment), ROOT.home).map(|file| file.origin);
     assert_eq!([while_empty, when_written].map(origin_at), [None, Some(3)]);
 }
@@ -238,6 +245,21 @@ fn logged_file_is_owed_to_the_regions_of_its_policy_until_it_is_uploaded() {
 
     let rewrite = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 1) };
     assert_eq!((moved(&mut cluster, rewrite), debts(&cluster)), (5000, vec![]));
+}
+
+#[test]
+fn many_logged_files_without_a_policy_hide_no_debt() {
+    let (mut cluster, first) = with_file();
+    let mut last = first;
+    for number in 0..1100 {
+        last = cluster.mkfile(S, ROOT, &number.to_string());
+        cluster.write(S, last, vec![log_first(0, 5000)]).unwrap();
+    }
+    let policy = InodePolicy { regions: vec![1], sync: 0 };
+    cluster.submit(S, &FsOp::SetInodeData { node: last, policy, from: 0 }).unwrap();
+
+    let obligations = metadata::rows::copies::obligations(&cluster.stores[&last.home]).unwrap();
+    assert_eq!(Vec::from_iter(obligations.debts.iter().map(|debt| debt.target)), [1]);
 }
 
 #[test]

@@ -411,7 +411,7 @@ mod lists {
             FsOp::Missing { home: GroupId(0), region: 1, blobs: Vec::new() },
             FsOp::Compacted { home: GroupId(0), files: Vec::new() },
             FsOp::RewriteMany { home: GroupId(0), origin: 0, rewrites: Vec::new() },
-            write_op(file, vec![Change::LogFirst { origin: 0, bytes: name("x") }]),
+            write_op(file, vec![Change::LogFirst { origin: 0, offset: 0, bytes: name("x") }]),
             write_op(file, vec![Change::Tail { offset: 0, bytes: name("x") }]),
             with_mode(rename((ROOT, "f", file), (ROOT, "h", None), vec![]), RenameMode::Whiteout { uid: 0, gid: 0 }),
         ] {

@@ -916,8 +916,11 @@ fn golden() -> String {
     let rewrites = ops().into_iter().filter_map(|op| if let FsOp::Rewrite(one) = op { Some(one) } else { None });
     let many = FsOp::RewriteMany { home: GroupId(1), origin: 2, rewrites: rewrites.collect() };
     writeln!(text, "rewrites {}", hex(&encode_op(&many))).unwrap();
-    let logged = support::write_op(node(3), vec![Change::LogFirst { origin: 2, bytes: name("xyz") }]);
+    let logged = support::write_op(node(3), vec![Change::LogFirst { origin: 2, offset: 0, bytes: name("xyz") }]);
     writeln!(text, "log first {}", hex(&encode_op(&logged))).unwrap();
+    let file = metadata::wire::compaction::LoggedFile { origin: 2, since: TimeNs(300) };
+    let read = postcard::to_allocvec(&(ReadOp::Logged { ino: InodeId(3) }, ReadAnswer::Logged(Some(file)))).unwrap();
+    writeln!(text, "logged {}", hex(&read)).unwrap();
     text
 }
 

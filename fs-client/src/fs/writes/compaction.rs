@@ -20,6 +20,7 @@ use metadata::wire::values::Source;
 use multicast::levels::{COMPACTION_LEVEL, LOG_FIRST_LEVEL};
 
 use super::Writes;
+use super::folding::Origin;
 use crate::blob_ids;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -68,12 +69,12 @@ impl<'a> Writes<'a> {
         self.compact_from(node, how, None)
     }
 
-    /// As [`Writes::compact`]. `origin`: the file went to the log first, and was written in this region.
+    /// As [`Writes::compact`]. A file that went to the log first has an `origin`.
     pub(super) fn compact_from(
         self,
         mut node: NodeRef,
         how: &'a Compaction<'_>,
-        origin: Option<u16>,
+        origin: Option<Origin>,
     ) -> BoxFuture<'a, Result<Compacted>> {
         Box::pin(async move {
             let (mut done, mut next) = (Compacted::default(), Some(0));
@@ -108,10 +109,11 @@ impl<'a> Writes<'a> {
         node: NodeRef,
         layout: &Layout,
         how: &Compaction<'_>,
-        origin: Option<u16>,
+        origin: Option<Origin>,
     ) -> Result<Vec<Batch>> {
         let local = self.local_region()?;
-        let writer = origin.or((how.scope == Scope::Tails).then_some(local));
+        let recorded = origin.map(|origin| origin.substitute.unwrap_or(origin.region));
+        let writer = recorded.or((how.scope == Scope::Tails).then_some(local));
         let may_sync = layout.has_tails && !layout.regions.is_empty();
         let sync = if may_sync { self.inode_policy(node).await?.sync } else { 0 };
         Ok(compaction::plan(layout, how.scope, Regions { local, writer, is_in_use: how.is_in_use, sync }))
@@ -150,10 +152,10 @@ impl<'a> Writes<'a> {
     }
 
     /// Returns the bytes that have moved.
-    async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<u16>) -> Result<u64> {
+    async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<Origin>) -> Result<u64> {
         let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
         let op = match origin.filter(|_| self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL) {
-            Some(origin) => FsOp::RewriteMany { home: node.home, origin, rewrites: vec![rewrite] },
+            Some(origin) => FsOp::RewriteMany { home: node.home, origin: origin.region, rewrites: vec![rewrite] },
             None => FsOp::Rewrite(rewrite),
         };
         let moved = self.send_rewrite(op).await;

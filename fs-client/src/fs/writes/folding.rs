@@ -25,6 +25,15 @@ use crate::error::{Error, Result};
 /// Files that are being uploaded.
 const FILES_AT_ONCE: usize = 32;
 
+/// Where files that went to the log first were written.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    /// Their writer's region.
+    pub region: u16,
+    /// The region that a failover has named in its place, and that gets the writer's copy.
+    pub substitute: Option<u16>,
+}
+
 /// The result of uploading files that went to the log first.
 #[derive(Debug, Default)]
 pub struct Folded {
@@ -38,8 +47,7 @@ pub struct Folded {
 
 /// What the files of one call share.
 struct Round<'a> {
-    /// The region in which they were written.
-    origin: u16,
+    origin: Origin,
     how: Compaction<'a>,
     /// The regions of the policies under which a file has failed.
     failing: Mutex<BTreeSet<Vec<u16>>>,
@@ -63,11 +71,11 @@ impl Folded {
 }
 
 impl<'a> Writes<'a> {
-    /// Moves the tails of files that were written in the region `origin` into blobs. Goes on after a failure.
+    /// Moves the tails of files of one origin into blobs. Goes on after a failure.
     pub fn fold_files(
         self,
         files: Vec<NodeRef>,
-        origin: u16,
+        origin: Origin,
         is_in_use: &'a (dyn Fn(u16) -> bool + Sync),
     ) -> BoxFuture<'a, Folded> {
         Box::pin(async move {
@@ -93,7 +101,8 @@ impl<'a> Writes<'a> {
 
             for (home, rewrites) in by_group {
                 for rewrites in rewrites.chunks(REWRITES_MAX) {
-                    match self.send_rewrite(FsOp::RewriteMany { home, origin, rewrites: rewrites.to_vec() }).await {
+                    let op = FsOp::RewriteMany { home, origin: origin.region, rewrites: rewrites.to_vec() };
+                    match self.send_rewrite(op).await {
                         Ok(bytes) => folded.bytes += bytes,
                         Err(error) => folded.note_failure(rewrites.iter().map(|rewrite| rewrite.node.ino), error),
                     }

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Writes;
 use super::buffer::Data;
+use super::folding::Origin;
 use super::state::Delivery;
 use crate::fs::file::OpenFile;
 
@@ -81,7 +82,7 @@ impl Writes<'_> {
             && self.may_wait_for_copies(holder.ino) == Some(false)
             && !self.is_bucket_failing()
             && log_first.budget.lock().admit(segment.len, log_first.started.elapsed());
-        is_admitted.then(|| Change::LogFirst { origin, bytes: bytes.clone() })
+        is_admitted.then(|| Change::LogFirst { origin, offset: 0, bytes: bytes.clone() })
     }
 
     /// Queues an admitted file for its upload. `is_refused`: its group has not taken the tail.
@@ -114,7 +115,7 @@ impl Writes<'_> {
             let nodes = Vec::from_iter(files.iter().map(|(node, _)| *node));
             let groups = BTreeSet::from_iter(nodes.iter().map(|node| node.home));
             let followers = join_all(groups.into_iter().map(|group| self.fs.volume.await_followers(group)));
-            let folding = self.fold_files(nodes, origin, &is_in_use);
+            let folding = self.fold_files(nodes, Origin { region: origin, substitute: None }, &is_in_use);
             let (folded, followed) = tokio::join!(folding, timeout(FOLLOWER_PATIENCE, followers));
 
             let bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();

@@ -33,7 +33,7 @@ use crate::session::journaling::Journaling;
 pub use accept::WriteOutcome;
 pub use causes::{Thread, asked_by, known_asker};
 pub use compaction::{Compacted, Compaction};
-pub use folding::Folded;
+pub use folding::{Folded, Origin};
 pub use state::Write;
 pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
 pub use unpublished::{SharedRange, Unpublished};

@@ -5,6 +5,7 @@ use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
+use multicast::levels::LOG_FIRST_LEVEL;
 
 /// The volume at a moment that history keeps.
 #[derive(Clone, Copy)]
@@ -56,6 +57,17 @@ impl Past<'_> {
     pub(super) async fn xattr(self, inode: &Attr, name: Bytes) -> Result<Bytes> {
         match self.read(inode.home, ReadOp::GetXattr { ino: inode.ino, name }).await? {
             ReadAnswer::Xattr(value) => Ok(value),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// The writer's region of a file that was only in the log.
+    pub(super) async fn logged_origin(self, file: &Attr) -> Result<Option<u16>> {
+        if !self.client.has_reached(file.home, LOG_FIRST_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.read(file.home, ReadOp::Logged { ino: file.ino }).await? {
+            ReadAnswer::Logged(logged) => Ok(logged.map(|logged| logged.origin)),
             _ => Err(Errno::EIO.into()),
         }
     }

@@ -315,9 +315,12 @@ impl<'a> TreeCopy<'a> {
         }
         // No mode keeps a tenant from writing, but set-id bits do.
         let copy = create_with(self.client, parent, name, NewNode::File, source.mode & SET_ID_BITS).await?;
+        if changes.iter().any(is_inline) {
+            (changes, next) = self.copy_logged_tail(source, copy).await?;
+        }
         loop {
             if !self.write(copy, changes.clone(), source.size).await? {
-                let (inline, shared) = changes.into_iter().partition(|change| matches!(change, Change::Inline { .. }));
+                let (inline, shared) = changes.into_iter().partition(is_inline);
                 self.write(copy, shared, source.size).await?;
                 for change in inline {
                     let Change::Inline { offset, bytes } = change else { continue };
@@ -327,6 +330,23 @@ impl<'a> TreeCopy<'a> {
             let Some(offset) = next else { return self.copy_attributes(source, copy, spot).await.map(|()| copy) };
             (changes, next) = self.content(source, offset).await?;
         }
+    }
+
+    /// The copy of a file that was only in the log goes there too, and so is uploaded to the same regions. Returns the
+    /// rest of the file's first pieces, as [`Self::content`] does.
+    async fn copy_logged_tail(&self, source: &Attr, copy: NodeRef) -> Result<(Vec<Change>, Option<u64>)> {
+        let origin = self.past.logged_origin(source).await?;
+        // Afterwards, because an upload ends that record and changes the past pieces in one step.
+        let (mut changes, next) = self.content(source, 0).await?;
+
+        if let Some(origin) = origin
+            && let Some(at) = changes.iter().position(is_inline)
+            && let Change::Inline { offset, bytes } = changes[at].clone()
+            && self.write(copy, vec![Change::LogFirst { origin, offset, bytes }], 0).await?
+        {
+            changes.remove(at);
+        }
+        Ok((changes, next))
     }
 
     /// A file's pieces from an offset on, and the offset of those that did not fit into the answer.
@@ -430,6 +450,10 @@ impl<'a> TreeCopy<'a> {
             Err(_) => Err(Errno::ESTALE.into()),
         }
     }
+}
+
+fn is_inline(change: &Change) -> bool {
+    matches!(change, Change::Inline { .. })
 }
 
 fn end_of(changes: &[Change]) -> u64 {

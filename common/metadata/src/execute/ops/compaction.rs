@@ -182,14 +182,15 @@ impl Namespace<'_> {
             self.set_slot(blob.id, region, None)?;
         }
         let bytes: u64 = moved.iter().map(|piece| piece.end - piece.start).sum();
-        // Tails that are left have been appended since, and are like those of any file.
-        if moves_tails(rewrite) && bytes == ranges.iter().map(|range| u64::from(range.len)).sum::<u64>() {
-            self.forget_logged(node.ino)?;
-        }
+        let is_whole = bytes == ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
         if self.fold(&row, &moved)? {
             return Ok(bytes);
         }
 
+        // Tails that are left have been appended since, and are like those of any file.
+        if is_whole && moves_tails(rewrite) {
+            self.forget_logged(node.ino)?;
+        }
         let mut edit = FileEdit::new(self, row);
         for piece in moved {
             edit.replace(piece.start, piece.end - piece.start, piece.source)?;

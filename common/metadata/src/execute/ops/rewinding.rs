@@ -56,7 +56,7 @@ pub fn rewind(
     let mut pass = Pass { store, group, recording_at: None, progress };
     let mut previous = Vec::new();
     pass.each(keys::PAST, |namespace, key, value| namespace.bring_back(key, value, moment, &mut previous))?;
-    for kind in [keys::INODE, keys::FORWARD].into_iter().chain(CONTENTS) {
+    for kind in [keys::INODE, keys::FORWARD, keys::LOGGED].into_iter().chain(CONTENTS) {
         pass.each(kind, |namespace, key, value| match past::since(key, value) > moment {
             true => namespace.remove_with_reference(key, value),
             false => Ok(()),

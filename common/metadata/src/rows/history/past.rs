@@ -15,9 +15,9 @@ use crate::wire::values::{ExtentRow, Source};
 /// The length of a key's kind and inode number.
 const HEAD: usize = 9;
 
-/// True for the rows that make up what programs see of an inode.
+/// True for the rows that make up what programs see of an inode, and for the origin that a copy of its tail needs.
 pub(crate) fn is_versioned(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(keys::INODE..=keys::XATTR | keys::FORWARD)))
+    matches!(key.first(), Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED)))
 }
 
 /// The moment at which a live row was written; zero if history was off then.

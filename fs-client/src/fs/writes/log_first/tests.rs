@@ -96,7 +96,7 @@ async fn upload_stops_trying_a_bucket_that_fails_and_names_all_files_that_are_le
 
     let puts_for = async |files: Vec<NodeRef>| {
         let before = world.faults.requests(Operation::Put);
-        let folded = writer.writes().fold_files(files.clone(), 0, &|_| true).await;
+        let folded = writer.writes().fold_files(files.clone(), Origin { region: 0, substitute: None }, &|_| true).await;
         assert_eq!((folded.bytes, folded.failed.len()), (0, files.len()));
         world.faults.requests(Operation::Put) - before
     };
