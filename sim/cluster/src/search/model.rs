@@ -91,7 +91,7 @@ pub struct Model {
     /// The region in which each content of an unpacked file was written.
     pub writers: BTreeMap<Bytes, usize>,
     /// The same by the paths that have those contents, also if they are no longer expected.
-    origins: BTreeMap<String, usize>,
+    origins: BTreeMap<String, (Bytes, usize)>,
     /// An operator has removed replicas of `global`, so a region may have its last one.
     pub has_shrunk_global: bool,
 }
@@ -106,7 +106,13 @@ impl Model {
 
     /// The unpacked files with their writers' regions. One that has ever been unavailable may have been passed over.
     pub fn expected_origins(&self) -> Vec<(String, usize)> {
-        self.origins.clone().into_iter().filter(|(_, region)| !self.unavailable_until.contains_key(region)).collect()
+        let origins = self.origins.iter().map(|(path, (_, region))| (path.clone(), *region));
+        origins.filter(|(_, region)| !self.unavailable_until.contains_key(region)).collect()
+    }
+
+    /// A path has got this content by a write, a new name or a clone.
+    pub fn note_origin(&mut self, path: &str, content: &Bytes) {
+        self.origins.extend(self.writers.get(content).map(|region| (path.into(), (content.clone(), *region))));
     }
 
     pub fn begin_call(&self) -> Call {
@@ -119,7 +125,10 @@ impl Model {
             .promises
             .get(split(path).0)
             .map_or(0, |promise| promise.sync.min(self.margin_max(promise, kernel::now())));
-        self.origins.remove(path);
+        // The file may have further names.
+        if let Some((old, _)) = self.origins.remove(path) {
+            self.origins.retain(|_, (content, _)| *content != old);
+        }
         if let Some(file) = self.files.get_mut(path) {
             file.contents.push(content);
             file.margin = file.margin.min(sync);
@@ -127,7 +136,7 @@ impl Model {
     }
 
     pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
-        self.origins.extend(self.writers.get(&content).map(|region| (path.into(), *region)));
+        self.note_origin(path, &content);
 
         let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0 && call.obeys_policy);
         let suffered = self.losses.len() - call.losses;

@@ -279,6 +279,10 @@ fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &s
             format!("{copied}: {:?}", read.err()),
         )?;
         report::count("copies compared");
+        // That command writes the bytes anew, in its own region.
+        if name != "copy" {
+            world.model.lock().note_origin(&copied, content);
+        }
     }
     reader.process.kill();
     Ok(())
