@@ -92,6 +92,8 @@ pub struct Model {
     pub writers: BTreeMap<Bytes, usize>,
     /// The same by the paths that have those contents, also if they are no longer expected.
     origins: BTreeMap<String, (Bytes, usize)>,
+    /// A command has warned that it breaks a promise. That tree keeps its policy, which may refuse writes.
+    pub has_broken_promise: bool,
     /// An operator has removed replicas of `global`, so a region may have its last one.
     pub has_shrunk_global: bool,
 }
@@ -102,6 +104,12 @@ impl Model {
         let in_effect = promise.regions.iter().map(|region| self.substitutes.get(region).unwrap_or(region));
         let is_available = |region: &&usize| self.unavailable_until.get(region).is_none_or(|until| *until < since);
         BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
+    }
+
+    /// The trees that must take writes. A promise for a group does not replace a tree's own, broken one.
+    pub fn writable_trees(&self) -> Vec<String> {
+        let is_writable = |(tree, promise): &(&String, &Promise)| promise.subject == **tree || !self.has_broken_promise;
+        self.promises.iter().filter(is_writable).map(|(tree, _)| tree.clone()).collect()
     }
 
     /// The unpacked files with their writers' regions. One that has ever been unavailable may have been passed over.

@@ -166,6 +166,7 @@ fn heed_warnings(world: &World, done: &Done) {
     if ["breaks the promise", "ends the promise"].iter().any(|words| done.said().contains(words)) {
         world.model.lock().withdraw("/");
     }
+    world.model.lock().has_broken_promise |= done.said().contains("breaks the promise");
     // A drain says this if the region's other servers cannot take its replica over.
     if done.said().contains("has no learner of group global") {
         world.model.lock().has_shrunk_global = true;

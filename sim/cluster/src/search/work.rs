@@ -154,7 +154,7 @@ fn create_and_vanish(template: &Mount, changes: Vec<Change>) {
 
 /// After a failover, every tree with a promise must take writes without a further command.
 pub fn write_promised_trees(world: &World) -> Checked {
-    let trees = Vec::from_iter(world.model.lock().promises.keys().cloned());
+    let trees = world.model.lock().writable_trees();
     let Some(mount) = world.mounts.iter().find(|mount| mount.process.ending().is_none()) else { return Ok(()) };
     for tree in trees.iter().filter(|tree| mount.walk(tree).is_ok()) {
         eventually(Duration::from_secs(45), || {

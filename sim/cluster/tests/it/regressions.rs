@@ -168,3 +168,8 @@ fn two_regions_without_servers_are_failed_over() {
 fn global_is_lost_with_its_region_after_a_drain_has_warned_of_its_last_learner() {
     expect_pass("--seed 1798960698790558");
 }
+
+#[test]
+fn policy_of_a_group_does_not_mend_a_broken_promise_of_its_tree() {
+    expect_pass("--seed 1798973449713465");
+}
