@@ -52,7 +52,10 @@ pub async fn run(
 fn show(report: &Report) {
     if report.rows.is_empty() {
         if report.problems.is_empty() {
-            say!("no group has a data policy or pending copies; `globalfs data list` shows the policies of trees");
+            say!(
+                "contents are stored only in the region that wrote them, except in the trees that `globalfs data list` \
+                 shows; `globalfs data set` changes that"
+            );
         }
         return;
     }
