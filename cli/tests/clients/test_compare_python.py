@@ -21,7 +21,7 @@ STEPS = 120
 
 
 class Reference(LocalFileSystem):
-    """Local files, with the differences that docs/python.md lists."""
+    """Local files, with the differences that docs/internals/differences.md lists."""
 
     cachable, pairs = False, None
 
