@@ -156,6 +156,26 @@ pub async fn set_address(
     if let Some(other) = operator.cluster.nodes.iter().find(|other| other.address == address && other.id != node.id) {
         return Err(Failure::new(ErrorKind::Conflict, format!("{address} is the address of node {}", other.name)));
     }
+
+    match publish_address(operator, file, node, address, listen).await {
+        // An interrupted run has published it, so the node is looked for where it does not listen yet. If the quorum
+        // needs that node, nothing succeeds before it has moved.
+        Err(failure) if failure.kind == ErrorKind::Unavailable && node.address == address => {
+            write_address(file, node, address, listen)?;
+            let remedy = format!("{} is already expected at {address}; start it there, and repeat this", node.name);
+            Err(Failure { error: failure.error.context(remedy), ..failure })
+        }
+        published => published.and_then(|()| write_address(file, node, address, listen)),
+    }
+}
+
+async fn publish_address(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    node: &Node,
+    address: &str,
+    listen: Option<&str>,
+) -> Result {
     operator
         .require_level(multicast::ids::GroupId::GLOBAL, multicast::levels::REGISTRY_LEVEL, "a change of address")
         .await?;
@@ -168,8 +188,7 @@ pub async fn set_address(
         }
         Ok(())
     };
-    topology::change(operator.client, file, publish).await?;
-    write_address(file, node, address, listen)
+    topology::change(operator.client, file, publish).await.map(drop)
 }
 
 /// Changes a node's address in the file alone.

@@ -103,14 +103,20 @@ fn change_address(world: &mut World, random: &mut Rnd) -> Checked {
     let server = random.pick(&world.fleet.servers).clone();
     let address = format!("{}:{}", server.machine.address(), random.range(4401, 4499));
     let line = format!("node set {} --address {address} --listen {address}", server.name);
-    if attempt(&world.operator(), random, &line)?.code != 0 {
-        world.operator().insist(&line)?.expect(&[0])?;
+    let mut done = attempt(&world.operator(), random, &line)?;
+    if done.code != 0 {
+        done = world.operator().insist(&line)?;
     }
+    let must_move_first = done.said().contains("start it there, and repeat");
+    done.expect(if must_move_first { &[4] } else { &[0] })?;
 
     sleep(PROPAGATION);
     server.machine.halt();
     Fleet::boot(&server);
     sleep(PROPAGATION);
+    if must_move_first {
+        world.operator().insist(&line)?.expect(&[0])?;
+    }
     checks::quorums(world, "node set")
 }
 

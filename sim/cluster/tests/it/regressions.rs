@@ -173,3 +173,8 @@ fn global_is_lost_with_its_region_after_a_drain_has_warned_of_its_last_learner()
 fn policy_of_a_group_does_not_mend_a_broken_promise_of_its_tree() {
     expect_pass("--seed 1798973449713465");
 }
+
+#[test]
+fn interrupted_change_of_the_only_voters_address_says_how_to_go_on() {
+    expect_pass("--seed 1798982113187414");
+}
