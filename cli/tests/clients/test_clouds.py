@@ -83,16 +83,17 @@ def blobs(clouds, region):
 
 
 def segments(clouds):
-    return sum(len(front.puts(".log")) for front in clouds.fronts.values())
+    """Their number for each writer, which has a directory of its own."""
+    return Counter(os.path.dirname(put.key) for front in clouds.fronts.values() for put in front.puts(".log"))
 
 
 def await_rest(clouds):
-    """Until no segment has come for longer than a writer that is awake takes."""
+    """A writer sends a segment every 4 s, or every 15 s while it rests. The writers need not do so in step."""
 
     def is_resting():
         before = segments(clouds)
-        time.sleep(7)
-        return segments(clouds) == before
+        time.sleep(12)
+        return all(count == 1 for count in (segments(clouds) - before).values())
 
     eventually("the backup to rest", is_resting)
 
@@ -172,16 +173,18 @@ def test_removed_files_leave_every_cloud(cluster, clouds):
     eventually("the collector", lambda: all(blobs(clouds, region) == before for region in REGIONS))
 
 
-def test_idle_backup_rests_stays_young_and_keeps_a_restore_away(cluster, clouds, tmp_path):
+def test_idle_backup_rests_stays_young_and_keeps_a_restore_away(cluster, clouds):
     # Only now, because its history would hold removed files for a minute.
     cluster.command("backup", "on", "--key-saved")
     await_rest(clouds)
     assert cluster.json("backup", "status")["problems"] == []
     assert cluster.json("backup", "verify")["losses"] == []
-    # From here no node answers.
-    (tmp_path / "cluster.toml").write_text(other_ports((cluster.operator / "cluster.toml").read_text()))
-    keys = cluster.operator / "tls/content.keys"
-    done = run(BINARY, "--config", tmp_path / "cluster.toml", "backup", "restore", "--keys", keys, "--yes", code=9)
+    # A restore also dials the nodes that the backup names. Only the buckets, which take TCP, may answer this one.
+    group = "4242"
+    rule = f"type filter hook output priority 0; meta skgid {group} meta l4proto udp drop;"
+    run("nft", f"table inet restore {{ chain out {{ {rule} }}; }}")
+    cut_off = ["setpriv", "--regid", group, "--clear-groups", BINARY, "--config", cluster.operator / "cluster.toml"]
+    done = run(*cut_off, "backup", "restore", "--yes", code=9)
     assert "keep arriving" in done.stderr
 
 
