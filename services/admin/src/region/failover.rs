@@ -152,6 +152,8 @@ pub async fn run<'a>(
         force(operator, plan, one).await?;
     }
     let mark = |next: &mut Topology, _| {
+        check_planned_groups(cluster, next)?;
+
         next.epoch = next.epoch.max(epoch);
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             let lost = entry.lost.get_or_insert_default();
@@ -218,6 +220,15 @@ pub async fn run<'a>(
     }
 
     Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
+}
+
+/// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.
+fn check_planned_groups(planned: &Cluster, current: &Topology) -> Result {
+    let mut groups = current.groups.iter().filter(|entry| !entry.removed);
+    let Some(missed) = groups.find(|entry| planned.group(&entry.name).is_err()) else { return Ok(()) };
+
+    let problem = format!("the failover was planned without the new group {}: repeat the command", missed.name);
+    Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {

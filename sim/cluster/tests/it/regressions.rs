@@ -178,3 +178,8 @@ fn policy_of_a_group_does_not_mend_a_broken_promise_of_its_tree() {
 fn interrupted_change_of_the_only_voters_address_says_how_to_go_on() {
     expect_pass("--seed 1798982113187414");
 }
+
+#[test]
+fn failover_that_was_planned_on_an_old_topology_leaves_out_no_group() {
+    expect_pass("--seed 1798984842117043");
+}
