@@ -152,7 +152,7 @@ pub async fn run<'a>(
         force(operator, plan, one).await?;
     }
     let mark = |next: &mut Topology, _| {
-        check_planned_groups(cluster, next)?;
+        check_plan_is_complete(cluster, next)?;
 
         next.epoch = next.epoch.max(epoch);
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
@@ -223,11 +223,24 @@ pub async fn run<'a>(
 }
 
 /// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.
-fn check_planned_groups(planned: &Cluster, current: &Topology) -> Result {
+/// A node that it lacks was not asked, although it may be the only one with a promised update.
+fn check_plan_is_complete(planned: &Cluster, current: &Topology) -> Result {
     let mut groups = current.groups.iter().filter(|entry| !entry.removed);
-    let Some(missed) = groups.find(|entry| planned.group(&entry.name).is_err()) else { return Ok(()) };
+    let missed_group = groups.find(|entry| planned.group(&entry.name).is_err());
 
-    let problem = format!("the failover was planned without the new group {}: repeat the command", missed.name);
+    let mut nodes = current.nodes.iter().filter(|entry| !entry.removed);
+    let is_known = |name: &str| planned.nodes.iter().chain(&planned.removed).any(|node| node.name == name);
+    let missed_node = nodes.find(|entry| !is_known(&entry.name));
+
+    let missed = match (missed_group, missed_node) {
+        (Some(group), _) => format!("group {}", group.name),
+        (None, Some(node)) => format!("node {}", node.name),
+        (None, None) => return Ok(()),
+    };
+    let problem = format!(
+        "the failover has begun, but was planned without the new {missed}: repeat the command to plan it again and \
+         finish it"
+    );
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
@@ -336,4 +349,46 @@ async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> 
     let answering = one.outside[1..].iter().map(|(node, _)| *node);
     let keep = Vec::from_iter(answering.chain(one.silent.iter().copied().filter(stays)));
     recover::force(operator, one.group, from, survivor, &keep).await
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use cluster::config::topology::{GroupEntry, NodeEntry};
+
+    use super::*;
+    use crate::init;
+
+    fn cluster_and_topology() -> (Cluster, Topology) {
+        let folder = tempfile::tempdir().unwrap();
+        let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).unwrap();
+        let cluster = init::create(folder.path(), &plan, false).unwrap();
+        let topology = Topology::default().with_file(&cluster, COPIES_LEVEL).unwrap();
+        (cluster, topology)
+    }
+
+    #[test]
+    fn plan_without_a_new_group_is_refused() {
+        let (planned, mut current) = cluster_and_topology();
+        current.groups.push(GroupEntry { name: "deleted".into(), removed: true, ..GroupEntry::default() });
+        check_plan_is_complete(&planned, &current).unwrap();
+
+        current.groups.push(GroupEntry { name: "late".into(), ..GroupEntry::default() });
+        let failure = check_plan_is_complete(&planned, &current).unwrap_err();
+        assert_eq!(failure.kind, ErrorKind::Unavailable);
+        assert!(failure.message().contains("group late"));
+    }
+
+    #[test]
+    fn plan_without_a_new_node_is_refused() {
+        let (planned, mut current) = cluster_and_topology();
+        let first = current.nodes[0].clone();
+        current.nodes.push(NodeEntry { number: 98, name: "gone".into(), removed: true, ..first.clone() });
+        check_plan_is_complete(&planned, &current).unwrap();
+
+        current.nodes.push(NodeEntry { number: 99, name: "late".into(), ..first });
+        let failure = check_plan_is_complete(&planned, &current).unwrap_err();
+        assert_eq!(failure.kind, ErrorKind::Unavailable);
+        assert!(failure.message().contains("node late"));
+    }
 }
