@@ -262,6 +262,17 @@ def test_server_that_has_moved_while_it_was_stopped_starts_at_its_new_address(cl
     cluster.operator.insist("group list")
 
 
+def test_node_set_without_a_quorum_leaves_the_file_as_it_is(cluster):
+    server = cluster.set_up("us", *on_folder(cluster, "us"))
+    address = server.ready()["listen"]
+    server.kill()
+
+    file = cluster.operator.folder / "cluster.toml"
+    before = file.read_text()
+    cluster.operator.run("node set", "us-1", "--address", address, "--listen", cluster.site.address(), codes=(4,))
+    assert file.read_text() == before
+
+
 def test_sole_server_moves_to_a_new_address(cluster):
     server = cluster.set_up("us", *on_folder(cluster, "us"))
     with cluster.visit("us") as mount, writer(mount, "/work") as written:

@@ -161,7 +161,10 @@ pub async fn set_address(
         // An interrupted run has published it, so the node is looked for where it does not listen yet. If the quorum
         // needs that node, nothing succeeds before it has moved.
         Err(failure) if failure.kind == ErrorKind::Unavailable && node.address == address => {
-            write_address(file, node, address, listen)?;
+            if file.node(&node.name).is_ok_and(|own| own.address != address) {
+                write_address(file, node, address, listen)?;
+            }
+
             let remedy = format!("{} is already expected at {address}; start it there, and repeat this", node.name);
             Err(Failure { error: failure.error.context(remedy), ..failure })
         }
