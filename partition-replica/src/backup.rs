@@ -113,13 +113,13 @@ impl Import {
     }
 
     /// Verifies the rows, and makes them the state, durably.
-    pub(crate) fn finish(self, state: &GroupState, charter: &[u8]) -> Result<OrderState> {
+    pub(crate) fn finish(self, state: &GroupState, founding_record: &[u8]) -> Result<OrderState> {
         if !self.digest.agrees() {
             return Err(state.damaged("the checkpoint's rows contradict their digest"));
         }
         let order = OrderState::load(self.group, self.staged.state().order_rows()?);
         let order = order.map_err(|error| state.damaged(error.to_string()))?;
-        self.staged.finish(&[], charter, order.applied())?;
+        self.staged.finish(&[], founding_record, order.applied())?;
         state.replace_by(&self.staged)?;
         state.drop_replaced()?;
         Ok(order)

@@ -88,8 +88,8 @@ pub fn open_replica(
     clock: Clock,
 ) -> Result<Replica> {
     let state = db.group(info.id)?;
-    match state.charter()? {
-        Some(charter) => check_charter(config, info, &state, &charter)?,
+    match state.founding_record()? {
+        Some(founding_record) => check_founding_record(config, info, &state, &founding_record)?,
         None => found_group(config, info, incarnation, &state, wal)?,
     }
     let found = volume(&state).map_err(|error| state.damaged(error.to_string()))?;
@@ -127,7 +127,7 @@ pub fn is_member(order: &OrderState, info: &GroupInfo, me: ReplicaId, incarnatio
     }
 }
 
-/// Writes a group's initial rows and its permanent charter.
+/// Writes a group's initial rows and its permanent founding record.
 fn found_group(
     config: &NodeConfig,
     info: &GroupInfo,
@@ -146,21 +146,21 @@ fn found_group(
         let mut import = Import::begin(info.id, state)?;
         (seed.load)(info.id, &mut import)
             .map_err(|why| Error::Config(format!("cannot load the restored group {}: {why}", info.name)))?;
-        return import.finish(state, &Charter::new(config, info).encode()).map(drop);
+        return import.finish(state, &FoundingRecord::new(config, info).encode()).map(drop);
     }
     let damaged = |error: metadata::Error| state.damaged(error.to_string());
     let mut overlay = Overlay::new(state).map_err(damaged)?;
     genesis(&mut overlay, info.id, &config.genesis).map_err(damaged)?;
-    state.found(overlay.into_writes(), &Charter::new(config, info).encode())
+    state.found(overlay.into_writes(), &FoundingRecord::new(config, info).encode())
 }
 
-/// Compares the configuration with the stored charter, which wins. Different voters are an error: they would form
+/// Compares the configuration with the stored founding record, which wins. Different voters are an error: they would form
 /// different quorums.
-fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, found: &[u8]) -> Result<()> {
-    let found: Charter = serde_json::from_slice(found)
+fn check_founding_record(config: &NodeConfig, info: &GroupInfo, state: &GroupState, found: &[u8]) -> Result<()> {
+    let found: FoundingRecord = serde_json::from_slice(found)
         .map_err(|error| state.damaged(format!("cannot read the group's founding settings: {error}")))?;
-    let expected = Charter::new(config, info);
-    let members = |charter: &Charter| charter.voters.iter().copied().collect::<BTreeSet<u32>>();
+    let expected = FoundingRecord::new(config, info);
+    let members = |founding_record: &FoundingRecord| founding_record.voters.iter().copied().collect::<BTreeSet<u32>>();
     if members(&found) != members(&expected) {
         let (has, wanted) = (&found.voters, &expected.voters);
         return Err(Error::Config(format!(
@@ -180,7 +180,7 @@ fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, foun
 
 /// A group's founding settings, stored as JSON in its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Charter {
+pub struct FoundingRecord {
     /// Numbers of the voters, the preferred primary first.
     voters: Vec<u32>,
     inline_bytes_max: u32,
@@ -190,10 +190,10 @@ pub struct Charter {
     created_ns: i64,
 }
 
-impl Charter {
-    fn new(config: &NodeConfig, info: &GroupInfo) -> Charter {
+impl FoundingRecord {
+    fn new(config: &NodeConfig, info: &GroupInfo) -> FoundingRecord {
         let start = &config.genesis;
-        Charter {
+        FoundingRecord {
             voters: info.voters.iter().map(|voter| voter.0).collect(),
             inline_bytes_max: start.inline_bytes_max,
             uid: start.uid,
@@ -207,7 +207,7 @@ impl Charter {
         (self.inline_bytes_max, self.uid, self.gid, self.mode, self.created_ns)
     }
 
-    /// The charter's bytes on disk.
+    /// The founding record's bytes on disk.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("encoding numbers cannot fail")
     }

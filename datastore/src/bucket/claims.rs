@@ -39,10 +39,10 @@ impl Bucket {
 
     /// Gives the bucket to the cluster of restore `number`. The new epoch keeps the previous one from deleting. Returns
     /// false, and leaves the stamp, if a later restore has claimed the bucket.
-    pub async fn hand_over(&self, heir: &Owner, epoch: u64, number: u64) -> Result<bool> {
+    pub async fn hand_over(&self, successor: &Owner, epoch: u64, number: u64) -> Result<bool> {
         let path = Path::from(STAMP);
         let seen = self.check_step("read from it", async || Ok(self.store.head(&path).await?)).await.ok();
-        let stamp = Stamp::succeeding(self.stamp().await?.as_deref(), heir);
+        let stamp = Stamp::succeeding(self.stamp().await?.as_deref(), successor);
         let encoded = || stamp.encode().map(Bytes::from).map_err(|error| Failure::corrupt(error.to_string()));
         if self.last_restore_claim().await? > number {
             return Ok(false);

@@ -129,9 +129,9 @@ impl Bucket {
         self.check_step("write to it", measure).await
     }
 
-    /// The bucket's epoch. Fails if it has belonged to another region than `heir`, in whichever cluster.
-    pub async fn epoch_for(&self, heir: &Owner) -> Result<u64> {
-        if let Some(reason) = self.stamp().await?.and_then(|stamp| heir.objection_to_region(&stamp)) {
+    /// The bucket's epoch. Fails if it has belonged to another region than `successor`, in whichever cluster.
+    pub async fn epoch_for(&self, successor: &Owner) -> Result<u64> {
+        if let Some(reason) = self.stamp().await?.and_then(|stamp| successor.objection_to_region(&stamp)) {
             return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));
         }
         self.check_step("read from it", async || fence::read_epoch(self).await).await

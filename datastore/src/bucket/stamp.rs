@@ -115,11 +115,11 @@ impl Stamp {
     }
 
     /// The stamp of a restored cluster, in place of the encoded one.
-    pub(crate) fn succeeding(old: Option<&[u8]>, heir: &Owner) -> Stamp {
+    pub(crate) fn succeeding(old: Option<&[u8]>, successor: &Owner) -> Stamp {
         let old = old.and_then(|bytes| Stamp::decode(bytes).ok());
         let earlier = old.into_iter().flat_map(|old| std::iter::once(old.authority).chain(old.predecessors));
-        let predecessors = earlier.filter(|authority| *authority != heir.authority).take(PREDECESSORS_MAX);
-        Stamp { predecessors: predecessors.collect(), ..Stamp::new(heir) }
+        let predecessors = earlier.filter(|authority| *authority != successor.authority).take(PREDECESSORS_MAX);
+        Stamp { predecessors: predecessors.collect(), ..Stamp::new(successor) }
     }
 
     /// Whether an encoded stamp is that of a successor of this owner's cluster.

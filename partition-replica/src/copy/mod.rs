@@ -53,7 +53,7 @@ enum ToReceiver {
         /// The copy's log position: an encoded [`multicast::TransferHeader`].
         transfer: Bytes,
         /// The group's encoded founding settings.
-        charter: Bytes,
+        founding_record: Bytes,
         /// Estimated number of rows.
         rows: u64,
     },

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::{CHUNK_TIMEOUT, CopyGuard, FRAME_BYTES_MAX, ToReceiver, ToSender, VERSION, within};
 use crate::group::mailbox::{Input, Mailbox};
 use crate::node::NodeContext;
-use crate::recovery::Charter;
+use crate::recovery::FoundingRecord;
 use crate::storage::state::{GroupState, StagedState};
 
 const NO_ROOM: &str =
@@ -76,7 +76,8 @@ async fn receive(
     from: ReplicaId,
     shared: &Arc<NodeContext>,
 ) -> Result<LogIndex, String> {
-    let ToReceiver::Begin { group, incarnation, transfer, charter, rows } = next(connection, receiver).await? else {
+    let ToReceiver::Begin { group, incarnation, transfer, founding_record, rows } = next(connection, receiver).await?
+    else {
         return Err("the state transfer does not begin with a header".into());
     };
     let replica = shared.replicas.get(group).ok_or("this node has no replica of that group")?;
@@ -84,7 +85,7 @@ async fn receive(
         return Err("the state transfer is addressed to another replica".into());
     }
     let transfer = TransferHeader::decode(&transfer).map_err(text)?;
-    serde_json::from_slice::<Charter>(&charter).map_err(text)?;
+    serde_json::from_slice::<FoundingRecord>(&founding_record).map_err(text)?;
     let guard = shared.copies.begin(group, from, false).ok_or("another state transfer is in progress")?;
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let index = transfer.entry.index;
@@ -93,7 +94,7 @@ async fn receive(
     tracing::info!(%group, peer = %from, index = index.0, "receiving a state transfer");
     let staged = replica.state.stage().map_err(text)?;
     let received = match receive_rows(connection, receiver, &staged, &guard).await {
-        Ok(()) => complete(group, &replica.state, &staged, transfer, &charter),
+        Ok(()) => complete(group, &replica.state, &staged, transfer, &founding_record),
         Err(why) => Err(why),
     };
     let order = match received {
@@ -161,7 +162,7 @@ fn complete(
     own: &GroupState,
     staged: &StagedState,
     transfer: TransferHeader,
-    charter: &[u8],
+    founding_record: &[u8],
 ) -> Result<OrderState, String> {
     let found = volume(staged.state()).map_err(text)?;
     if found.group != group {
@@ -170,7 +171,7 @@ fn complete(
     let index = transfer.entry.index;
     let mut order = OrderState::load(group, staged.state().order_rows().map_err(text)?).map_err(text)?;
     order.begin_at(transfer).map_err(text)?;
-    staged.finish(&order.drain_changes(), charter, index).map_err(text)?;
+    staged.finish(&order.drain_changes(), founding_record, index).map_err(text)?;
     tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state transfer received");
     Ok(order)
 }

@@ -88,8 +88,10 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     tracing::info!(%group, peer = %to.number, index = index.0, "sending a state transfer");
     let state = &copy.state;
     let read_view = state.record_damage(state.read_view()).map_err(text)?;
-    let charter =
-        state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded on this node")?;
+    let founding_record = state
+        .record_damage(state.founding_record())
+        .map_err(text)?
+        .ok_or("the group has not been founded on this node")?;
     if state.record_damage(state.applied_index()).map_err(text)? != index {
         return Err("the stored state is not at the replica's applied index".into());
     }
@@ -99,7 +101,8 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     let connection = copy.endpoint.dial(&to.address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
     let (incarnation, header_bytes) = (copy.incarnation, copy.transfer.encode());
-    let begin = ToReceiver::Begin { group, incarnation, transfer: header_bytes, charter: charter.into(), rows };
+    let begin =
+        ToReceiver::Begin { group, incarnation, transfer: header_bytes, founding_record: founding_record.into(), rows };
     send_frame(&connection, &sender, &begin).await?;
     // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));

@@ -81,7 +81,7 @@ impl StoppedNode {
         for info in &self.config.groups {
             let Some(&incarnation) = hosted.get(&info.id).filter(|_| state.has(info.id)) else { continue };
             let group = state.group(info.id)?;
-            if group.charter()?.is_some() {
+            if group.founding_record()?.is_some() {
                 replicas.extend(replica(&self.config, info, incarnation, group)?);
             }
         }

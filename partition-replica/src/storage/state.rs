@@ -37,7 +37,7 @@ const ORDER: u8 = 0x40;
 /// Key prefix of replica-local rows.
 const META: u8 = 0xf0;
 const APPLIED: &[u8] = &[META, 1];
-const CHARTER: &[u8] = &[META, 2];
+const FOUNDING_RECORD: &[u8] = &[META, 2];
 const QUARANTINE: &[u8] = &[META, 3];
 
 const _: () = assert!(ORDER >= FOREIGN_KIND_MIN && META >= FOREIGN_KIND_MIN);
@@ -283,10 +283,10 @@ impl GroupState {
         self.family()?.write(&mut rows.chain([(APPLIED, Some(&applied[..]))]), bytes)
     }
 
-    /// Writes a group's initial rows and charter. Durable on return; nothing may be logged before.
-    pub fn found(&self, namespace: WriteSet, charter: &[u8]) -> Result<()> {
+    /// Writes a group's initial rows and founding record. Durable on return; nothing may be logged before.
+    pub fn found(&self, namespace: WriteSet, founding_record: &[u8]) -> Result<()> {
         let rows = namespace.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
-        self.write_batch(0, rows.chain([(CHARTER, Some(charter))]), LogIndex::ZERO)?;
+        self.write_batch(0, rows.chain([(FOUNDING_RECORD, Some(founding_record))]), LogIndex::ZERO)?;
         // Some of these rows are cached as absent.
         self.rows.clear();
         self.pending.write().vacant_kinds = 0;
@@ -294,8 +294,8 @@ impl GroupState {
     }
 
     /// The group's founding settings; `None` before its first start.
-    pub fn charter(&self) -> Result<Option<Vec<u8>>> {
-        self.family()?.get(CHARTER)
+    pub fn founding_record(&self) -> Result<Option<Vec<u8>>> {
+        self.family()?.get(FOUNDING_RECORD)
     }
 
     /// Marks the state as quarantined, with the reason. Durable on return.

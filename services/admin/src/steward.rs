@@ -12,7 +12,7 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt, stream};
-use health::promises::{Assessment, heir_of, is_derived, is_followed_by};
+use health::promises::{Assessment, is_derived, is_followed_by, successor_of};
 use health::status;
 use maintenance::registry::{Feed, SILENCE_MAX, is_running};
 use maintenance::replicator::age;
@@ -64,7 +64,7 @@ enum Step {
     /// Make it follow its intent.
     Settle,
     /// Pass it on to what has taken its path.
-    Bequeath,
+    PassOnIntent,
 }
 
 /// `seen` is the intent at its present place, with whether the top follows it.
@@ -171,8 +171,8 @@ impl Steward {
 
             let step = match self.look(cluster, intent).await {
                 _ if surplus.contains(&subject) => Some(Step::Erase),
-                Ok(None) if matches!(heir_of(&self.client, cluster, registry, intent).await, Ok(Some(_))) => {
-                    Some(Step::Bequeath)
+                Ok(None) if matches!(successor_of(&self.client, cluster, registry, intent).await, Ok(Some(_))) => {
+                    Some(Step::PassOnIntent)
                 }
                 Ok(seen) => next_step(intent, seen, Instant::now() >= *due),
                 Err(_) => None,
@@ -261,7 +261,7 @@ async fn take(
     let erase = async |subject| trees.erase(subject, Some(known.version_of(subject))).await.map_err(client_failure);
     match step {
         Step::Erase | Step::Revise(_) => Ok(true),
-        Step::Bequeath => enforcer.bequeath(intent).await.map(|()| true),
+        Step::PassOnIntent => enforcer.pass_on_intent(intent).await.map(|()| true),
         Step::Audit => {
             let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
                 return Ok(true);

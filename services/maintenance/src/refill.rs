@@ -15,22 +15,22 @@ use crate::replicator::age;
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// A scrub that is owed.
-pub(crate) struct Owed {
+pub(crate) struct RequestedScrub {
     record: BucketRecord,
     version: u64,
     /// No further one is needed after a scrub that begins now.
     pub is_final: bool,
 }
 
-impl Owed {
+impl RequestedScrub {
     /// `None` also while `region set` runs, which scrubs by itself.
-    pub(crate) fn of(registry: &Registry, region: &Region) -> Option<Owed> {
+    pub(crate) fn of(registry: &Registry, region: &Region) -> Option<RequestedScrub> {
         let subject = Subject::Bucket(region.number);
         let record = registry.bucket(region.number).filter(|record| record.needs_scrub)?.clone();
         let is_current = record.incarnation.generation as usize == region.history.replaced.len();
         let is_attended = registry.commands().any(|command| is_running(command) && command.kind == CommandKind::Bucket);
         let is_final = age(registry.changed(subject)).is_none_or(|age| age >= SETTLING_TIME);
-        (is_current && !is_attended).then(|| Owed { record, version: registry.version_of(subject), is_final })
+        (is_current && !is_attended).then(|| RequestedScrub { record, version: registry.version_of(subject), is_final })
     }
 
     /// After the scrub: lets the copies count again, unless the bucket has come under a new suspicion.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::bucket_watch::Reports;
-use crate::refill::{Owed, SETTLING_TIME};
+use crate::refill::{RequestedScrub, SETTLING_TIME};
 use crate::registry::Feed;
 use crate::scrub::{Findings, Scrub};
 
@@ -84,17 +84,17 @@ impl Schedule {
                     self.save(&saved);
                 }
                 let bucket = &saved[&region.name];
-                let owed = registry
+                let requested = registry
                     .borrow()
                     .as_ref()
-                    .and_then(|registry| Owed::of(registry, region))
+                    .and_then(|registry| RequestedScrub::of(registry, region))
                     .filter(|_| is_guarded(region));
                 let is_old = now_unix_s().saturating_sub(bucket.since_unix_s) >= cluster.timeouts.scrub.as_secs();
-                let pause = if owed.is_some() { SETTLING_TIME } else { PAUSE_MAX.min(cluster.timeouts.scrub / 4) };
-                if (owed.is_some() || bucket.running.is_some() || is_old)
+                let pause = if requested.is_some() { SETTLING_TIME } else { PAUSE_MAX.min(cluster.timeouts.scrub / 4) };
+                if (requested.is_some() || bucket.running.is_some() || is_old)
                     && bucket.tried.is_none_or(|at| at.elapsed() >= pause)
                 {
-                    self.scrub(&cluster, region, owed.as_ref(), &mut saved).await;
+                    self.scrub(&cluster, region, requested.as_ref(), &mut saved).await;
                 }
             }
             self.status.send_replace(saved.values().map(|bucket| bucket.status.clone()).collect());
@@ -108,9 +108,9 @@ impl Schedule {
         first.is_some_and(|first| first.id == self.node.id) && region.is_in_use()
     }
 
-    async fn scrub(&self, cluster: &Cluster, region: &Region, owed: Option<&Owed>, saved: &mut Saved) {
-        let mut findings = saved[&region.name].running.clone().filter(|_| owed.is_none()).unwrap_or_default();
-        let done = self.go_on(cluster, region, owed, &mut findings, saved).await;
+    async fn scrub(&self, cluster: &Cluster, region: &Region, requested: Option<&RequestedScrub>, saved: &mut Saved) {
+        let mut findings = saved[&region.name].running.clone().filter(|_| requested.is_none()).unwrap_or_default();
+        let done = self.go_on(cluster, region, requested, &mut findings, saved).await;
         let bucket = saved.entry(region.name.clone()).or_default();
         match done {
             Ok(_) => {
@@ -119,7 +119,7 @@ impl Schedule {
                 let (since_unix_s, region, repairs) = (now_unix_s(), region.name.clone(), lost + damaged);
                 let status =
                     ScrubStatus { region, finished_unix_s: Some(since_unix_s), repairs, unknown, problem: None };
-                *bucket = Bucket { since_unix_s, running: None, status, tried: owed.map(|_| Instant::now()) };
+                *bucket = Bucket { since_unix_s, running: None, status, tried: requested.map(|_| Instant::now()) };
             }
             Err(failure) => {
                 tracing::warn!(
@@ -138,7 +138,7 @@ impl Schedule {
         &self,
         cluster: &Cluster,
         region: &Region,
-        owed: Option<&Owed>,
+        requested: Option<&RequestedScrub>,
         findings: &mut Findings,
         saved: &mut Saved,
     ) -> Result {
@@ -154,8 +154,8 @@ impl Schedule {
                 self.save(saved);
             };
             scrub.run(findings, save).await?;
-            match owed.filter(|owed| owed.is_final) {
-                Some(owed) => owed.settle(client).await,
+            match requested.filter(|requested| requested.is_final) {
+                Some(requested) => requested.settle(client).await,
                 None => Ok(()),
             }
         })

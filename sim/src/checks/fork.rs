@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::check::damage::refuge_of;
+use metadata::check::damage::lost_found_label;
 use metadata::check::{ScanFact, Subject, Violation, check_group};
 use metadata::read::answer::read;
 use metadata::rows::store::stored_digest;
@@ -132,7 +132,7 @@ fn check_repaired(world: &World) -> Result<(), String> {
     };
     let is_repairable = |violation: &&Violation| match violation.about {
         Subject::Inode(ino) => match read(&stores[&violation.group], violation.group, &ReadOp::GetAttr { ino }) {
-            Ok(Ok(ReadAnswer::Attr(attr))) => refuge_of(&attr).is_none_or(has_root),
+            Ok(Ok(ReadAnswer::Attr(attr))) => lost_found_label(&attr).is_none_or(has_root),
             _ => true,
         },
         Subject::Group => true,

@@ -94,7 +94,7 @@ impl Application {
             0 | 1 if attr.nlink == 1 || attr.kind == FileKind::Directory => (vec![*attr], vec![entry]),
             _ => (Vec::new(), vec![entry]),
         };
-        self.clone().repair(Repair { ino: node.ino, copies, names, refuge: None }).await;
+        self.clone().repair(Repair { ino: node.ino, copies, names, lost_found_dir: None }).await;
     }
 
     /// Submits an operator's repair.

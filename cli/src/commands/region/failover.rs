@@ -46,7 +46,7 @@ pub async fn run(
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
     let choices =
-        Choices { refuge: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
+        Choices { rescue_region: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
     for promise in &plan.suspension.promises {
         tell!("after the failover, {promise}");
@@ -61,7 +61,7 @@ pub async fn run(
                      need a failover continue from their best replica elsewhere; the mounts of {0} are unmounted; no \
                      blob is deleted until `globalfs region return {0}`",
                     region.name,
-                    plan.refuge.name
+                    plan.rescue_region.name
                 );
             }
         }

@@ -67,13 +67,13 @@ pub struct Due {
     /// What was found of it.
     pub suspect: Suspect,
     /// No path leads to it.
-    pub needs_refuge: bool,
+    pub needs_lost_found_dir: bool,
 }
 
 /// The inodes to repair before the next scan.
 #[must_use]
 pub fn next_repairs(suspects: &Suspects) -> Vec<Due> {
-    let due = |ino: InodeId, needs_refuge| Due { ino, suspect: suspects[&ino].clone(), needs_refuge };
+    let due = |ino: InodeId, needs_lost_found_dir| Due { ino, suspect: suspects[&ino].clone(), needs_lost_found_dir };
     let Some(first) = suspects.iter().filter_map(|(ino, suspect)| suspect.damage(*ino)).min() else {
         return cycles(suspects).into_iter().map(|ino| due(ino, true)).collect();
     };
@@ -100,16 +100,16 @@ fn cycles(suspects: &Suspects) -> Vec<InodeId> {
 impl Due {
     /// The repair in a running cluster: the copy that has changed last stays, and a directory's name in its parent.
     #[must_use]
-    pub fn repair(&self, mut copies: Vec<Attr>, refuge: Option<NodeRef>) -> Repair {
+    pub fn repair(&self, mut copies: Vec<Attr>, lost_found_dir: Option<NodeRef>) -> Repair {
         copies.sort_by_key(|copy| copy.ctime);
         let mut names = if copies.len() > 1 { Vec::new() } else { self.suspect.names.clone() };
         names.sort_by_key(|entry| copies.iter().any(|copy| copy.parent == Some(entry.dir.ino)));
-        Repair { ino: self.ino, copies, names, refuge }
+        Repair { ino: self.ino, copies, names, lost_found_dir }
     }
 }
 
 /// The subvolume in whose root an inode without a name gets one; `None` for the volume's root.
 #[must_use]
-pub fn refuge_of(attr: &Attr) -> Option<Label> {
+pub fn lost_found_label(attr: &Attr) -> Option<Label> {
     Some(attr.label()).filter(|label| label.is_subvolume() && !attr.is_subvolume_root())
 }

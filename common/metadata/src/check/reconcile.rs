@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use multicast::Moment;
 use multicast::ids::GroupId;
 
-use super::damage::{ROUNDS_MAX, next_repairs, refuge_of};
+use super::damage::{ROUNDS_MAX, lost_found_label, next_repairs};
 use super::{CrossCheck, SpillStore, check_group};
 use crate::error::Error;
 use crate::execute::restore;
@@ -49,7 +49,7 @@ pub fn reconcile<S: BatchStore, H: SpillStore>(
             repair.copies.sort_by_key(|copy| ends.get(&copy.home));
             repair.names.sort_by_key(|entry| ends.get(&entry.dir.home));
             reconciled.removed.extend(repair.copies.is_empty().then_some(path));
-            reconciled.found.extend(repair.refuge.map(|_| repair.ino));
+            reconciled.found.extend(repair.lost_found_dir.map(|_| repair.ino));
 
             // An earlier copy is only an outdated one, so its contents need not be kept.
             if let Some(last) = repair.copies.last().cloned() {
@@ -91,11 +91,12 @@ pub fn repairs_of<S: Store, H: SpillStore>(stores: &BTreeMap<GroupId, S>) -> Res
             copies.extend(rows::read::<InodeRow>(&stores[home], &keys::inode(due.ino))?.map(|row| row.attr));
         }
 
-        let refuge = copies.first().filter(|_| due.needs_refuge).map(|attr| root_for(stores, attr)).transpose()?;
+        let lost_found_dir =
+            copies.first().filter(|_| due.needs_lost_found_dir).map(|attr| root_for(stores, attr)).transpose()?;
         // Without its subvolume's root it stays as it is.
-        if refuge != Some(None) {
+        if lost_found_dir != Some(None) {
             let path = paths.remove(&due.ino).unwrap_or_else(|| format!("inode {}", due.ino));
-            repairs.push((due.repair(copies, refuge.flatten()), path));
+            repairs.push((due.repair(copies, lost_found_dir.flatten()), path));
         }
     }
     Ok(repairs)
@@ -103,7 +104,7 @@ pub fn repairs_of<S: Store, H: SpillStore>(stores: &BTreeMap<GroupId, S>) -> Res
 
 fn root_for(stores: &BTreeMap<GroupId, impl Store>, attr: &Attr) -> Result<Option<NodeRef>, Error> {
     for (&home, store) in stores {
-        let root = match refuge_of(attr) {
+        let root = match lost_found_label(attr) {
             Some(label) => rows::read::<Account>(store, &keys::account(label))?.and_then(|account| account.root),
             None => store.get(&keys::inode(InodeId::ROOT))?.map(|_| InodeId::ROOT),
         };

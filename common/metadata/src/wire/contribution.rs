@@ -69,7 +69,7 @@ pub(crate) struct Protection {
     /// Those that have any copies.
     pub(crate) inodes: Vec<(InodeId, Coverage)>,
     /// When the oldest pending copy of a blob that may move was requested.
-    pub(crate) owed_since: Option<TimeNs>,
+    pub(crate) pending_since: Option<TimeNs>,
     /// One of these copies is of a blob that is older than its policy, or has failed.
     pub(crate) is_overdue: bool,
     /// The files that may move, and are still to be uploaded.
@@ -86,7 +86,7 @@ pub(crate) struct Coverage {
 
 impl Protection {
     pub(crate) fn note_debt(&mut self, since: Option<TimeNs>, is_overdue: bool) {
-        self.owed_since = self.owed_since.into_iter().chain(since).min();
+        self.pending_since = self.pending_since.into_iter().chain(since).min();
         self.is_overdue |= is_overdue;
     }
 
@@ -96,7 +96,7 @@ impl Protection {
         for Contribution { protection, .. } in parts {
             all.inodes.extend_from_slice(&protection.inodes);
             all.logged.extend_from_slice(&protection.logged);
-            all.note_debt(protection.owed_since, protection.is_overdue);
+            all.note_debt(protection.pending_since, protection.is_overdue);
         }
         all
     }

@@ -230,7 +230,7 @@ impl FsOp {
             }
             FsOp::Repair(repair) => {
                 repair.names.iter().for_each(|entry| footprint.entry(entry.dir, &entry.name));
-                repair.refuge.iter().for_each(|dir| footprint.entry(*dir, found_name(repair.ino).as_bytes()));
+                repair.lost_found_dir.iter().for_each(|dir| footprint.entry(*dir, found_name(repair.ino).as_bytes()));
                 for home in repair.homes() {
                     // A directory's keys include those of any other inode.
                     footprint.moved(NodeRef { ino: repair.ino, kind: FileKind::Directory, home }, home);

@@ -37,7 +37,7 @@ pub struct Repair {
     /// All its names; left out while it has several copies.
     pub names: Vec<Entry>,
     /// The directory in which it gets its [`found_name`] in place of those.
-    pub refuge: Option<NodeRef>,
+    pub lost_found_dir: Option<NodeRef>,
 }
 
 /// The name of an inode that had none.
@@ -55,7 +55,7 @@ impl Repair {
 
     /// The inodes that the repair may change.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeRef> {
-        let directories = self.names.iter().map(|entry| entry.dir).chain(self.refuge);
+        let directories = self.names.iter().map(|entry| entry.dir).chain(self.lost_found_dir);
         self.copies.iter().map(Attr::node).chain(directories)
     }
 
@@ -63,8 +63,8 @@ impl Repair {
     #[must_use]
     pub fn split_names(&self) -> (&[Entry], &[Entry]) {
         let kept = match self.copies.last() {
-            Some(copy) if self.refuge.is_none() && copy.kind == FileKind::Directory => 1,
-            Some(_) if self.refuge.is_none() => self.names.len(),
+            Some(copy) if self.lost_found_dir.is_none() && copy.kind == FileKind::Directory => 1,
+            Some(_) if self.lost_found_dir.is_none() => self.names.len(),
             _ => 0,
         };
         self.names.split_at(self.names.len().saturating_sub(kept))
@@ -76,9 +76,9 @@ impl Repair {
         let names = BTreeSet::from_iter(self.names.iter().map(|entry| (entry.dir.ino, &entry.name)));
         let mut nodes = self.copies.iter().map(Attr::node).chain(self.names.iter().map(|entry| entry.node));
         let is_a_case = match self.copies.len() {
-            0 => !names.is_empty() && self.refuge.is_none(),
-            1 => !names.is_empty() || self.refuge.is_some(),
-            _ => names.is_empty() && self.refuge.is_none(),
+            0 => !names.is_empty() && self.lost_found_dir.is_none(),
+            1 => !names.is_empty() || self.lost_found_dir.is_some(),
+            _ => names.is_empty() && self.lost_found_dir.is_none(),
         };
 
         is_a_case

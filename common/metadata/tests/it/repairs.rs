@@ -106,7 +106,7 @@ fn findings_of_a_scan_amid_work_change_nothing() {
     let entry = Entry { dir: us, name: name("f"), node };
 
     let before = cluster.stores.clone();
-    for (copies, names, refuge) in [
+    for (copies, names, lost_found_dir) in [
         (vec![], vec![entry.clone()], None),
         (vec![attr.clone(), Attr { home: ap.home, ..attr.clone() }], vec![], None),
         (vec![attr.clone(), attr.clone()], vec![], None),
@@ -114,7 +114,7 @@ fn findings_of_a_scan_amid_work_change_nothing() {
         (vec![outdated], vec![], Some(ROOT)),
         (vec![attr], vec![entry.clone(), entry], Some(ROOT)),
     ] {
-        let op = FsOp::Repair(Box::new(Repair { ino: node.ino, copies, names, refuge }));
+        let op = FsOp::Repair(Box::new(Repair { ino: node.ino, copies, names, lost_found_dir }));
         assert!(cluster.submit(S, &op).is_err(), "{op:?}");
         assert!(cluster.stores == before, "{op:?}");
     }

@@ -695,7 +695,7 @@ fn outage_formats() -> Vec<Bytes> {
 
     let node = NodeRef { ino: InodeId(300), kind: FileKind::File, home: GroupId(1) };
     let names = vec![Entry { dir: ROOT, name: name("a"), node }];
-    let repair = Repair { ino: node.ino, copies: vec![Attr::blank(node)], names, refuge: Some(ROOT) };
+    let repair = Repair { ino: node.ino, copies: vec![Attr::blank(node)], names, lost_found_dir: Some(ROOT) };
     let copied = metadata::wire::values::Copied { transfer: 7, upto: 300 };
     let transfer = FileTransfer { session: S, to: GroupId(2), copied, policy: Some(name("p")), stale: [100].into() };
     let values = (NewNode::Resharded { placement: GroupId(2), offset: 3 }, DeferredDelete::Extents, transfer);

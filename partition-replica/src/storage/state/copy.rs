@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 
 use super::family::{family_name, pointer};
-use super::{CHARTER, CopiedRows, GroupState, META, ORDER, ReadView, RowWeight};
+use super::{CopiedRows, FOUNDING_RECORD, GroupState, META, ORDER, ReadView, RowWeight};
 use crate::error::{Error, Result};
 
 /// Free space that a copy leaves for the log and the other replicas; on a small disk, a twentieth of its size.
@@ -122,10 +122,15 @@ impl StagedState {
     }
 
     /// Writes the replica-local rows. The whole copy is durable on return.
-    pub fn finish(&self, order: &[(Vec<u8>, Option<Vec<u8>>)], charter: &[u8], applied: LogIndex) -> Result<()> {
+    pub fn finish(
+        &self,
+        order: &[(Vec<u8>, Option<Vec<u8>>)],
+        founding_record: &[u8],
+        applied: LogIndex,
+    ) -> Result<()> {
         let rows: Vec<_> = order.iter().map(|(suffix, value)| (GroupState::order_key(suffix), value)).collect();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
-        self.state.write_batch(0, rows.chain([(CHARTER, Some(charter))]), applied)?;
+        self.state.write_batch(0, rows.chain([(FOUNDING_RECORD, Some(founding_record))]), applied)?;
         self.state.flush_now()
     }
 }

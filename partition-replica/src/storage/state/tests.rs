@@ -24,7 +24,7 @@ fn kind_without_rows_is_not_looked_up_until_a_write_or_a_copy_brings_one() {
     let folder = tempfile::tempdir().unwrap();
     let (_db, state) = open(folder.path());
     let numbered = |at: u32| [&[7][..], &at.to_be_bytes()].concat();
-    state.found((0..2000).map(|at| (numbered(at), Some(vec![1]))).collect(), b"charter").unwrap();
+    state.found((0..2000).map(|at| (numbered(at), Some(vec![1]))).collect(), b"founding").unwrap();
     state.write((0..1999).map(|at| (numbered(at), None)).collect(), &[], LogIndex(1)).unwrap();
     assert_eq!(state.pending.read().vacant_kinds, !(1 << 7));
     assert_eq!(state.row(&numbered(1999)).unwrap(), Some(vec![1]), "it lies behind many deleted rows");
@@ -35,7 +35,7 @@ fn kind_without_rows_is_not_looked_up_until_a_write_or_a_copy_brings_one() {
 
     let staged = state.stage().unwrap();
     staged.put(&[(Bytes::from_static(&[9]), Bytes::from_static(b"copied"))]).unwrap();
-    staged.finish(&[], b"charter", LogIndex(3)).unwrap();
+    staged.finish(&[], b"founding", LogIndex(3)).unwrap();
     state.replace_by(&staged).unwrap();
     assert_eq!(state.row(&[9]).unwrap().unwrap(), b"copied");
 }
@@ -68,7 +68,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
     let stage = |state: &GroupState, applied: u64| {
         let staged = state.stage().unwrap();
         staged.put(&[(Bytes::from_static(b"new"), Bytes::from(applied.to_string()))]).unwrap();
-        staged.finish(&[(b"m".to_vec(), Some(b"order".to_vec()))], b"charter", LogIndex(applied)).unwrap();
+        staged.finish(&[(b"m".to_vec(), Some(b"order".to_vec()))], b"founding", LogIndex(applied)).unwrap();
         staged
     };
     {
@@ -99,7 +99,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
     let (_db, state) = open(folder.path());
     assert_eq!(get(&state, b"new"), Some(b"12".to_vec()));
     assert_eq!(get(&state, b"later"), Some(b"2".to_vec()));
-    assert_eq!(state.charter().unwrap(), Some(b"charter".to_vec()));
+    assert_eq!(state.founding_record().unwrap(), Some(b"founding".to_vec()));
     assert!(state.order_rows().unwrap().contains(&(b"m".to_vec(), b"order".to_vec())));
     let rows: Vec<_> = state.read_view().unwrap().all_rows().map(|row| row.unwrap().0).collect();
     assert!(rows.len() >= 3 && rows.iter().all(|key| !GroupState::is_own_key(key)), "{rows:?}");
@@ -191,7 +191,7 @@ fn founding_is_visible_to_earlier_readers() {
     let folder = tempfile::tempdir().unwrap();
     let (_db, state) = open(folder.path());
     assert_eq!(state.get(b"volume").unwrap(), None);
-    state.found(WriteSet::from([(b"volume".to_vec(), Some(b"1".to_vec()))]), b"charter").unwrap();
+    state.found(WriteSet::from([(b"volume".to_vec(), Some(b"1".to_vec()))]), b"founding").unwrap();
     assert_eq!(state.get(b"volume").unwrap(), Some(b"1".to_vec()));
 }
 
@@ -201,7 +201,7 @@ fn rows_pending_go_with_the_state_that_they_belong_to() {
     let (_db, state) = open(folder.path());
     put(&state, b"old", b"1", 3);
     let staged = state.stage().unwrap();
-    staged.finish(&[], b"charter", LogIndex(9)).unwrap();
+    staged.finish(&[], b"founding", LogIndex(9)).unwrap();
     let before = state.family.read().clone();
     std::thread::scope(|scope| {
         // Somebody is writing out.

@@ -117,13 +117,13 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     let key = topology.backup_key.clone().unwrap_or_default();
     let mut archives = Vec::new();
     for (region, source) in rebuild::buckets(cluster, sources) {
-        let heir = cluster.owner_of_bucket(region)?;
-        if !source.archive.bucket().hand_over(&heir, topology.epoch, number).await.map_err(bucket_failure)? {
+        let successor = cluster.owner_of_bucket(region)?;
+        if !source.archive.bucket().hand_over(&successor, topology.epoch, number).await.map_err(bucket_failure)? {
             return Err(overtaken(&region.name, "it has begun after this one"));
         }
 
         // To the old handle, a directory with a new stamp looks like another disk.
-        let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(heir);
+        let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(successor);
         archives.push((region.name.as_str(), Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?));
     }
     upload(cluster, &rebuilt, &archives, number, progress).await?;

@@ -13,7 +13,7 @@ use cluster::text::plain;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt, stream};
 use maintenance::spill::Spill;
-use metadata::check::damage::{Due, ROUNDS_MAX, Suspect, next_repairs, refuge_of};
+use metadata::check::damage::{Due, ROUNDS_MAX, Suspect, lost_found_label, next_repairs};
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -146,7 +146,7 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
 fn note(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
     let pathless = paths.is_empty().then(|| format!("inode {}", repair.ino));
     let paths = paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()).chain(pathless);
-    match repair.refuge {
+    match repair.lost_found_dir {
         Some(_) => reconciled.found.push(found_name(repair.ino)),
         None if repair.copies.is_empty() => reconciled.lost.extend(paths),
         None => reconciled.repaired.extend(paths),
@@ -155,15 +155,15 @@ fn note(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
 
 /// Returns the repair if the groups have carried it out.
 async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result<Option<Repair>> {
-    let refuge = match copies.first().filter(|_| due.needs_refuge) {
+    let lost_found_dir = match copies.first().filter(|_| due.needs_lost_found_dir) {
         Some(attr) => root_for(operator, attr).await?,
         None => None,
     };
-    if copies.len() != due.suspect.homes.len() || refuge.is_some() != due.needs_refuge {
+    if copies.len() != due.suspect.homes.len() || lost_found_dir.is_some() != due.needs_lost_found_dir {
         return Ok(None);
     }
 
-    let repair = due.repair(copies, refuge);
+    let repair = due.repair(copies, lost_found_dir);
     let op = FsOp::Repair(Box::new(repair.clone()));
     for destination in op.destinations() {
         operator.require_level(destination.group, REPAIR_LEVEL, "repairing names").await?;
@@ -186,7 +186,7 @@ async fn copies_of(operator: &Operator<'_>, ino: InodeId, suspect: &Suspect) -> 
 
 async fn root_for(operator: &Operator<'_>, attr: &Attr) -> Result<Option<NodeRef>> {
     let directory = |ino, home| Some(NodeRef { ino, kind: FileKind::Directory, home });
-    let Some(label) = refuge_of(attr) else { return Ok(directory(InodeId::ROOT, GroupId::GLOBAL)) };
+    let Some(label) = lost_found_label(attr) else { return Ok(directory(InodeId::ROOT, GroupId::GLOBAL)) };
 
     for group in &operator.cluster.groups {
         let answer = operator.client.query(group.id, ReadOp::Subvolume(label)).await.map_err(client_failure)?;

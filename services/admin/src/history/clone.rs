@@ -1,7 +1,7 @@
 //! Copies a tree from a past state without copying its contents: clones, and the undoing of changes.
 //!
-//! The copy is built in a hidden directory beside its target, the *workshop*, and appears by one rename. Only where
-//! directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The workshop's name follows
+//! The copy is built in a hidden directory beside its target, the *staging directory*, and appears by one rename. Only where
+//! directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The staging directory's name follows
 //! from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two running
 //! commands apart.
 
@@ -33,8 +33,8 @@ use serde::Serialize;
 pub use self::checks::check_slash;
 use super::in_place::{self, Room};
 use super::past::Past;
-use super::replaced::{Replaced, Site, WORKSHOP_PREFIX};
-use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_workshop};
+use super::replaced::{Replaced, STAGING_PREFIX, Site};
+use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_staging_dir};
 use super::{of_group, snapshots, undo};
 use crate::spread::surviving_group;
 use crate::subvolume::{self, remove_tree};
@@ -187,8 +187,8 @@ impl Job<'_> {
         let old = self.lookup(dir, &self.name).await?;
         if old.is_some() && plan.existing == Existing::Refuse {
             // A run may have been killed after its rename. One that was killed earlier still needs its snapshot.
-            if let Some(workshop) = self.lookup(dir, &self.workshop()).await?
-                && client.fs().names().list(workshop.node()).await.is_ok_and(|entries| entries.is_empty())
+            if let Some(staging_dir) = self.lookup(dir, &self.staging_dir()).await?
+                && client.fs().names().list(staging_dir.node()).await.is_ok_and(|entries| entries.is_empty())
             {
                 self.clean_up().await;
             }
@@ -230,8 +230,8 @@ impl Job<'_> {
         Ok(Report { files: totals.files, directories: totals.directories, bytes: totals.bytes, undo_snapshot })
     }
 
-    fn workshop(&self) -> Bytes {
-        format!("{WORKSHOP_PREFIX}{:016x}", self.hash).into()
+    fn staging_dir(&self) -> Bytes {
+        format!("{STAGING_PREFIX}{:016x}", self.hash).into()
     }
 
     fn snapshot(&self) -> String {
@@ -333,24 +333,24 @@ impl Job<'_> {
     ) -> Result<(Totals, Option<String>)> {
         let Job { client, plan, dir, .. } = *self;
         let built = async {
-            self.remove_workshop().await?;
+            self.remove_staging_dir().await?;
             let subvolumes = match old.filter(|old| old.is_subvolume_root()) {
                 _ if self.is_in_subvolume => Subvolumes::Never,
                 Some(root) => Subvolumes::Here(Some(client.shares(root.label()).await?.ledger.quota)),
                 None if plan.as_subvolume => Subvolumes::Here(None),
                 None => Subvolumes::AsInSource,
             };
-            let workshop = make_workshop(client, dir, &self.workshop()).await?;
+            let staging_dir = make_staging_dir(client, dir, &self.staging_dir()).await?;
             let tree = TreeCopy::new(past, self.cluster, self.progress.count("entries")).along(self.way);
-            tree.copy(source, workshop, subvolumes, replaced.top()).await?;
-            Ok((workshop, tree.take_totals()))
+            tree.copy(source, staging_dir, subvolumes, replaced.top()).await?;
+            Ok((staging_dir, tree.take_totals()))
         };
-        let (workshop, totals) = built.await.map_err(|error| self.failure(error))?;
+        let (staging_dir, totals) = built.await.map_err(|error| self.failure(error))?;
         // A directory that is restored, or that replaces one, brings its own placement.
         let is_newcomer = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
-        self.protect(&[(workshop, is_newcomer.then_some(workshop.home))], &totals).await?;
+        self.protect(&[(staging_dir, is_newcomer.then_some(staging_dir.home))], &totals).await?;
         self.check_lock().await?;
-        let publish = |mode| client.fs().names().rename((workshop, &COPY), (dir, &self.name), mode);
+        let publish = |mode| client.fs().names().rename((staging_dir, &COPY), (dir, &self.name), mode);
         let (undo, published) = match publish(RenameMode::NoReplace).await {
             Err(Errno::EEXIST) if plan.existing != Existing::Refuse => {
                 (self.keep_for_undo(replaced).await?, publish(RenameMode::Exchange).await)
@@ -366,10 +366,10 @@ impl Job<'_> {
         sites: &[Site<'a>],
         replaced: &Replaced,
     ) -> Result<(Totals, Option<String>)> {
-        let (client, name) = (self.client, &self.workshop());
+        let (client, name) = (self.client, &self.staging_dir());
         let build = async |room| {
-            self.remove_workshop().await?;
-            if in_place::raise_quotas(client, sites, make_workshop(client, self.dir, name).await?, room).await? {
+            self.remove_staging_dir().await?;
+            if in_place::raise_quotas(client, sites, make_staging_dir(client, self.dir, name).await?, room).await? {
                 let target = plain_path(self.plan.target);
                 self.progress.notice(format!(
                     "quotas at or below {target} are raised until this command, or its repetition, ends"
@@ -387,13 +387,15 @@ impl Job<'_> {
         }
         .map_err(|error| self.failure(error))?;
         let totals = tree.take_totals();
-        let mut workshops = Vec::new();
+        let mut staging_dirs = Vec::new();
         for site in sites {
-            workshops.extend(
-                self.lookup(site.dir.node(), name).await?.map(|workshop| (workshop.node(), Some(site.dir.placement))),
+            staging_dirs.extend(
+                self.lookup(site.dir.node(), name)
+                    .await?
+                    .map(|staging_dir| (staging_dir.node(), Some(site.dir.placement))),
             );
         }
-        self.protect(&workshops, &totals).await?;
+        self.protect(&staging_dirs, &totals).await?;
         self.check_lock().await?;
         let undo = self.keep_for_undo(replaced).await?;
         for (site, copy) in sites.iter().zip(copies) {
@@ -445,15 +447,19 @@ impl Job<'_> {
     async fn pass_rights(&self, old: Option<&Attr>, totals: &Totals) {
         let Job { client, cluster, plan, progress, .. } = *self;
         let passed = async {
-            let mut heirs = Vec::new();
+            let mut successors = Vec::new();
             if let Some(old) = old.filter(|old| old.is_subvolume_root()) {
                 let new = self.lookup(self.dir, &self.name).await?.filter(Attr::is_subvolume_root);
-                heirs.extend(new.filter(|new| new.ino != old.ino).map(|new| (old.label(), new.label())));
+                successors.extend(new.filter(|new| new.ino != old.ino).map(|new| (old.label(), new.label())));
             }
             if plan.source == plan.target {
-                heirs.extend(&totals.subvolumes);
+                successors.extend(&totals.subvolumes);
             }
-            if heirs.is_empty() { Ok(()) } else { tenant::heirs::pass_rights(client, cluster, &heirs, progress).await }
+            if successors.is_empty() {
+                Ok(())
+            } else {
+                tenant::successors::pass_rights(client, cluster, &successors, progress).await
+            }
         };
         if let Err(failure) = passed.await {
             progress.warn(format!(
@@ -483,7 +489,7 @@ impl Job<'_> {
         Failure::new(ErrorKind::Conflict, problem)
     }
 
-    /// The workshop goes last, because it tells the next run that something is left.
+    /// The staging directory goes last, because it tells the next run that something is left.
     async fn clean_up(&self) {
         let Job { client, plan, progress, .. } = *self;
         let name = self.snapshot();
@@ -493,7 +499,7 @@ impl Job<'_> {
         {
             progress.warn(format!("the temporary snapshot {name} stays for a day: {}", failure.message()));
         }
-        if let Err(error) = self.remove_workshop().await {
+        if let Err(error) = self.remove_staging_dir().await {
             progress.warn(format!(
                 "cannot remove .globalfs-{name} beside {} ({error}): remove it by hand, and check the quotas with \
                  `globalfs subvolume list`",
@@ -503,19 +509,19 @@ impl Job<'_> {
     }
 
     /// Removes the one beside the target, and first lowers the quotas that are noted in it.
-    async fn remove_workshop(&self) -> fs_client::Result<()> {
+    async fn remove_staging_dir(&self) -> fs_client::Result<()> {
         let Job { client, dir, .. } = *self;
-        match client.fs().names().lookup(dir, &self.workshop()).await {
+        match client.fs().names().lookup(dir, &self.staging_dir()).await {
             Err(Errno::ENOENT) => return Ok(()),
-            workshop => in_place::lower_quotas(client, workshop?.node()).await?,
+            staging_dir => in_place::lower_quotas(client, staging_dir?.node()).await?,
         }
-        Ok(remove_tree(client, dir, &self.workshop(), &self.progress.count("old entries")).await?)
+        Ok(remove_tree(client, dir, &self.staging_dir(), &self.progress.count("old entries")).await?)
     }
 
     /// Removes those in the sites.
     async fn clear(&self, sites: &[Site<'_>]) {
         let counter = self.progress.count("old entries");
-        if let Err(error) = in_place::clear(self.client, sites, &self.workshop(), &counter).await {
+        if let Err(error) = in_place::clear(self.client, sites, &self.staging_dir(), &counter).await {
             let (name, target) = (self.snapshot(), plain_path(self.plan.target));
             self.progress
                 .warn(format!("cannot remove .globalfs-{name} at or below {target} ({error}): remove it by hand"));

@@ -1,6 +1,6 @@
 //! Replaces the entries of a directory that [stays](super::replaced).
 //!
-//! No rename crosses a subvolume's border, so the copy is built in a workshop inside that directory. A subvolume's quota
+//! No rename crosses a subvolume's border, so the copy is built in a staging directory inside that directory. A subvolume's quota
 //! is raised meanwhile. The old limits are first noted outside, where no tenant can change them and where the next run
 //! finds them if this one is killed.
 
@@ -15,11 +15,11 @@ use metadata::wire::types::NodeRef;
 use serde::{Deserialize, Serialize};
 
 use super::replaced::Site;
-use super::tree_copy::{COPY, Subvolumes, TreeCopy, create, make_workshop};
+use super::tree_copy::{COPY, Subvolumes, TreeCopy, create, make_staging_dir};
 use crate::subvolume::{quota, remove_tree};
 
 const RENAMES_AT_ONCE: usize = 64;
-/// The directory of the notes, in the workshop beside the target.
+/// The directory of the notes, in the staging directory beside the target.
 static NOTES: Bytes = Bytes::from_static(b"quotas");
 
 /// A quota that is raised. It is stored as the target of a symbolic link, which appears in one step.
@@ -40,9 +40,14 @@ pub(super) enum Room {
 }
 
 /// Raises the quotas of the subvolumes among the sites, until [`lower_quotas`]. False if none needed that.
-pub(super) async fn raise_quotas(client: &Client, sites: &[Site<'_>], workshop: NodeRef, room: Room) -> Result<bool> {
+pub(super) async fn raise_quotas(
+    client: &Client,
+    sites: &[Site<'_>],
+    staging_dir: NodeRef,
+    room: Room,
+) -> Result<bool> {
     let mut has_raised = false;
-    let notes = create(client, workshop, &NOTES, NewNode::Directory { placement: None }).await?;
+    let notes = create(client, staging_dir, &NOTES, NewNode::Directory { placement: None }).await?;
     for label in sites.iter().filter(|site| site.dir.is_subvolume_root()).map(|site| site.dir.label()) {
         let shares = client.shares(label).await?;
         let (own, (bytes, inodes)) = (shares.ledger.quota, Account::total(shares.accounts.values()).0.clamped());
@@ -61,10 +66,10 @@ pub(super) async fn raise_quotas(client: &Client, sites: &[Site<'_>], workshop: 
     Ok(has_raised)
 }
 
-/// Gives the subvolumes that are noted in a workshop their own quotas again, unless somebody has set others since.
-pub(super) async fn lower_quotas(client: &Client, workshop: NodeRef) -> Result<()> {
+/// Gives the subvolumes that are noted in a staging directory their own quotas again, unless somebody has set others since.
+pub(super) async fn lower_quotas(client: &Client, staging_dir: NodeRef) -> Result<()> {
     let fs = client.fs();
-    let notes = match fs.names().lookup(workshop, &NOTES).await {
+    let notes = match fs.names().lookup(staging_dir, &NOTES).await {
         Ok(notes) if notes.uid == 0 && !notes.label().is_subvolume() => notes.node(),
         Ok(_) | Err(Errno::ENOENT) => return Ok(()),
         Err(errno) => return Err(errno.into()),
@@ -84,14 +89,14 @@ pub(super) async fn lower_quotas(client: &Client, workshop: NodeRef) -> Result<(
 /// Builds the copy of a site's source, without the entries that stay. Returns the directory that has it.
 pub(super) async fn build<'a>(client: &Client, tree: &TreeCopy<'a>, site: &Site<'a>, name: &Bytes) -> Result<NodeRef> {
     remove_tree(client, site.dir.node(), name, tree.counter()).await?;
-    let workshop = make_workshop(client, site.dir.node(), name).await?;
+    let staging_dir = make_staging_dir(client, site.dir.node(), name).await?;
     let subvolumes = if site.dir.label().is_subvolume() { Subvolumes::Never } else { Subvolumes::AsInSource };
-    tree.copy(site.source, workshop, subvolumes, site.spot).await?;
-    Ok(client.fs().names().lookup(workshop, &COPY).await?.node())
+    tree.copy(site.source, staging_dir, subvolumes, site.spot).await?;
+    Ok(client.fs().names().lookup(staging_dir, &COPY).await?.node())
 }
 
 /// Moves the entries of `copy` into the site, each by one rename, and what the site had into `copy`.
-pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, workshop: &Bytes) -> Result<()> {
+pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, staging_dir: &Bytes) -> Result<()> {
     let (names, dir) = (client.fs().names(), site.dir.node());
     let list = async |dir| names.list(dir).await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.name)));
     let (new, old) = (list(copy).await?, list(dir).await?);
@@ -104,11 +109,11 @@ pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, wo
         Err(Errno::ENOENT) => Ok(()),
         taken => taken,
     };
-    let surplus = old.difference(&new).filter(|name| *name != workshop && !site.spot.below(name).stays());
+    let surplus = old.difference(&new).filter(|name| *name != staging_dir && !site.spot.below(name).stays());
     Ok(stream::iter(surplus).map(take).buffer_unordered(RENAMES_AT_ONCE).try_collect::<()>().await?)
 }
 
-/// Removes the sites' workshops, with what was replaced.
+/// Removes the sites' staging directories, with what was replaced.
 pub(super) async fn clear(client: &Client, sites: &[Site<'_>], name: &Bytes, counter: &Counter) -> Result<()> {
     for site in sites {
         remove_tree(client, site.dir.node(), name, counter).await?;

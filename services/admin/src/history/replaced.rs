@@ -24,7 +24,7 @@ use crate::access::tenants_of;
 use crate::spread::surviving_group;
 
 /// Begins the name of a directory in which a copy is built. It is no part of any tree that is copied.
-pub(super) const WORKSHOP_PREFIX: &str = ".globalfs-clone-";
+pub(super) const STAGING_PREFIX: &str = ".globalfs-clone-";
 
 /// What is at the target.
 #[derive(Default)]
@@ -109,7 +109,7 @@ impl Replaced {
         let began = Instant::now();
         let tree = &RefCell::new(Replaced { path: path.components().collect(), ..Replaced::default() });
         let note = |Visit { node, name, above, .. }: Visit<Option<usize>>| async move {
-            if name.starts_with(WORKSHOP_PREFIX.as_bytes()) {
+            if name.starts_with(STAGING_PREFIX.as_bytes()) {
                 return Ok(None);
             }
             fs.names().catch_up_with(node, began).await?;
@@ -241,8 +241,9 @@ impl Replaced {
         }
         for node in self.nodes.iter().filter(|node| !node.stays && (node.attr.is_subvolume_root() || node.is_mounted)) {
             let path = self.path_of(node);
-            let has_heir = node.parent.is_none() && node.source.as_ref().is_some_and(|dir| dir.kind == node.attr.kind);
-            if !node.attr.is_subvolume_root() || has_heir {
+            let has_successor =
+                node.parent.is_none() && node.source.as_ref().is_some_and(|dir| dir.kind == node.attr.kind);
+            if !node.attr.is_subvolume_root() || has_successor {
                 losses.push(format!("{path} gets a new inode or goes, so mounts of it must be made again"));
                 continue;
             }
@@ -268,13 +269,14 @@ impl Replaced {
             }
 
             let way = Vec::from_iter(std::iter::successors(Some(index), |at| self.nodes[*at].parent));
-            let mut heir = Some(source.node()).filter(|dir| dir.kind == FileKind::Directory);
+            let mut successor = Some(source.node()).filter(|dir| dir.kind == FileKind::Directory);
             for at in way.into_iter().rev().skip(1) {
-                let Some(dir) = heir else { break };
-                heir = past.lookup(dir, &self.nodes[at].name).await?.filter(|dir| dir.kind == FileKind::Directory);
+                let Some(dir) = successor else { break };
+                successor = past.lookup(dir, &self.nodes[at].name).await?.filter(|dir| dir.kind == FileKind::Directory);
             }
             losses.extend(
-                heir.is_none()
+                successor
+                    .is_none()
                     .then(|| format!("{} goes, and this ends its {}", self.path_of(node), names.join(" and its "))),
             );
         }

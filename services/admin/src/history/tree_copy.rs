@@ -23,7 +23,7 @@ use metadata::wire::types::{Content, Extent, InodeId, NodeRef};
 use tokio::sync::OnceCell;
 
 use super::past::Past;
-use super::replaced::{Site, Spot, WORKSHOP_PREFIX};
+use super::replaced::{STAGING_PREFIX, Site, Spot};
 use crate::subvolume::{quota, remove_tree, take_label};
 
 /// Entries of one directory that are worked on together.
@@ -31,7 +31,7 @@ const ENTRIES_AT_ONCE: usize = 256;
 /// Pages of listings that are worked on together.
 const PAGES_AT_ONCE: usize = 16;
 const SET_ID_BITS: u16 = 0o6000;
-/// The name of the copy inside a workshop.
+/// The name of the copy inside a staging directory.
 pub(super) static COPY: Bytes = Bytes::from_static(b"copy");
 
 /// One copy in the making.
@@ -43,7 +43,7 @@ pub(super) struct TreeCopy<'a> {
     totals: RefCell<Totals>,
     /// The copies of the inodes with several names. No link crosses a subvolume's border.
     linked: RefCell<HashMap<(InodeId, Label), Shared>>,
-    /// Temporary directories, each in a workshop and placed on one group.
+    /// Temporary directories, each in a staging directory and placed on one group.
     benches: RefCell<HashMap<(NodeRef, GroupId), Shared>>,
     /// The new subvolumes. They get their quotas last, because a source may be over its own.
     quotas: RefCell<Vec<(Label, Quota)>>,
@@ -64,11 +64,11 @@ pub(super) struct Totals {
     /// Some inode has a policy with `sync`.
     pub has_sync: bool,
     /// All new directories, each after its parent.
-    pub heirs: Vec<Heir>,
+    pub successors: Vec<Successor>,
 }
 
 /// A new directory, and those whose settings it may take over.
-pub(super) struct Heir {
+pub(super) struct Successor {
     pub copy: NodeRef,
     pub source: InodeId,
     /// The directory that has its path now.
@@ -95,7 +95,7 @@ struct Destination {
     dir: NodeRef,
     placement: Option<GroupId>,
     /// A directory of the same subvolume, for the benches.
-    workshop: NodeRef,
+    staging_dir: NodeRef,
     subvolumes: Subvolumes,
     label: Label,
 }
@@ -111,10 +111,10 @@ struct Directory<'a> {
 }
 
 /// Makes the directory in which a copy is built. Only root can enter it, and it passes on no ACL.
-pub(super) async fn make_workshop(client: &Client, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
-    let workshop = create(client, parent, name, NewNode::Directory { placement: None }).await?;
-    match client.fs().attrs().remove_xattr(workshop, Bytes::from_static(acl::DEFAULT)).await {
-        Ok(()) | Err(Errno::ENODATA) => Ok(workshop),
+pub(super) async fn make_staging_dir(client: &Client, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+    let staging_dir = create(client, parent, name, NewNode::Directory { placement: None }).await?;
+    match client.fs().attrs().remove_xattr(staging_dir, Bytes::from_static(acl::DEFAULT)).await {
+        Ok(()) | Err(Errno::ENODATA) => Ok(staging_dir),
         Err(errno) => Err(errno.into()),
     }
 }
@@ -151,16 +151,16 @@ impl<'a> TreeCopy<'a> {
         self.totals.take()
     }
 
-    /// Copies `source` to [`COPY`] in the workshop, with all below it but the directories that stay below `spot`.
+    /// Copies `source` to [`COPY`] in the staging directory, with all below it but the directories that stay below `spot`.
     pub(super) async fn copy(
         &self,
         source: &Attr,
-        workshop: NodeRef,
+        staging_dir: NodeRef,
         subvolumes: Subvolumes,
         spot: Spot<'a>,
     ) -> Result<()> {
-        let label = self.client.fs().attrs().attr(workshop).await?.label();
-        let into = Destination { dir: workshop, placement: None, workshop, subvolumes, label };
+        let label = self.client.fs().attrs().attr(staging_dir).await?.label();
+        let into = Destination { dir: staging_dir, placement: None, staging_dir, subvolumes, label };
         let top = ListEntry { cookie: 0, name: COPY.clone(), dirent: source.node(), attr: None };
         let mut directories: Vec<Directory<'a>> = Vec::from_iter(self.copy_entry(into, top, spot).await?);
         let (mut waiting, mut running) =
@@ -173,18 +173,18 @@ impl<'a> TreeCopy<'a> {
             waiting.extend(rest.into_iter().chain(below.iter().map(|dir| (dir.clone(), 0))));
             directories.extend(below);
         }
-        for (workshop, group) in self.benches.take().into_keys() {
-            remove_tree(self.client, workshop, &bench_name(workshop, group), &self.counter).await?;
+        for (staging_dir, group) in self.benches.take().into_keys() {
+            remove_tree(self.client, staging_dir, &bench_name(staging_dir, group), &self.counter).await?;
         }
         for (label, limits) in self.quotas.take() {
             quota::replace(self.client, label, limits).await?;
         }
-        let heir = |dir: &Directory<'_>| Heir {
+        let successor = |dir: &Directory<'_>| Successor {
             copy: dir.copy.dir,
             source: dir.source.ino,
             replaced: dir.spot.directory().map(|old| old.ino),
         };
-        self.totals.borrow_mut().heirs.extend(directories.iter().filter(|dir| !dir.spot.stays()).map(heir));
+        self.totals.borrow_mut().successors.extend(directories.iter().filter(|dir| !dir.spot.stays()).map(successor));
         // Last, because new entries would change the times and inherit the ACLs.
         let finished =
             futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir, dir.spot));
@@ -225,7 +225,7 @@ impl<'a> TreeCopy<'a> {
         let last = entries.last().map(|entry| entry.cookie).filter(|_| !end);
         let entries = entries.into_iter().map(|entry| (dir.spot.below(&entry.name), entry));
         let entries =
-            entries.filter(|(spot, entry)| !spot.stays() && !entry.name.starts_with(WORKSHOP_PREFIX.as_bytes()));
+            entries.filter(|(spot, entry)| !spot.stays() && !entry.name.starts_with(STAGING_PREFIX.as_bytes()));
         let copies = futures::stream::iter(entries).map(|(spot, entry)| self.copy_entry(dir.copy, entry, spot));
         let below: Vec<_> = copies.buffer_unordered(ENTRIES_AT_ONCE).try_collect().await?;
         let below = below.into_iter().flatten().map(deeper).collect();
@@ -253,17 +253,17 @@ impl<'a> TreeCopy<'a> {
             return Err(Errno::EXDEV.into());
         }
         self.totals.borrow_mut().files += 1;
-        let Destination { dir: parent, placement, workshop, label, .. } = into;
+        let Destination { dir: parent, placement, staging_dir, label, .. } = into;
         if source.nlink == 1 && placement == Some(source.home) {
             return self.copy_inode(&source, parent, &name, spot).await.map(|_| None);
         }
         // A link leaves an inode in its group, wherever the name is.
         let linked = self.linked.borrow_mut().entry((source.ino, label)).or_default().clone();
         let make = async || {
-            let bench = self.benches.borrow_mut().entry((workshop, source.home)).or_default().clone();
+            let bench = self.benches.borrow_mut().entry((staging_dir, source.home)).or_default().clone();
             let (group, placed) =
-                (bench_name(workshop, source.home), NewNode::Directory { placement: Some(source.home) });
-            let bench = *bench.get_or_try_init(|| create(self.client, workshop, &group, placed)).await?;
+                (bench_name(staging_dir, source.home), NewNode::Directory { placement: Some(source.home) });
+            let bench = *bench.get_or_try_init(|| create(self.client, staging_dir, &group, placed)).await?;
             self.copy_inode(&source, bench, &source.ino.to_string().into(), spot).await
         };
         self.client.fs().names().link(*linked.get_or_try_init(make).await?, parent, &name).await?;
@@ -285,7 +285,7 @@ impl<'a> TreeCopy<'a> {
         self.quotas.borrow_mut().push((label, limits));
         self.totals.borrow_mut().subvolumes.extend(source.is_subvolume_root().then_some((source.label(), label)));
         let dir = create(self.client, into.dir, name, NewNode::Subvolume { placement, label }).await?;
-        Ok(Destination { dir, placement, workshop: dir, subvolumes: Subvolumes::Never, label })
+        Ok(Destination { dir, placement, staging_dir: dir, subvolumes: Subvolumes::Never, label })
     }
 
     async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes, spot: Spot<'_>) -> Result<NodeRef> {
@@ -467,7 +467,7 @@ fn attributes(source: &Attr) -> SetAttr {
     SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() }
 }
 
-/// The workshop is newer than the source, so no copied entry has this name.
-fn bench_name(workshop: NodeRef, group: GroupId) -> Bytes {
-    format!(".globalfs-bench-{}-{group}", workshop.ino).into()
+/// The staging directory is newer than the source, so no copied entry has this name.
+fn bench_name(staging_dir: NodeRef, group: GroupId) -> Bytes {
+    format!(".globalfs-bench-{}-{group}", staging_dir.ino).into()
 }

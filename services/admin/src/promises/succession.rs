@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cluster::error::Result;
 use fs_client::connect::client_failure;
 use fs_client::fs::{Located, Visit, Walk};
-use health::promises::heir_of;
+use health::promises::successor_of;
 use metadata::wire::registry::{Intent, IntentState, Record};
 
 use super::{Enforcer, relocated};
@@ -38,16 +38,16 @@ impl Enforcer<'_> {
         Ok(file)
     }
 
-    /// Passes the intent of a removed tree on to its [heir](heir_of), if it has one.
-    pub(crate) async fn bequeath(&self, intent: &Intent) -> Result {
+    /// Passes the intent of a removed tree on to its [successor](successor_of), if it has one.
+    pub(crate) async fn pass_on_intent(&self, intent: &Intent) -> Result {
         let registry = self.client.registry().await.map_err(client_failure)?;
-        let heir = heir_of(self.client, self.cluster, &registry, intent).await.map_err(client_failure)?;
-        let Some(heir) = heir else { return Ok(()) };
+        let successor = successor_of(self.client, self.cluster, &registry, intent).await.map_err(client_failure)?;
+        let Some(successor) = successor else { return Ok(()) };
 
-        // Several intents may have had this path, and the heir follows the last.
-        let policy = self.client.policy(&heir.path).await.map_err(client_failure)?;
-        let next = Intent { policy, state: IntentState::Applying, ..relocated(intent, &heir) };
+        // Several intents may have had this path, and the successor follows the last.
+        let policy = self.client.policy(&successor.path).await.map_err(client_failure)?;
+        let next = Intent { policy, state: IntentState::Applying, ..relocated(intent, &successor) };
         self.client.fs().trees().record(Record::Tree(next), Some(0)).await.map_err(client_failure)?;
-        self.settle(heir.attr.ino, None).await.map(drop)
+        self.settle(successor.attr.ino, None).await.map(drop)
     }
 }

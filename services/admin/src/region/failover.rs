@@ -34,7 +34,7 @@ const TOPOLOGY_READ_TIME: Duration = Duration::from_secs(1);
 /// What the operator has decided. Regions and nodes are given by name.
 pub struct Choices<'a> {
     /// The region whose bucket gets the blobs that can still be read; by default the substitute, or the first other one.
-    pub refuge: Option<&'a str>,
+    pub rescue_region: Option<&'a str>,
     /// The region that gets the lost one's copies until that returns.
     pub substitute: Option<&'a str>,
     /// The silent nodes elsewhere whose updates may be lost.
@@ -46,7 +46,7 @@ pub struct Plan<'a> {
     /// The lost region.
     pub region: &'a Region,
     /// The region whose bucket gets the blobs that can still be read.
-    pub refuge: &'a Region,
+    pub rescue_region: &'a Region,
     /// The data that exist only in the lost region.
     pub risk: Risk<'a>,
     /// What becomes of the policies that name it.
@@ -63,7 +63,7 @@ pub struct Outcome<'a> {
     pub region: Region,
     /// The data that still exist only there.
     pub risk: Risk<'a>,
-    /// The number of blobs that were copied to the refuge.
+    /// The number of blobs that were copied to the rescue region.
     pub rescued: usize,
     /// The error of each bucket that could not be fenced.
     pub unfenced: Vec<String>,
@@ -101,7 +101,7 @@ pub async fn plan<'a>(
     choices: &Choices<'_>,
 ) -> Result<Plan<'a>> {
     choices.given_up.iter().try_for_each(|name| operator.cluster.node(name).map(drop))?;
-    choices.refuge.iter().try_for_each(|name| refuge(operator.cluster, region, Some(name)).map(drop))?;
+    choices.rescue_region.iter().try_for_each(|name| rescue_region(operator.cluster, region, Some(name)).map(drop))?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
         tokio::time::sleep(Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
@@ -121,9 +121,9 @@ pub async fn plan<'a>(
     }
 
     let suspension = Suspension::plan(operator.cluster, &assessment, &risk.standings, region, choices.substitute)?;
-    let refuge = refuge(operator.cluster, region, choices.refuge.or(choices.substitute))?;
+    let rescue_region = rescue_region(operator.cluster, region, choices.rescue_region.or(choices.substitute))?;
     let named_substitute = choices.substitute.and(suspension.substitute).map(|substitute| substitute.number);
-    Ok(Plan { region, refuge, risk, suspension, named_substitute, given_up: choices.given_up.into() })
+    Ok(Plan { region, rescue_region, risk, suspension, named_substitute, given_up: choices.given_up.into() })
 }
 
 /// Carries out the plan. Writes the plan to the file `list` before the first change, and the outcome after the last.
@@ -196,7 +196,7 @@ pub async fn run<'a>(
         let tree = tree::reconcile(operator, client_options).await;
         // A forced replica has applied the rest of its log.
         let mut after = risk::assess(operator, client_options, region).await?;
-        let rescued = rescue(&store, &after.blobs, plan.refuge, operator.progress).await.0.len();
+        let rescued = rescue(&store, &after.blobs, plan.rescue_region, operator.progress).await.0.len();
         if rescued > 0 {
             after = risk::assess(operator, client_options, region).await?;
         }
@@ -244,7 +244,7 @@ fn check_plan_is_complete(planned: &Cluster, current: &Topology) -> Result {
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
-fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
+fn rescue_region<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
     let gone = cluster.buckets_gone_with(lost);
     let is_fit = |region: &&Region| region.number != lost.number && !gone.contains(&region.number);
     let found = match named {

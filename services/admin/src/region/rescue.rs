@@ -17,14 +17,14 @@ const FAILURES_MAX: usize = 64;
 pub async fn rescue(
     store: &BlobStore,
     blobs: &[StoredBlob],
-    refuge: &Region,
+    rescue_region: &Region,
     progress: &Progress,
 ) -> (Vec<BlobId>, Option<datastore::Error>) {
     let counter = progress.count("blobs");
     counter.set_total(blobs.len() as u64);
     let copy = |blob: &StoredBlob| {
         let (id, blob) = (blob.id, blob_ref(*blob));
-        async move { store.copy(&blob, datastore::Region(refuge.number), true).await.map(|()| id) }
+        async move { store.copy(&blob, datastore::Region(rescue_region.number), true).await.map(|()| id) }
     };
     let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);
     let (mut rescued, mut failures, mut first) = (Vec::new(), 0, None);

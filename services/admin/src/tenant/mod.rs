@@ -1,7 +1,7 @@
 //! Creates, changes, lists and revokes tenants.
 
-pub(crate) mod heirs;
 pub mod join;
+pub(crate) mod successors;
 pub mod token;
 
 use std::collections::{BTreeMap, BTreeSet};

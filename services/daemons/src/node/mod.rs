@@ -212,7 +212,7 @@ fn collect(
     data: &Path,
 ) -> Result<Option<tasks::Task>> {
     let deleter = Deleter::new(cluster, me, data, runtime.handle().clone());
-    runtime.spawn(deleter.clone().watch_for_twin());
+    runtime.spawn(deleter.clone().watch_for_clone());
     node.collect(deleter.clone(), collect::times(cluster)).map_err(rebuild::start_failure)?;
     let Some(sweep) = Sweep::of(cluster, me, &deleter, data) else { return Ok(None) };
     let (swept, handle) = (sweep.reporter(), runtime.handle().clone());

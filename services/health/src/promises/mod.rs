@@ -26,7 +26,7 @@ use crate::status::{self, NodeReport};
 
 pub use facts::{fate_without, probe_buckets};
 pub use maintenance_core::promise::Verdict;
-pub use trees::{heir_of, is_followed_by};
+pub use trees::{is_followed_by, successor_of};
 pub use wording::{Remedy, command_line, describe, some_of};
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -27,14 +27,14 @@ pub fn is_followed_by(cluster: &Cluster, intent: &Intent, attr: &Attr, policy: &
 }
 
 /// What has taken the path of a removed tree together with its policy, as a clone does, and lacks only the intent.
-pub async fn heir_of(
+pub async fn successor_of(
     client: &Client,
     cluster: &Cluster,
     registry: &Registry,
     intent: &Intent,
 ) -> Result<Option<Located>> {
-    let Sight::Inherited(heir) = look(client, cluster, registry, intent).await? else { return Ok(None) };
-    Ok(Some(heir))
+    let Sight::Inherited(successor) = look(client, cluster, registry, intent).await? else { return Ok(None) };
+    Ok(Some(successor))
 }
 
 enum Sight {
@@ -44,7 +44,7 @@ enum Sight {
     Removed,
     /// Something without the protection has its path.
     Replaced,
-    /// Its [heir](heir_of) has its path.
+    /// Its [successor](successor_of) has its path.
     Inherited(Located),
     /// Something under another intent has its path.
     Succeeded,

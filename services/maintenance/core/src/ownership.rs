@@ -90,21 +90,21 @@ impl Founding {
     }
 }
 
-/// A running twin replaces a process's signature within two rounds.
+/// A running clone replaces a process's signature within two rounds.
 const QUIET_ROUNDS: u32 = 3;
 
 /// Tells a cluster's only node of a running clone, for which no other node can be a witness. In each round the node reads
 /// one object of its bucket, and signs that unless it has the signature of this process.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TwinWatch {
+pub struct CloneDetector {
     has_signed: bool,
     /// The rounds in a row that have found this process's signature.
     quiet_rounds: u32,
 }
 
-impl TwinWatch {
+impl CloneDetector {
     /// Notes whose signature a round has found, if any. True if another process has replaced this one's.
-    pub fn shows_twin(&mut self, is_own: Option<bool>) -> bool {
+    pub fn shows_clone(&mut self, is_own: Option<bool>) -> bool {
         self.quiet_rounds = if is_own == Some(true) { self.quiet_rounds.saturating_add(1) } else { 0 };
         self.has_signed && is_own == Some(false)
     }
@@ -114,7 +114,7 @@ impl TwinWatch {
         self.has_signed = true;
     }
 
-    /// True once a twin would have shown itself. Until then its new blobs look like strays.
+    /// True once a clone would have shown itself. Until then its new blobs look like strays.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.quiet_rounds >= QUIET_ROUNDS
@@ -132,12 +132,12 @@ mod tests {
 
     #[test]
     fn node_is_alone_only_after_its_signature_has_lasted() {
-        let mut watch = TwinWatch::default();
-        assert!(!watch.shows_twin(Some(false)), "the first round finds the previous process");
+        let mut watch = CloneDetector::default();
+        assert!(!watch.shows_clone(Some(false)), "the first round finds the previous process");
         watch.note_signed();
-        assert!(!watch.shows_twin(None), "the bucket was replaced");
+        assert!(!watch.shows_clone(None), "the bucket was replaced");
 
-        let rounds = [true, true, true, false].map(|is_own| (watch.shows_twin(Some(is_own)), watch.is_alone()));
+        let rounds = [true, true, true, false].map(|is_own| (watch.shows_clone(Some(is_own)), watch.is_alone()));
         assert_eq!(rounds, [(false, false), (false, false), (false, true), (true, false)]);
     }
 

@@ -4,9 +4,9 @@
 //! `maintenance_core` decides which blobs may be deleted, and `driver.rs` makes its requests.
 
 mod backup_guard;
+mod clone_detection;
 mod driver;
 mod sweep;
-mod twins;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, SessionResume, blob_ids};
 use futures::future::BoxFuture;
-use maintenance_core::ownership::TwinWatch;
+use maintenance_core::ownership::CloneDetector;
 use maintenance_core::{Decision, Verdict};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
@@ -66,7 +66,7 @@ pub struct Deleter {
     store: Mutex<Option<BlobStore>>,
     guard: BackupGuard,
     claims: Claims,
-    twins: parking_lot::Mutex<TwinWatch>,
+    clone_detector: parking_lot::Mutex<CloneDetector>,
 }
 
 impl Deleter {
@@ -89,7 +89,7 @@ impl Deleter {
             store: Mutex::default(),
             guard: BackupGuard::default(),
             claims: Claims::default(),
-            twins: Default::default(),
+            clone_detector: Default::default(),
         }
     }
 

@@ -28,7 +28,7 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(15);
 /// The blobs by which an unclaimed bucket is judged. Their shards are hashes, so the first ones are a fair sample.
 const SAMPLE: usize = 256;
 /// The object by which a cluster's only node records that it has met its clone.
-pub(crate) const TWIN_MARK: &str = "globalfs-cloned";
+pub(crate) const CLONE_MARK: &str = "globalfs-cloned";
 
 /// The statuses of the nodes that answer.
 pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStatus> {
@@ -95,11 +95,11 @@ impl Claim {
     async fn prove(&self, founding: &Founding, client: &Client, cluster: &Cluster) -> Result {
         let objection = async {
             if cluster.nodes.len() == 1
-                && self.bucket.get_named(TWIN_MARK).await.or_kind(ErrorKind::Unavailable)?.is_some()
+                && self.bucket.get_named(CLONE_MARK).await.or_kind(ErrorKind::Unavailable)?.is_some()
             {
                 let problem = format!(
                     "bucket {} was used by the node and its clone at once, so nothing is deleted: remove the clone, \
-                     and then the bucket's object `{TWIN_MARK}`",
+                     and then the bucket's object `{CLONE_MARK}`",
                     self.bucket.url()
                 );
                 return Err(Failure::new(ErrorKind::Conflict, problem));

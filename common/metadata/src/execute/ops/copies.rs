@@ -225,7 +225,7 @@ impl Namespace<'_> {
     fn take_over_debt(&mut self, blob: StoredBlob, target: u16) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist: true };
-        let since = self.command.protection.owed_since.map_or(self.now, |since| since.min(self.now));
+        let since = self.command.protection.pending_since.map_or(self.now, |since| since.min(self.now));
         let (queue, reason) =
             if self.command.protection.is_overdue { (Queue::Old, BACKFILL) } else { (Queue::New, "") };
         // The judge reads only the head of each queue.

@@ -16,7 +16,7 @@ impl Namespace<'_> {
             self.directory(*dir)?;
             self.check_name(dir.ino, name, *node)?;
         }
-        if let Some(dir) = repair.refuge.filter(|dir| dir.home == self.group) {
+        if let Some(dir) = repair.lost_found_dir.filter(|dir| dir.home == self.group) {
             self.directory(dir)?;
             self.check_free(dir.ino, found_name(repair.ino).as_bytes())?;
         }
@@ -48,7 +48,7 @@ impl Namespace<'_> {
         for entry in kept.iter().filter(|entry| entry.dir.home == group && entry.node != node) {
             self.replace_entry(entry.dir.ino, &entry.name, node, links(node) - links(entry.node), now)?;
         }
-        if let Some(dir) = repair.refuge.filter(|dir| dir.home == group) {
+        if let Some(dir) = repair.lost_found_dir.filter(|dir| dir.home == group) {
             self.insert_entry(dir.ino, found_name(node.ino).as_bytes(), node, links(node), now)?;
         }
         if node.home != group {
@@ -56,7 +56,7 @@ impl Namespace<'_> {
         }
 
         let mut row = self.owned_inode(node.ino)?;
-        let mut directories = kept.iter().map(|entry| entry.dir).chain(repair.refuge);
+        let mut directories = kept.iter().map(|entry| entry.dir).chain(repair.lost_found_dir);
         match node.kind {
             FileKind::Directory => row.attr.parent = directories.next().map(|dir| dir.ino),
             _ => row.attr.nlink = directories.count() as u32,
@@ -64,7 +64,7 @@ impl Namespace<'_> {
         self.put_inode(&row)?;
 
         // The directory that it has lost may have been private.
-        if repair.refuge.is_some() && node.kind != FileKind::Symlink {
+        if repair.lost_found_dir.is_some() && node.kind != FileKind::Symlink {
             let private = SetAttr { mode: Some(row.attr.mode & 0o700), ..SetAttr::default() };
             self.set_attr(now, node, &private).map_err(|_| Error::CorruptRow { key: keys::inode(node.ino) })?;
         }

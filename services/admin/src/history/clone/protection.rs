@@ -1,5 +1,5 @@
 //! A copy is born in the groups of its source, and shares its blobs. It gets the protection of its new place while it
-//! is still in its workshop.
+//! is still in its staging directory.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use metadata::wire::registry::{Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use super::Job;
-use crate::history::tree_copy::{COPY, Heir, Totals};
+use crate::history::tree_copy::{COPY, Successor, Totals};
 use crate::promises::{Audit, Enforcer, relocated};
 use crate::spread::vital_region;
 
@@ -26,25 +26,25 @@ impl Job<'_> {
     }
 
     /// The directories whose settings a new one takes: the one that it replaces, or else the one that it restores.
-    fn predecessors(&self, heir: &Heir) -> impl Iterator<Item = InodeId> {
-        heir.replaced.into_iter().chain((self.plan.source == self.plan.target).then_some(heir.source))
+    fn predecessors(&self, successor: &Successor) -> impl Iterator<Item = InodeId> {
+        successor.replaced.into_iter().chain((self.plan.source == self.plan.target).then_some(successor.source))
     }
 
-    /// Protects the copy in each workshop. Its group is the one whose policy the copy is to have, if any.
-    pub(super) async fn protect(&self, workshops: &[(NodeRef, Option<GroupId>)], totals: &Totals) -> Result {
+    /// Protects the copy in each staging directory. Its group is the one whose policy the copy is to have, if any.
+    pub(super) async fn protect(&self, staging_dirs: &[(NodeRef, Option<GroupId>)], totals: &Totals) -> Result {
         let trees = self.client.fs().trees();
-        self.pass_intents(&totals.heirs).await?;
-        self.pass_rules(&totals.heirs).await?;
+        self.pass_intents(&totals.successors).await?;
+        self.pass_rules(&totals.successors).await?;
 
         let registry = trees.registry().await.map_err(client_failure)?;
-        for (workshop, group) in workshops {
-            let copy = self.copy_in(*workshop).await.map_err(|error| self.failure(error))?;
+        for (staging_dir, group) in staging_dirs {
+            let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             if let Some(outer) = copy.outer(&registry).filter(|_| registry.intent(copy.attr.ino).is_none()) {
                 let audit = self.check(self.enforcer().enforce(&copy, outer, None).await?)?;
-                trees.note_groups(*workshop, &audit.groups).await.map_err(client_failure)?;
+                trees.note_groups(*staging_dir, &audit.groups).await.map_err(client_failure)?;
             }
 
-            let copy = self.copy_in(*workshop).await.map_err(|error| self.failure(error))?;
+            let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             if let Some(group) = group {
                 trees.adopt_group_policy(copy.attr.node(), *group).await.map_err(client_failure)?;
             }
@@ -55,12 +55,12 @@ impl Job<'_> {
         Ok(())
     }
 
-    async fn copy_in(&self, workshop: NodeRef) -> fs_client::Result<Located> {
+    async fn copy_in(&self, staging_dir: NodeRef) -> fs_client::Result<Located> {
         let fs = self.client.fs();
-        let dir = fs.attrs().attr(workshop).await?;
+        let dir = fs.attrs().attr(staging_dir).await?;
         let above = [fs.trees().ancestors(&dir).await?, vec![dir]].concat();
         Ok(Located {
-            attr: fs.names().lookup(workshop, &COPY).await?,
+            attr: fs.names().lookup(staging_dir, &COPY).await?,
             above,
             path: self.plan.target.to_string_lossy().into(),
         })
@@ -77,14 +77,14 @@ impl Job<'_> {
     }
 
     /// The inner ones first, so that each walk ends at them.
-    async fn pass_intents(&self, heirs: &[Heir]) -> Result {
+    async fn pass_intents(&self, successors: &[Successor]) -> Result {
         let trees = self.client.fs().trees();
         let registry = self.client.registry().await.map_err(client_failure)?;
-        for heir in heirs.iter().rev() {
-            let Some(old) = self.predecessors(heir).find_map(|old| registry.intent(old)) else { continue };
-            let mut intent = Intent { top: heir.copy, state: IntentState::Applying, ..old.clone() };
-            if heir.replaced != Some(old.top.ino) {
-                let copy = trees.find(heir.copy, "/").await.map_err(client_failure)?;
+        for successor in successors.iter().rev() {
+            let Some(old) = self.predecessors(successor).find_map(|old| registry.intent(old)) else { continue };
+            let mut intent = Intent { top: successor.copy, state: IntentState::Applying, ..old.clone() };
+            if successor.replaced != Some(old.top.ino) {
+                let copy = trees.find(successor.copy, "/").await.map_err(client_failure)?;
                 let later =
                     registry.all_intents().filter(|other| other.path == old.path && other.top.kind == old.top.kind);
                 let last = later.max_by_key(|other| registry.version_of(Subject::Tree(other.top.ino)));
@@ -92,22 +92,24 @@ impl Job<'_> {
             }
             intent.survival.take_if(|survival| self.cluster.deleted_groups.contains(&survival.group));
             if intent.survival.is_some() {
-                self.secure_way(&intent, heirs).await.map_err(|error| self.failure(error))?;
+                self.secure_way(&intent, successors).await.map_err(|error| self.failure(error))?;
             }
 
             trees.record(Record::Tree(intent), None).await.map_err(client_failure)?;
-            self.check(self.enforcer().settle(heir.copy.ino, None).await?)?;
+            self.check(self.enforcer().settle(successor.copy.ino, None).await?)?;
         }
         Ok(())
     }
 
     /// The new directories above a surviving tree must outlive any region too.
-    async fn secure_way(&self, intent: &Intent, heirs: &[Heir]) -> fs_client::Result<()> {
+    async fn secure_way(&self, intent: &Intent, successors: &[Successor]) -> fs_client::Result<()> {
         let fs = self.client.fs();
         let members = Members::ask(self.client, self.cluster).await;
         let above = fs.trees().ancestors(&*fs.attrs().attr(intent.top).await?).await?;
         for (parent, dir) in above.iter().zip(&above[1..]) {
-            if heirs.iter().any(|heir| heir.copy.ino == dir.ino) && vital_region(&members.voters(dir.home)).is_some() {
+            if successors.iter().any(|successor| successor.copy.ino == dir.ino)
+                && vital_region(&members.voters(dir.home)).is_some()
+            {
                 fs.names()
                     .move_inode(parent.node(), &fs.trees().name_in(parent, dir.ino).await?, GroupId::GLOBAL)
                     .await?;
@@ -116,10 +118,13 @@ impl Job<'_> {
         Ok(())
     }
 
-    async fn pass_rules(&self, heirs: &[Heir]) -> Result {
+    async fn pass_rules(&self, successors: &[Successor]) -> Result {
         let is_ruled = |old: &InodeId| self.cluster.rules.iter().any(|rule| rule.directory.ino == *old);
-        let pairs =
-            Vec::from_iter(heirs.iter().filter_map(|heir| Some((self.predecessors(heir).find(is_ruled)?, heir.copy))));
+        let pairs = Vec::from_iter(
+            successors
+                .iter()
+                .filter_map(|successor| Some((self.predecessors(successor).find(is_ruled)?, successor.copy))),
+        );
         if pairs.is_empty() {
             return Ok(());
         }
@@ -140,18 +145,18 @@ impl Job<'_> {
         let fs = self.client.fs();
         let registry = fs.trees().registry().await.map_err(client_failure)?;
         let mut policy = fs.writes().inode_policy(self.dir).await.map_err(|errno| self.failure(errno.into()))?;
-        for intent in totals.heirs.iter().filter_map(|heir| registry.intent(heir.copy.ino)) {
+        for intent in totals.successors.iter().filter_map(|successor| registry.intent(successor.copy.ino)) {
             if let Some(found) = fs.trees().find(intent.top, &intent.path).await.map_err(client_failure)? {
                 self.enforcer().revise(intent, relocated(intent, &found)).await?;
             }
         }
 
-        // Files are no heirs, so that a large tree needs no list of them.
+        // Files are no successors, so that a large tree needs no list of them.
         let is_inside = |intent: &&Intent| {
             intent.top.kind == FileKind::File && Path::new(&intent.path).starts_with(self.plan.target)
         };
         for intent in registry.all_intents().filter(is_inside) {
-            self.enforcer().bequeath(intent).await?;
+            self.enforcer().pass_on_intent(intent).await?;
         }
 
         let mut home = self.dir.home;

@@ -1,4 +1,4 @@
-//! Makes the requests of a [`TwinWatch`], while the cluster has one node.
+//! Makes the requests of a [`CloneDetector`], while the cluster has one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::Bucket;
-use maintenance_core::ownership::TwinWatch;
+use maintenance_core::ownership::CloneDetector;
 
 use super::Deleter;
-use crate::ownership::TWIN_MARK;
+use crate::ownership::CLONE_MARK;
 
 const OBJECT: &str = "globalfs-process";
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -17,7 +17,7 @@ const ROUNDS_PER_STRAY_AGE: u32 = 60;
 
 impl Deleter {
     /// Runs until the runtime stops.
-    pub async fn watch_for_twin(self: Arc<Self>) {
+    pub async fn watch_for_clone(self: Arc<Self>) {
         let signature = format!("{:016x}\n", rand::random::<u64>());
         loop {
             let cluster = self.present();
@@ -40,20 +40,20 @@ impl Deleter {
         let found = bucket.get_named(OBJECT).await.or_kind(ErrorKind::Unavailable)?;
         let is_own = found.map(|found| found == signature);
         // The mark outlasts the original's next restart, during which the clone would feel alone.
-        if self.twins.lock().shows_twin(is_own) {
+        if self.clone_detector.lock().shows_clone(is_own) {
             tracing::error!("a clone of this node uses the same bucket, so no blob is deleted: stop the clone");
-            put(TWIN_MARK).await?;
+            put(CLONE_MARK).await?;
         }
         if is_own != Some(true) {
             put(OBJECT).await?;
-            self.twins.lock().note_signed();
+            self.clone_detector.lock().note_signed();
         }
         Ok(())
     }
 
-    /// Why strays may be the new blobs of a twin, if so.
+    /// Why strays may be the new blobs of a clone, if so.
     pub(super) fn doubt_of_strays(&self, cluster: &Cluster) -> Option<String> {
-        let watch: TwinWatch = *self.twins.lock();
+        let watch: CloneDetector = *self.clone_detector.lock();
         let is_watching = self.data.is_some() && cluster.nodes.len() == 1;
         (is_watching && !watch.is_alone())
             .then(|| format!("the bucket's object `{OBJECT}` does not rule out a clone yet"))

@@ -11,23 +11,23 @@ use metadata::wire::subvolume::Label;
 use super::{paths, steps_to};
 use crate::access::{self, tenants_of};
 
-/// Each pair is a subvolume and its heir. One that still exists, under whatever name, keeps its tenants.
+/// Each pair is a subvolume and its successor. One that still exists, under whatever name, keeps its tenants.
 pub(crate) async fn pass_rights(
     client: &Client,
     cluster: &Cluster,
-    heirs: &[(Label, Label)],
+    successors: &[(Label, Label)],
     progress: &Progress,
 ) -> Result {
     let before = access::read(client).await?;
-    let mut heirs = heirs.iter().filter(|(old, _)| tenants_of(&before, *old).next().is_some()).peekable();
-    if heirs.peek().is_none() {
+    let mut successors = successors.iter().filter(|(old, _)| tenants_of(&before, *old).next().is_some()).peekable();
+    if successors.peek().is_none() {
         return Ok(());
     }
     let (paths, is_complete) = paths(client, cluster).await?;
     if !is_complete {
         return Err(Failure::new(ErrorKind::Unavailable, "a group does not answer, and may have the old subvolume"));
     }
-    for (old, new) in heirs.filter(|(old, _)| !paths.contains_key(old)) {
+    for (old, new) in successors.filter(|(old, _)| !paths.contains_key(old)) {
         let Some(path) = paths.get(new) else { continue };
         let steps = steps_to(client, path).await?;
         // The epoch stays, and with it the tenant's running mounts: the old right leads to nothing but history.
