@@ -1,14 +1,17 @@
-//! A node is removed in the topology, but becomes a voter in a group's own log. It could thus get a vote between the
-//! checks of `node remove` and its removal, and the group could lose its quorum.
+//! Prevents a race between removing a node from the cluster and making it a voter.
 //!
-//! A removal is therefore announced before its checks, and commits only if that announcement still stands. Whoever
-//! gives a vote first starts the replica, and then cancels any announcement. So either the checks see the replica, or
-//! the removal fails, or the vote is refused. An interrupted removal blocks nothing.
+//! A node is removed in the topology, but becomes a voter in a group's own log, and nothing orders the two. The node
+//! could thus become a voter between the checks of `node remove` and the removal, and the group could lose its quorum.
 //!
-//! A new group's founder is named in the topology itself. That update cancels the announcement, and a removal fails if
-//! its checks have not seen the group.
+//! A removal is therefore announced in the topology before its checks, and commits only if that announcement still
+//! stands. Code that adds a voter first starts the replica, and then cancels any announcement. So either the checks see
+//! the replica, or the removal fails, or the new voter is refused. An interrupted removal blocks nothing.
 //!
-//! This does not cover a `--lost` node of a roster, whose replicas are no obstacle.
+//! The founding voter of a new group is named in the topology itself. That update cancels the announcement, and a
+//! removal fails if its checks have not seen the group.
+//!
+//! This does not cover `node remove --lost` in a cluster with a roster, where the node's replicas do not block the
+//! removal.
 
 use std::time::Duration;
 
@@ -19,18 +22,19 @@ use fs_client::connect::{client_failure, topology};
 use fs_client::{Client, GroupId};
 use tokio::time::timeout;
 
-/// Members must be changeable while the global group has no quorum. If it is only slow, the check is skipped too.
+/// After this long without an answer from `global`, `cancel_removal` gives up, because members must be changeable while
+/// `global` has no quorum. The check is thus also skipped if `global` is only slow.
 const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An announced removal.
 pub(crate) struct PendingRemoval {
     node: String,
-    /// The version of the topology before the announcement, which tells it from a later one.
+    /// The version of the topology before the announcement. It distinguishes this announcement from a later one.
     since: u64,
 }
 
 impl PendingRemoval {
-    /// `None` if the cluster is too old to have a topology.
+    /// Announces the node's removal. Returns `None` if the cluster is too old to have a topology.
     pub(crate) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<Option<PendingRemoval>> {
         if !topology::is_supported(client).await? {
             return Ok(None);
@@ -45,12 +49,13 @@ impl PendingRemoval {
         Ok(pending)
     }
 
+    /// Adds the announcement to the topology, or adopts an existing one for the same node.
     fn enter(topology: &mut Topology, node: &str) -> PendingRemoval {
         let since = *topology.pending_removals.entry(node.into()).or_insert(topology.version);
         PendingRemoval { node: node.into(), since }
     }
 
-    /// Marks the node as removed, unless the removal was cancelled. `checked` has the groups that the checks have seen.
+    /// Marks the node as removed, unless the removal was cancelled. `checked` is the cluster as the checks saw it.
     pub(crate) fn commit(&self, topology: &mut Topology, checked: &Cluster) -> Result {
         let name = &self.node;
         let is_cancelled = topology.pending_removals.remove(name) != Some(self.since);
@@ -69,8 +74,8 @@ impl PendingRemoval {
     }
 }
 
-/// Call this after a node's replica has started, and before it gets a vote or succeeds a departing node. Fails if the
-/// node was removed.
+/// Cancels an announced removal of the node, and fails if the node was removed already. Call this after the node's
+/// replica has started, and before the node becomes a voter or the successor of a departing node.
 pub async fn cancel_removal(client: &Client, cluster: &Cluster, node: &str) -> Result {
     let read_newest = async {
         client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;

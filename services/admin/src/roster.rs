@@ -1,4 +1,9 @@
-//! What operators' commands do to the [roster](cluster::config::roster), in clusters that have one.
+//! Reads and edits the [roster](cluster::config::roster) for operators' commands, and checks that a node can be
+//! removed.
+//!
+//! Only a cluster of `globalfs setup` has a roster. It is the part of the topology that lists the accepted machines and
+//! tokens. It also restricts the *planner*, the task that chooses the members of groups: a *pinned* group has members
+//! that an operator has chosen, and a *drained* server gets no replicas.
 
 use std::time::Duration;
 
@@ -15,19 +20,19 @@ use multicast::safeguard::Safeguard;
 use net::{Role, Trust};
 use tokio::time::timeout;
 
-/// A node or a group that takes longer counts as down.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// A node or a group that takes longer than this to answer counts as down.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn absence() -> Failure {
+fn no_roster() -> Failure {
     let problem = "this needs a cluster of `globalfs setup`; in one of `init` or `up`, see `globalfs node add` and `globalfs identity issue`, and copy the files";
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// The roster of a cluster with its topology.
+/// Returns the roster. Fails if the cluster has none, or if `cluster` lacks it because no server has answered.
 pub fn of(cluster: &Cluster) -> Result<&Roster> {
     let silence =
         || Failure::new(ErrorKind::Unavailable, "no server answers with the cluster's roster: see `globalfs status`");
-    cluster.roster.as_deref().ok_or_else(|| if cluster.enrolment.is_some() { silence() } else { absence() })
+    cluster.roster.as_deref().ok_or_else(|| if cluster.enrolment.is_some() { silence() } else { no_roster() })
 }
 
 /// Edits the roster, and returns the cluster with the result.
@@ -37,7 +42,7 @@ pub async fn change(
     mut edit: impl FnMut(&mut Roster) -> Result,
 ) -> Result<Cluster> {
     let file = Cluster::load(&cluster.file)?;
-    let next = topology::change(client, &file, |next, _| edit(next.roster.as_mut().ok_or_else(absence)?)).await?;
+    let next = topology::change(client, &file, |next, _| edit(next.roster.as_mut().ok_or_else(no_roster)?)).await?;
     Ok(file.with_topology(&next))
 }
 
@@ -53,13 +58,14 @@ pub async fn note(client: &Client, cluster: &Cluster, edit: impl Fn(&mut Roster)
     Ok(())
 }
 
-/// Keeps the planner from undoing an operator's change of members, which must also be possible without `global`.
+/// Pins a group, so that the planner does not undo an operator's change of its members. A failure is only a warning,
+/// because members must be changeable while `global` is down.
 pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: &Group, progress: &Progress) {
     if cluster.roster.as_ref().is_none_or(|roster| roster.pinned.contains(name)) {
         return;
     }
 
-    match timeout(PATIENCE, note(client, cluster, |roster| _ = roster.pinned.insert(name.clone()))).await {
+    match timeout(ANSWER_TIMEOUT, note(client, cluster, |roster| _ = roster.pinned.insert(name.clone()))).await {
         Ok(Ok(())) => progress.warn(format!(
             "the servers leave the members of group {name} to you from now on; `globalfs group auto {name}` ends that"
         )),
@@ -69,7 +75,7 @@ pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: 
     }
 }
 
-/// Gives a group back to the planner; without one, all groups and all drained servers.
+/// Unpins a group. Without a `group`, unpins all groups and lets all drained servers get replicas again.
 pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) -> Result {
     of(cluster)?;
     let forget = |roster: &mut Roster| {
@@ -79,7 +85,8 @@ pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) 
     note(client, cluster, forget).await
 }
 
-/// Lists a certificate of this machine's directory that will be copied to another.
+/// Adds a certificate to the roster, if there is one. The certificate was issued into this machine's directory, and
+/// will be copied to another machine.
 pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name: &str) -> Result {
     let Some(roster) = &mut topology.roster else { return Ok(()) };
     let (_, facts, _) =
@@ -95,8 +102,10 @@ pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name:
     Ok(())
 }
 
-/// Fails unless each group has a quorum that answers without this node. If it `must_be_replaced`, the planner must
-/// be free to do that. The result must be checked again in the change that removes the node.
+/// Fails unless each group in which the node votes has a quorum that answers without it. With `must_be_replaced`, also
+/// fails if such a group is pinned, because the planner could not replace the node there.
+///
+/// The caller must call `check` on the result within the change of the topology that removes the node.
 pub async fn check_dispensable(
     client: &Client,
     cluster: &Cluster,
@@ -104,7 +113,7 @@ pub async fn check_dispensable(
     must_be_replaced: bool,
 ) -> Result<Quorums> {
     let mut quorums = Quorums { node: node.name.clone(), groups: Vec::new() };
-    let (members, reports) = tokio::join!(Members::ask(client, cluster), status::ask(client, cluster, PATIENCE));
+    let (members, reports) = tokio::join!(Members::ask(client, cluster), status::ask(client, cluster, ANSWER_TIMEOUT));
     for group in &cluster.groups {
         let voters = members.voters(group.id);
         if voters.iter().any(|voter| voter.id == node.id)
@@ -139,14 +148,15 @@ pub struct Quorums {
 
 struct Quorum {
     group: String,
-    /// The number of voters.
+    /// The number of voters, including the node that is to be removed.
     seats: usize,
-    /// The names of those that have answered, besides the node.
+    /// The names of the other voters that have answered.
     others: Vec<String>,
 }
 
 impl Quorums {
-    /// Fails if this topology has locked out too many of their voters. Another removal may have come first.
+    /// Fails if a group has no quorum without the nodes that this topology marks as removed. A concurrent removal may
+    /// have committed since the voters were asked.
     pub fn check(&self, topology: &Topology) -> Result {
         let is_left = |name: &&String| {
             !topology.nodes.iter().any(|node| node.removed && node.name == **name) || !Safeguard::RemovalQuorums.is_on()

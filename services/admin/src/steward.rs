@@ -1,5 +1,15 @@
-//! The loop on the primary of `global` that closes the difference between intents and trees. It gives way to
-//! commands, and weakens a policy only by passing on what a failover has suspended.
+//! The *steward*: a background task that repairs trees which do not have the protection that was asked for.
+//!
+//! An *intent* is the stored form of a tree's promise, in the *registry* of `global`. A tree can deviate from its
+//! intent, for example after an interrupted command. Only the steward on the primary of `global` is active. It runs two
+//! loops:
+//!
+//! - One judges all promises and publishes the verdicts.
+//! - The other checks the top inode of each intent in every round. Where needed it *audits* the tree (walks it without
+//!   a change) or *settles* it (makes it follow the intent, and records the result).
+//!
+//! The steward starts no round while a command is running. It weakens a policy only by passing on a failover's
+//! suspension of a region, so a deposed or outdated steward does little harm.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,50 +34,56 @@ use tokio::time::{Instant, sleep};
 
 use crate::promises::{Enforcer, relocated};
 
+/// The pause between two rounds of repairs.
 const ROUND_PAUSE: Duration = Duration::from_secs(3);
+/// The pause between two judgements of all promises.
 const JUDGEMENT_PAUSE: Duration = Duration::from_secs(15);
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a walk checks that the intents are unchanged, and that this node still leads.
 const WATCH_PAUSE: Duration = Duration::from_millis(200);
-/// The shortest pause after a tree's audit, if that was clean and if it was not.
+/// The shortest pause after a walk that found the tree to follow its intent.
 const AUDIT_PAUSE: Duration = Duration::from_secs(3600);
+/// The shortest pause after any other walk.
 const RETRY_PAUSE: Duration = Duration::from_secs(20);
-/// A large tree's pause is so many times its audit.
+/// The pause after a walk is at least this many times the walk's duration, which bounds the load from large trees.
 const PAUSE_FACTOR: u32 = 50;
-/// The intents of removed trees that are kept for restores.
+/// The most intents of removed trees that are kept for restores. The oldest are erased first.
 const REMOVED_MAX: usize = 1024;
 const REVISIONS_AT_ONCE: usize = 64;
 
 /// One node's part in keeping the promises.
 pub struct Steward {
-    /// The node.
+    /// The node on which this steward runs.
     pub node: Node,
     /// A client for reads.
     pub client: Client,
     /// The cluster as it is now.
     pub present: watch::Receiver<Cluster>,
-    /// The registry.
+    /// The latest registry that the node has seen.
     pub registry: Feed,
     /// Whether the node leads the global group.
     pub leads: watch::Receiver<bool>,
-    /// The number of promises with each verdict.
+    /// Publishes the number of promises with each verdict. The map is empty while the node does not lead.
     pub verdicts: watch::Sender<BTreeMap<String, u64>>,
 }
 
 /// What to do about one intent.
 #[derive(Debug, PartialEq)]
 enum Step {
-    /// Record this.
+    /// Replace the recorded intent by this one.
     Revise(Intent),
+    /// Delete the intent from the registry.
     Erase,
     /// Walk the tree without a change.
     Audit,
-    /// Make it follow its intent.
+    /// Make the tree follow its intent.
     Settle,
-    /// Pass it on to what has taken its path.
+    /// Pass the intent of a removed tree on to the tree that has taken its path.
     PassOnIntent,
 }
 
-/// `seen` is the intent at its present place, with whether the top follows it.
+/// Decides what to do about an intent. `seen` is `None` if its top was removed. Otherwise it has the intent with the
+/// top's present location, and whether the top follows the intent.
 fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) -> Option<Step> {
     let with_state = |state| Some(Step::Revise(Intent { state, ..intent.clone() }));
     match (&intent.state, seen) {
@@ -84,7 +100,7 @@ fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) 
 impl Steward {
     /// Works until the process ends.
     pub async fn run(self) {
-        // The facts of the last judgement, until the groups have been mended.
+        // The facts of the last judgement. `mend_groups` consumes them, so it acts on each judgement only once.
         let observed = RefCell::new(Facts::default());
         let judging = async {
             loop {
@@ -113,6 +129,8 @@ impl Steward {
         tokio::join!(judging, repairing);
     }
 
+    /// Updates the groups' outdated suspensions, and gives their policy to the inodes that a group has recorded as
+    /// having entered a directory without it.
     async fn mend_groups(&self, facts: Facts) {
         let cluster = &self.present.borrow().clone();
         if facts.outdated_suspensions().next().is_some() {
@@ -126,21 +144,23 @@ impl Steward {
         }
     }
 
+    /// Returns the registry, but only while this node is the primary of `global`.
     fn leading(&self) -> Option<Arc<Registry>> {
         self.registry.borrow().clone().filter(|_| *self.leads.borrow())
     }
 
-    /// Whether users still ask for what they did in `known`.
+    /// Whether this node still leads, and users still ask for the same protection as in `known`.
     fn is_current(&self, known: &Registry) -> bool {
-        let wishes = |registry: &Registry| {
+        let requested = |registry: &Registry| {
             Vec::from_iter(
                 registry.all_intents().map(|intent| (intent.top.ino, intent.policy.clone(), intent.survival.clone())),
             )
         };
-        self.leading().is_some_and(|now| now.version == known.version || wishes(&now) == wishes(known))
+        self.leading().is_some_and(|now| now.version == known.version || requested(&now) == requested(known))
     }
 
-    /// `audits_due` has the time of each tree's next walk.
+    /// Checks the top of every intent, and takes the steps that are due. `audits_due` has the time of each tree's next
+    /// walk.
     async fn round(&self, registry: &Registry, audits_due: &mut BTreeMap<InodeId, Instant>) {
         let cluster = &self.present.borrow().clone();
         if !is_derived(cluster, registry) {
@@ -148,6 +168,7 @@ impl Steward {
         }
 
         audits_due.retain(|top, _| registry.intent(*top).is_some());
+
         let mut removed = Vec::from_iter(
             registry
                 .all_intents()
@@ -167,9 +188,10 @@ impl Steward {
             } else {
                 RETRY_PAUSE
             };
+            // For a tree that is new to this steward, the pause counts from the last change of its intent.
             let due = audits_due.entry(intent.top.ino).or_insert_with(|| Instant::now() + pause.saturating_sub(idle));
 
-            let step = match self.look(cluster, intent).await {
+            let step = match self.inspect_top(cluster, intent).await {
                 _ if surplus.contains(&subject) => Some(Step::Erase),
                 Ok(None) if matches!(successor_of(&self.client, cluster, registry, intent).await, Ok(Some(_))) => {
                     Some(Step::PassOnIntent)
@@ -180,7 +202,8 @@ impl Steward {
             match step {
                 Some(Step::Erase) => revisions.push((subject, None)),
                 Some(Step::Revise(next)) => revisions.push((subject, Some(next))),
-                // A program that calls the library has no record of its command.
+                // A program that calls the library records no command, so it may still be applying a recent intent
+                // itself.
                 Some(Step::Settle) if idle < SILENCE_MAX => {}
                 step => walks.extend(step.map(|step| (intent, step))),
             }
@@ -189,6 +212,7 @@ impl Steward {
         if !revisions.is_empty() {
             self.attempt(cluster, async |enforcer, _| revise_all(enforcer.client, registry, revisions).await).await;
         }
+
         for (intent, step) in walks {
             if !self.is_current(registry) {
                 return;
@@ -197,8 +221,9 @@ impl Steward {
             let began = Instant::now();
             let mut is_clean = false;
             self.attempt(cluster, async |enforcer, options| {
+                // Abandon the walk as soon as a user changes an intent, or this node stops leading.
                 tokio::select! {
-                    done = take(enforcer, options, registry, intent, &step) => is_clean = done?,
+                    done = take_step(enforcer, options, registry, intent, &step) => is_clean = done?,
                     () = async { while self.is_current(registry) { sleep(WATCH_PAUSE).await } } => {}
                 }
                 Ok(())
@@ -209,7 +234,9 @@ impl Steward {
         }
     }
 
-    async fn look(&self, cluster: &Cluster, intent: &Intent) -> fs_client::Result<Option<(Intent, bool)>> {
+    /// Returns the intent with its top's present location, and whether the top follows it. `None` if the top was
+    /// removed.
+    async fn inspect_top(&self, cluster: &Cluster, intent: &Intent) -> fs_client::Result<Option<(Intent, bool)>> {
         let fs = self.client.fs();
         let Some(found) = fs.trees().find(intent.top, &intent.path).await? else { return Ok(None) };
         let policy = fs.writes().inode_policy(found.attr.node()).await?;
@@ -219,7 +246,8 @@ impl Steward {
         )))
     }
 
-    /// Uses a client of its own, because every open session delays the end of unlinked files.
+    /// Runs `work`, and only logs a failure. It uses a short-lived client, because every open session delays the
+    /// deletion of unlinked files.
     async fn attempt(&self, cluster: &Cluster, work: impl AsyncFnOnce(&Enforcer<'_>, &ClientOptions) -> Result) {
         let options = ClientOptions::of_node(&self.node, "steward", cluster.timeouts.deadline);
         let progress = &Progress::default();
@@ -232,7 +260,8 @@ impl Steward {
     }
 }
 
-/// One rename may have moved thousands of trees. An intent that has changed since `known` is left to the next round.
+/// Writes the revisions, where `None` erases the intent. They run concurrently, because one rename may have moved
+/// thousands of trees. An intent that has changed since `known` is left to the next round.
 async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, Option<Intent>)>) -> Result {
     // A new client learns the group's level by this read.
     client.registry().await.map_err(client_failure)?;
@@ -248,8 +277,8 @@ async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, 
     stream::iter(revisions).map(write).buffer_unordered(REVISIONS_AT_ONCE).try_collect().await.map_err(client_failure)
 }
 
-/// Returns whether the tree was seen to follow its intent.
-async fn take(
+/// Carries out a step that walks a tree. Returns whether the tree was seen to follow its intent.
+async fn take_step(
     enforcer: &Enforcer<'_>,
     options: &ClientOptions,
     known: &Registry,
@@ -278,6 +307,7 @@ async fn take(
         Step::Settle => {
             tracing::info!(tree = intent.path, "applying a promise");
             let audit = enforcer.settle(intent.top.ino, Some(options)).await?;
+            // Erase the records of interrupted commands that had nothing left to do but apply this intent.
             let finished = known.commands().filter(|command| command.record.ends_with == Some(intent.top.ino));
             for command in finished.filter(|_| audit.strays.is_empty() && !audit.has_nested) {
                 erase(Subject::Command(command.record.id)).await?;

@@ -1,5 +1,8 @@
-//! The record of a command of several steps. It is written before the first change and deleted after the last, so
-//! `status` can print the line to repeat. A command goes on without it if the global group has no quorum.
+//! Records a command of several steps in the registry of `global`, so that an interruption does not go unnoticed.
+//!
+//! The record holds the command line. It is written before the first change and deleted after the last, so `status` can
+//! print the line to repeat. The command rewrites the record as a heartbeat, which distinguishes a running command from
+//! an interrupted one. If `global` has no quorum, the command goes on without a record.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -14,17 +17,19 @@ use metadata::wire::registry::{CommandKind, CommandRecord, Record, Subject};
 use metadata::wire::types::InodeId;
 use tokio::time::{sleep, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(4);
+/// The longest wait for one read or write of the registry.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(4);
+/// The most characters of an error message that a record keeps.
 const FAILURE_CHARS_MAX: usize = 300;
 
-/// One run of such a command.
+/// One run of a command of several steps.
 pub(crate) struct Unfinished<'a> {
     client: &'a Client,
     progress: &'a Progress,
     kind: CommandKind,
-    /// It may be edited before and during the run.
+    /// The record to write. The caller may edit it before and during the run.
     pub record: RefCell<CommandRecord>,
-    /// What an earlier command on the same thing has left.
+    /// The record that an earlier command on the same target has left, if any.
     earlier: Option<CommandRecord>,
 }
 
@@ -37,8 +42,10 @@ impl<'a> Unfinished<'a> {
         target: &str,
         words: &[&str],
     ) -> Unfinished<'a> {
+        // The id is a hash of the target, so a later command on the same target replaces the record.
         let id = key_dirent(InodeId::ROOT, target.as_bytes()).0 as u32;
-        let registry = timeout(PATIENCE, client.registry()).await.ok().and_then(|read| read.ok()).unwrap_or_default();
+        let registry =
+            timeout(REGISTRY_TIMEOUT, client.registry()).await.ok().and_then(|read| read.ok()).unwrap_or_default();
         let earlier = registry.commands().map(|command| command.record).find(|record| record.id == id).cloned();
 
         let words = words.iter().map(|word| (*word).to_owned()).collect();
@@ -63,7 +70,7 @@ impl<'a> Unfinished<'a> {
         self.earlier.is_some()
     }
 
-    /// Does the work under the record.
+    /// Writes the record, and runs `work` with heartbeats. Deletes the record if `work` succeeds.
     pub async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let current = || Some(self.record.borrow().clone());
         let is_recorded = self.write(current()).await;
@@ -73,7 +80,8 @@ impl<'a> Unfinished<'a> {
             );
         }
 
-        // A heartbeat is never cancelled, because it might then arrive after the record's deletion.
+        // A heartbeat in flight is awaited and never cancelled, because it might otherwise arrive after the deletion of
+        // the record.
         let ended = tokio::sync::Notify::new();
         let working = async {
             let done = Box::pin(work).await;
@@ -99,6 +107,7 @@ impl<'a> Unfinished<'a> {
         done
     }
 
+    /// Writes the record, or deletes it if `None`. Returns whether that succeeded in time.
     async fn write(&self, record: Option<CommandRecord>) -> bool {
         let trees = self.client.fs().trees();
         let subject = Subject::Command(self.record.borrow().id);
@@ -108,11 +117,12 @@ impl<'a> Unfinished<'a> {
                 None => trees.erase(subject, None).await,
             }
         };
-        matches!(timeout(PATIENCE, writing).await, Ok(Ok(_)))
+        matches!(timeout(REGISTRY_TIMEOUT, writing).await, Ok(Ok(_)))
     }
 }
 
-/// The record that a failed run leaves. A refusal has changed nothing, and so leaves what was there.
+/// Returns the record that a failed run leaves. A refused command has changed nothing, so it restores the `earlier`
+/// record.
 fn leftover(own: CommandRecord, earlier: Option<CommandRecord>, failure: &Failure) -> Option<CommandRecord> {
     match failure.kind {
         ErrorKind::InvalidInput | ErrorKind::Conflict | ErrorKind::NotPermitted | ErrorKind::Interrupted => earlier,
@@ -120,7 +130,8 @@ fn leftover(own: CommandRecord, earlier: Option<CommandRecord>, failure: &Failur
     }
 }
 
-/// Drops the record of the command with this id, or the promises of removed trees that had this path.
+/// Deletes the record of the command whose hexadecimal id is `what`, or the intents of removed trees that had the path
+/// `what`.
 pub async fn forget(client: &Client, what: &str) -> Result {
     let trees = client.fs().trees();
     let registry = client.registry().await.map_err(client_failure)?;

@@ -1,7 +1,12 @@
-//! Makes the groups of a running cluster one tree again, after a forced membership has left commands half done.
+//! Repairs the names and inodes that disagree between the groups of a running cluster.
 //!
-//! Groups are scanned at different moments, so work in progress looks like damage. A finding counts only if a second
-//! scan repeats it after all commands of the first have ended, and the groups confirm it once more as they repair it.
+//! A name and its inode can live in different groups. A forced membership (a failover, or `group recover`) can discard
+//! the end of a group's log, and with it that group's half of a create, rename or move. This leaves names without
+//! inodes, inodes without names, and inodes that are in two groups. Such an inode is a *suspect*.
+//!
+//! The groups are scanned at different times, so a command in progress also looks like damage. A suspect therefore
+//! counts only if a second scan finds it unchanged, after all commands that ran during the first scan have ended. The
+//! groups check it once more when they execute the repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -28,12 +33,13 @@ use tokio::time::Instant;
 use super::failed;
 use crate::operator::{Operator, primary_of};
 
-/// Other groups learn of a forced membership within 5 s, and repeat their requests as often.
+/// The longest wait for running commands to end before a scan. Other groups learn of a forced membership within 5 s,
+/// and repeat their requests every 5 s.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a group may lack a primary before it counts as down: long enough for an election.
+/// A group counts as down after this many election timeouts without a primary, which is enough for an election.
 const ELECTION_TIMEOUTS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(200);
-/// Groups that are scanned at once; below a node's own limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of groups that are scanned concurrently. It is below a node's own limit of scans.
 const SCANS_AT_ONCE: usize = 2;
 const REQUESTS_AT_ONCE: usize = 64;
 
@@ -48,7 +54,7 @@ pub struct Reconciled {
     pub repaired: BTreeSet<String>,
     /// Why the groups may still not form one tree.
     pub unfinished: Option<String>,
-    /// That reason is a group without a primary, which has to be recovered too.
+    /// True if `unfinished` is due to a group without a primary, which has to be recovered too.
     #[serde(skip)]
     awaits_group: bool,
 }
@@ -96,6 +102,7 @@ pub async fn reconcile(operator: &Operator<'_>, options: &ClientOptions) -> Reco
     reconciled
 }
 
+/// Returns a group that still has no primary after the time for an election, if there is one.
 async fn group_without_primary<'a>(operator: &Operator<'a>) -> Option<&'a Group> {
     let until = Instant::now() + ELECTION_TIMEOUTS * operator.cluster.timeouts.election;
     loop {
@@ -104,10 +111,11 @@ async fn group_without_primary<'a>(operator: &Operator<'a>) -> Option<&'a Group>
         if Instant::now() >= until {
             return Some(down);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Scans and repairs in rounds until no damage is left, because one repair can make another necessary.
 async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled: &mut Reconciled) -> Result {
     let mut earlier = scan(operator, options).await?.suspects().map_err(failed)?;
     for _ in 0..2 * ROUNDS_MAX {
@@ -115,9 +123,11 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
             return Ok(());
         }
 
-        // Read between the scans: an inode that is still the same at its repair had the same names all through the second.
+        // The attributes are read between the two scans. An inode that still has them at its repair had the same names
+        // throughout the second scan.
         let reads = stream::iter(&earlier).map(|(ino, suspect)| copies_of(operator, *ino, suspect));
         let mut copies: BTreeMap<InodeId, Vec<Attr>> = reads.buffer_unordered(REQUESTS_AT_ONCE).try_collect().await?;
+
         let mut cross = scan(operator, options).await?;
         let later = cross.suspects().map_err(failed)?;
         let mut lasting = later.clone();
@@ -127,6 +137,8 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
         if all_due.is_empty() {
             return Ok(());
         }
+        // If the scan saw a directory twice or not at all, it has also miscounted the names in that directory. The
+        // repairs of inodes with exactly one home rely on those counts, so they wait for a later round.
         if later.values().any(Suspect::hides_names) {
             all_due.retain(|due| due.suspect.homes.len() != 1);
         }
@@ -135,7 +147,9 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
         let repairs =
             stream::iter(&all_due).map(|due| repair(operator, due, copies.remove(&due.ino).unwrap_or_default()));
         let results: Vec<_> = repairs.buffered(REQUESTS_AT_ONCE).collect().await;
-        results.iter().flatten().flatten().for_each(|done| note(reconciled, done, &paths[&done.ino]));
+
+        // Report the repairs that were made before returning the error of any other.
+        results.iter().flatten().flatten().for_each(|done| report_repair(reconciled, done, &paths[&done.ino]));
         results.into_iter().try_for_each(|result| result.map(drop))?;
 
         earlier = scan(operator, options).await?.suspects().map_err(failed)?;
@@ -143,7 +157,8 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
     Err(Failure::new(ErrorKind::Incomplete, "damaged files keep changing, or the root of their subvolume is lost"))
 }
 
-fn note(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
+/// Adds a completed repair to the report. `paths` are those of its inode before the repair.
+fn report_repair(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
     let pathless = paths.is_empty().then(|| format!("inode {}", repair.ino));
     let paths = paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()).chain(pathless);
     match repair.lost_found_dir {
@@ -153,12 +168,13 @@ fn note(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
     }
 }
 
-/// Returns the repair if the groups have carried it out.
+/// Submits the repair of one inode, and returns it if the groups have carried it out.
 async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result<Option<Repair>> {
     let lost_found_dir = match copies.first().filter(|_| due.needs_lost_found_dir) {
-        Some(attr) => root_for(operator, attr).await?,
+        Some(attr) => lost_found_dir_for(operator, attr).await?,
         None => None,
     };
+    // Skip the inode in this round if it has left a group since the scan, or if the root for its new name is missing.
     if copies.len() != due.suspect.homes.len() || lost_found_dir.is_some() != due.needs_lost_found_dir {
         return Ok(None);
     }
@@ -172,6 +188,7 @@ async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result
     Ok(outcome.is_ok().then_some(repair))
 }
 
+/// Reads the inode's attributes from each group in which the scan has found it.
 async fn copies_of(operator: &Operator<'_>, ino: InodeId, suspect: &Suspect) -> Result<(InodeId, Vec<Attr>)> {
     let mut copies = Vec::new();
     for &home in suspect.homes.keys() {
@@ -184,7 +201,9 @@ async fn copies_of(operator: &Operator<'_>, ino: InodeId, suspect: &Suspect) -> 
     Ok((ino, copies))
 }
 
-async fn root_for(operator: &Operator<'_>, attr: &Attr) -> Result<Option<NodeRef>> {
+/// Returns the directory in which a nameless inode gets a name: the root of its subvolume, or of the volume. Returns
+/// `None` if no group has the subvolume's root.
+async fn lost_found_dir_for(operator: &Operator<'_>, attr: &Attr) -> Result<Option<NodeRef>> {
     let directory = |ino, home| Some(NodeRef { ino, kind: FileKind::Directory, home });
     let Some(label) = lost_found_label(attr) else { return Ok(directory(InodeId::ROOT, GroupId::GLOBAL)) };
 
@@ -238,7 +257,7 @@ async fn scan(operator: &Operator<'_>, options: &ClientOptions) -> Result<CrossC
     scanned.map(|()| cross.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Waits for the end of all commands that hold locks now. Returns the name of each group's primary.
+/// Waits until all commands that hold locks now have ended. Returns each group with the name of its primary's node.
 async fn await_commands(operator: &Operator<'_>) -> Result<Vec<(GroupId, String)>> {
     let until = Instant::now() + SETTLE_TIMEOUT;
     let mut awaited: Option<BTreeSet<String>> = None;
@@ -251,11 +270,12 @@ async fn await_commands(operator: &Operator<'_>) -> Result<Vec<(GroupId, String)
         if let Some(primaries) = operator.cluster.groups.iter().map(primary).collect::<Option<Vec<_>>>() {
             let unfinished = primaries.iter().flat_map(|(_, primary)| &primary.status.unfinished);
             let locking = BTreeSet::from_iter(unfinished.filter(|one| one.locks_keys).map(|one| one.command.clone()));
+            // Only the commands of the first poll are awaited, since a busy cluster keeps starting new ones.
             if awaited.get_or_insert_with(|| locking.clone()).is_disjoint(&locking) {
                 return Ok(primaries.iter().map(|(group, primary)| (*group, operator.name(primary.node))).collect());
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(Failure::new(ErrorKind::Unavailable, "commands of several groups do not end: see `globalfs status`"))
 }

@@ -1,4 +1,8 @@
-//! The part of a purge that looks into the buckets, for blobs that no update has ever named.
+//! The part of a purge that deletes *strays*: blobs that were uploaded, but to which no update has ever referred.
+//!
+//! The metadata do not know these blobs, so they are found by listing the buckets and asking every group about each
+//! blob. A writer uploads before it commits, so a stray may still be on its way into a file. The purge therefore waits
+//! for the writers, and fails if a stray may still be committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -17,14 +21,16 @@ use multicast::ids::SessionId;
 
 use crate::operator::Operator;
 
-/// A running writer names or deletes its uploads within this time, unless its line is slow.
+/// A running writer commits or deletes its uploads within this time, unless its connection is slow.
 const WRITER_TIME: Duration = Duration::from_secs(15);
 
-/// Each with the time at which it was stored.
+/// Stray blobs, each with the time at which it was stored.
 type Strays = BTreeMap<BlobId, SystemTime>;
 
-/// Deletes the strays that were stored before `began`. Those of a running client may be on their way into a file, so
-/// they make the purge fail. So do those that a silent one may still commit, unless it `discards` them.
+/// Deletes the strays that were stored before `began`.
+///
+/// Fails if a stray belongs to a live session. Also fails if a stray is younger than `timeouts.stray`, so that a silent
+/// writer may still commit it, unless `discards` is set.
 pub(super) async fn delete(
     operator: &Operator<'_>,
     options: &ClientOptions,
@@ -33,6 +39,8 @@ pub(super) async fn delete(
 ) -> Result {
     let cluster = operator.cluster;
     let mut strays = find(operator, options, began).await?;
+    // First give running writers time to commit. If a writer then still seems live, wait one session timeout, after
+    // which a dead one no longer does.
     for pause in [WRITER_TIME, cluster.timeouts.session] {
         if !strays.is_empty() && (pause == WRITER_TIME || !writers(operator, &strays).await.is_empty()) {
             operator.progress.step(format!("waiting for the writers of {} blobs that no file names", strays.len()));
@@ -48,6 +56,7 @@ pub(super) async fn delete(
     if !writers.is_empty() {
         return unfinished(format!("let their writers finish or unmount them, and purge again: {writers}"));
     }
+
     let is_young = |stored: &&SystemTime| stored.elapsed().unwrap_or_default() < cluster.timeouts.stray;
     let young = strays.values().filter(is_young).count();
     if young > 0 && !discards {
@@ -63,6 +72,7 @@ pub(super) async fn delete(
         }
     }
 
+    // Replaced buckets and those of removed regions were not searched, so the operator has to delete them.
     let replaced = cluster
         .regions
         .iter()
@@ -76,7 +86,7 @@ pub(super) async fn delete(
     Ok(())
 }
 
-/// The labels of the live sessions that have written any of these.
+/// Returns the labels of the live sessions that have uploaded any of these blobs.
 async fn writers(operator: &Operator<'_>, blobs: &Strays) -> BTreeSet<String> {
     let ids = BTreeSet::from_iter(blobs.keys().map(|blob| SessionId(blob.writer).to_string()));
     let sessions = operator.statuses().await.into_iter().flat_map(|(_, status)| status.sessions);
@@ -85,6 +95,7 @@ async fn writers(operator: &Operator<'_>, blobs: &Strays) -> BTreeSet<String> {
     live.filter(|session| ids.contains(&session.session)).map(|session| plain(&session.label)).collect()
 }
 
+/// Lists the blobs that were stored before `began`, and that no group knows as used or as garbage.
 async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result<Strays> {
     let Operator { cluster, client, progress, .. } = *operator;
     let store = connect::store_unchecked(cluster, options, None)?;
@@ -95,6 +106,7 @@ async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTim
     };
 
     let mut strays = Strays::new();
+    // Several regions may share a bucket, which is listed only once.
     for region in cluster.regions.iter().filter(|region| cluster.host_of_bucket(region).number == region.number) {
         let unlisted =
             || format!("the nodes are purged, but the bucket of {} cannot be searched from this machine", region.name);

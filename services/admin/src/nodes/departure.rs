@@ -1,8 +1,11 @@
-//! A node that leaves a group may have its region's only replica. If that were deleted first, the region would lack the
-//! group's log until another node had caught up, and a failover to it would lose the group.
+//! Takes a node out of a group without leaving its region without a replica.
 //!
-//! In a region that gets learners, a successor therefore catches up first. The removal holds only for the members among
-//! which that was seen, so two departing nodes cannot rely on each other.
+//! The departing node may have its region's only replica of the group. If that replica were deleted first, the region
+//! would lack the group's log until another node had caught up, and a failover to the region would lose the group.
+//!
+//! In a region that gets learners automatically, a *successor* (another node of the region) therefore catches up first.
+//! The removal is conditional on the version of the membership in which the successor was seen to catch up, so two
+//! departing nodes cannot each rely on the other.
 
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ pub(super) async fn leave<'a>(operator: &Operator<'a>, group: &Group, node: &Nod
         let (checked, added) = prepare(operator, group, node).await?;
         successor = added.or(successor);
 
+        // This removes nothing if the membership has changed since `prepare`. The loop then checks again.
         let members = operator.remove_from(group, checked.version, node.id).await?;
         if members.member(node.id).is_none() {
             return operator.unhost(group, node.id, members).await.map(|_| successor);
@@ -30,8 +34,8 @@ pub(super) async fn leave<'a>(operator: &Operator<'a>, group: &Group, node: &Nod
     }
 }
 
-/// Waits until another node of the region has the group's log, if one can. Returns the members for which that holds, and
-/// the learner that it has added.
+/// Waits until another node of the region has the group's log, if any node can take it. Returns the membership in which
+/// this was checked, and the learner that was added, if any.
 pub(super) async fn prepare<'a>(
     operator: &Operator<'a>,
     group: &Group,
@@ -39,14 +43,15 @@ pub(super) async fn prepare<'a>(
 ) -> Result<(Membership, Option<&'a Node>)> {
     let region = operator.cluster.region(&node.region)?;
     let mut members = operator.members(group).await?;
-    // A replica that is down is of no use to a failover.
+    // A replica that is down is of no use to a failover, so it needs no successor.
     if !region.gets_learners() || operator.replica(group.id, node.id).await.is_none() {
         return Ok((members, None));
     }
 
     let mut added = None;
     loop {
-        // The node must be able to leave anyway: the judge objects if a promise needs it, and `follow::hand_over` warns.
+        // An error is ignored, because the node must be able to leave anyway. The judge of promises objects if a
+        // promise needs the replica, and `follow::hand_over` warns.
         if let Ok(Some(learner)) = follow::add_learner(operator, region, group, &members, Some(node)).await {
             added = Some(learner);
             members = operator.members(group).await?;
@@ -59,6 +64,8 @@ pub(super) async fn prepare<'a>(
         if added.is_some() {
             cancel_removal(operator.client, operator.cluster, &successor.name).await?;
         }
+
+        // The successor may itself leave the group meanwhile, so choose again when the membership changes.
         tokio::select! {
             biased;
             caught_up = operator.await_member(group, successor, TargetRole::Learner) => {
@@ -69,7 +76,7 @@ pub(super) async fn prepare<'a>(
     }
 }
 
-/// Of the other members in the node's region that answer.
+/// Returns the member with the highest applied index among the other nodes of the region that answer.
 async fn most_advanced_neighbour<'a>(
     operator: &Operator<'a>,
     group: &Group,

@@ -1,4 +1,7 @@
-//! Protects the replicas that a failover has left behind. They may have updates that only `region return` can save.
+//! Keeps commands from deleting or overwriting the replicas that a failover has left behind.
+//!
+//! A failover forces a group to continue without its members in the lost region. Their *old replicas* may have updates
+//! that never left that region, and that only `region return` can save.
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -7,16 +10,19 @@ use multicast::ids::ReplicaId;
 use super::Operator;
 
 impl Operator<'_> {
-    /// Fails if the node has such a replica. Returns false if it may have one but does not answer: it must then get
-    /// no request that would delete or overwrite it.
+    /// Fails if the node has an old replica of the group, and returns true if there is none to protect. Returns false
+    /// if the node may have one but does not answer: the caller must then send it no request that would delete or
+    /// overwrite the replica.
     pub(crate) async fn check_old_replica(&self, group: &Group, node: ReplicaId) -> Result<bool> {
         let Some(node) = self.cluster.nodes.iter().find(|known| known.id == node) else { return Ok(true) };
         let is_lost = self.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some());
+        // Without the topology, any region may be a lost one.
         if !is_lost && !self.cluster.is_topology_unknown {
             return Ok(true);
         }
 
         let members = self.members(group).await?;
+        // Only a forced group has old replicas, and only on nodes that are no longer its members.
         if !members.follows_force() || members.member(node.id).is_some() {
             return Ok(true);
         }
@@ -37,7 +43,8 @@ impl Operator<'_> {
         Err(Failure::new(ErrorKind::Conflict, problem))
     }
 
-    /// Nodes delete their replicas of a deleted group by themselves, also those that start much later.
+    /// Fails if any node has or may have an old replica of a group that is to be deleted. A silent node counts too,
+    /// because nodes delete their replicas of a deleted group by themselves, even if they start much later.
     pub(crate) async fn check_old_replicas(&self, group: &Group) -> Result {
         for node in &self.cluster.nodes {
             if self.check_old_replica(group, node.id).await? {

@@ -1,4 +1,9 @@
-//! Waits for the copies of contents that no writer has waited for.
+//! Waits until existing data are in as many regions as a promise requires.
+//!
+//! Under a policy with `sync`, a writer waits until that many further regions have its blobs and its log entries.
+//! Nobody has waited for data that were written before the policy was set, or that were cloned into the tree. A command
+//! makes up for that here. Blobs are copied by the nodes' replicators, so the command only polls, and fails if the
+//! copying stalls.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,19 +27,20 @@ use tokio::time::{Instant, sleep};
 
 use super::{Enforcer, shown};
 
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A wait ends when no copy has been made for so long.
+/// A wait fails when no copy has been made for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// A smaller file has too few pieces for its policy to need a second step.
+/// A file of up to this size has so few pieces that one update sets its policy and requests all its copies.
 const ONE_STEP_BYTES: u64 = 64 << 10;
 
+/// Returns, for each blob of a file, the regions in which it is stored or requested.
 async fn places_of(client: &Client, file: &Attr) -> fs_client::Result<Vec<Option<Places>>> {
     let blobs = Vec::from_iter(client.fs().reads().blobs_of(file.node()).await?.iter().map(|blob| blob.id));
     client.places(file.home, &blobs).await
 }
 
-/// Whether some blob of a file is neither in a region of the policy nor requested there.
+/// Whether a region of the policy neither has some blob of the file nor is due to get a copy of it.
 pub(super) async fn lacks_requests(client: &Client, attr: &Attr, policy: &InodePolicy) -> fs_client::Result<bool> {
     if attr.kind != FileKind::File || attr.size <= ONE_STEP_BYTES {
         return Ok(false);
@@ -54,9 +60,11 @@ fn is_synced(cluster: &Cluster, places: &Places, policy: &InodePolicy) -> bool {
 }
 
 impl Enforcer<'_> {
-    /// Returns when all files of a tree that have `sync` outlive as many regions as if they had been written there.
+    /// Waits until all files of a tree that have `sync` can outlive as many regions as if they had been written under
+    /// their present policy.
     pub(crate) async fn await_synced(&self, top: &Located) -> Result {
         let Enforcer { client, cluster, progress } = *self;
+        // Per group, the union of its inodes' policies with `sync`. The group's log is awaited after the walk.
         let synced = &RefCell::new(BTreeMap::<GroupId, InodePolicy>::new());
         let wait = |Visit { node, .. }| async move {
             let Some(policy) = client.fs().writes().sync_policy(node).await? else { return Ok(Some(())) };
@@ -74,7 +82,7 @@ impl Enforcer<'_> {
                 if places.iter().flatten().all(|places| is_synced(cluster, places, &policy)) {
                     break;
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(Some(()))
         };
@@ -89,7 +97,9 @@ impl Enforcer<'_> {
             walked = client.fs().trees().walk(Walk::CONTENTS, (top.attr.node(), ()), wait, report) => {
                 walked.map_err(|error| path_failure(&top.path, error))?;
             }
-            failure = self.stall(&top.path, || (synced.borrow().keys().copied().collect(), done.get())) => return Err(failure),
+            failure = self.await_stall(&top.path, || (synced.borrow().keys().copied().collect(), done.get())) => {
+                return Err(failure);
+            }
         }
 
         for (group, policy) in synced.take() {
@@ -98,8 +108,11 @@ impl Enforcer<'_> {
         Ok(())
     }
 
-    /// Names and small files from before a promise of `sync` are only in the logs, and nobody has waited for those. Returns
-    /// whether all that these groups have committed reaches enough regions within the deadline.
+    /// Waits until all that these groups have committed is in enough regions. Warns and returns false if that fails
+    /// within the deadline.
+    ///
+    /// Names and small files are stored only in the logs, and nobody has waited for those that are older than the
+    /// promise of `sync`.
     pub(super) async fn have_logs_spread(&self, intent: &Intent, groups: &BTreeSet<GroupId>) -> bool {
         let policy = &self.cluster.suspensions().apply(&intent.policy).filtered(|region| self.is_in_use(region));
         if policy.sync == 0 || !Safeguard::SpreadLogs.is_on() {
@@ -132,12 +145,15 @@ impl Enforcer<'_> {
             .map_err(client_failure)
     }
 
-    /// Returns when neither the caller's count nor the copies of its groups have advanced for a while. The replicators
-    /// have an order of their own, so any copy is progress, unless others fail.
-    async fn stall(&self, path: &str, state: impl Fn() -> (Vec<GroupId>, u64)) -> Failure {
+    /// Returns an error once nothing has advanced for `STALL_MAX`. `state` gives the groups to watch, and the caller's
+    /// own count of progress.
+    ///
+    /// The replicators copy in an order of their own, so any copy of these groups counts as progress, except in a
+    /// backlog that has failed copies.
+    async fn await_stall(&self, path: &str, state: impl Fn() -> (Vec<GroupId>, u64)) -> Failure {
         let mut last = (0, Instant::now());
         while last.1.elapsed() < STALL_MAX {
-            sleep(4 * PAUSE).await;
+            sleep(4 * POLL_INTERVAL).await;
             let (groups, mut count) = state();
             for group in groups {
                 let backlogs = self.client.copies(group).await.ok().flatten().unwrap_or_default().backlogs;
@@ -158,18 +174,20 @@ impl Enforcer<'_> {
         Failure::new(ErrorKind::Incomplete, problem)
     }
 
-    /// Has the buckets sampled, and returns when the judge calls a tree's promise kept.
+    /// Has the nodes sample the buckets, and waits until the judge calls the tree's promise kept. Fails if the copying
+    /// in `group` stalls.
     pub(crate) async fn await_kept(&self, top: InodeId, group: GroupId) -> Result {
         let Enforcer { client, cluster, progress } = *self;
-        let said = RefCell::new(String::new());
+        let last_report = RefCell::new(String::new());
         let judging = async {
             let mut nodes = probe_buckets(client, cluster, true).await;
             loop {
                 let mut assessment = Assessment::make(client, cluster, &nodes).await;
-                // The command has warned of them, and cannot change them.
+                // Ignore writers of older releases: the command has warned of them, and cannot change them.
                 assessment.promises.iter_mut().for_each(|one| {
                     one.findings.retain(|finding| *finding != maintenance_core::promise::Finding::OlderWriters)
                 });
+
                 let judged = assessment.of_tree(top);
                 let verdict = judged.map_or(Verdict::Unknown, |judged| Verdict::of(&judged.findings));
                 let report = judged
@@ -177,17 +195,20 @@ impl Enforcer<'_> {
                 if verdict == Verdict::Kept {
                     return;
                 }
-                if said.replace(report.clone()) != report {
+
+                if last_report.replace(report.clone()) != report {
                     progress.step(report);
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
                 nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
             }
         };
 
         tokio::select! {
             () = judging => Ok(()),
-            _ = self.stall("", || (vec![group], 0)) => Err(Failure::new(ErrorKind::Incomplete, format!("{}; see `globalfs doctor`", said.borrow()))),
+            _ = self.await_stall("", || (vec![group], 0)) => {
+                Err(Failure::new(ErrorKind::Incomplete, format!("{}; see `globalfs doctor`", last_report.borrow())))
+            }
         }
     }
 }

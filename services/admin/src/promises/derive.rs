@@ -1,4 +1,11 @@
-//! Records the intents of trees that an earlier release has protected, from their directories' policies and groups.
+//! Derives the intents of trees that were protected by a release without a registry.
+//!
+//! An *intent* is the stored form of a tree's promise. Earlier releases only set policies on inodes and placed them in
+//! groups, so what the user asked for has to be inferred from those, once, after the upgrade. An intent begins at each
+//! directory that is better protected than the tree around it.
+//!
+//! An entry with less protection than its tree may be deliberate. The intent is then recorded as `Disputed`, so that
+//! the gap is reported but not repaired.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,8 +22,9 @@ use metadata::wire::types::{InodeId, TimeNs};
 
 use super::{Enforcer, relocated, shown};
 
-/// The intent that begins at a directory, if any. `marked` are the regions of its group's `--survive`.
-fn guess(dir: &Attr, path: &str, policy: InodePolicy, marked: Vec<u16>, outer: Option<&Intent>) -> Option<Intent> {
+/// Returns the intent that begins at a directory, if any. `marked` are the `--survive` regions of the directory's
+/// group, and `outer` is the intent of the tree around it.
+fn infer(dir: &Attr, path: &str, policy: InodePolicy, marked: Vec<u16>, outer: Option<&Intent>) -> Option<Intent> {
     let inherited = intents::inherited(dir.node(), path, outer);
     let is_inside = inherited.survival.as_ref().is_some_and(|survival| survival.group == dir.home);
     if !marked.is_empty() && policy.sync > 0 && !is_inside {
@@ -27,11 +35,13 @@ fn guess(dir: &Attr, path: &str, policy: InodePolicy, marked: Vec<u16>, outer: O
         });
     }
 
-    // A weaker directory may have been asked for, or moved in. Only its owner knows, so the audit is to report it.
+    // A weaker policy than the outer one may have been asked for, or the directory may have been moved in. Only its
+    // owner knows, so it gets no exemption, and the audit reports it.
     let policy = policy.union(&inherited.policy);
     (policy != inherited.policy).then_some(Intent { policy, ..inherited })
 }
 
+/// Returns the numbers of the regions that `--survive` has named for the directory's group.
 fn marked_regions(cluster: &Cluster, dir: &Attr) -> Vec<u16> {
     let names = cluster.groups.iter().filter(|group| group.id == dir.home).flat_map(|group| &group.survives);
     let known = || cluster.regions.iter().chain(&cluster.removed_regions);
@@ -39,7 +49,7 @@ fn marked_regions(cluster: &Cluster, dir: &Attr) -> Vec<u16> {
 }
 
 impl Enforcer<'_> {
-    /// Walks all directories, unless that was done. It changes no file.
+    /// Walks all directories and records their intents, unless that was done before. It changes no file.
     pub(crate) async fn derive(&self) -> Result {
         let Enforcer { client, cluster, progress } = *self;
         let trees = client.fs().trees();
@@ -49,6 +59,7 @@ impl Enforcer<'_> {
         }
 
         let found = &RefCell::new(Vec::new());
+        // A directory passes down its path, the intent that governs it, and whether its group is one of `--survive`.
         let look = |visit: Visit<(Arc<str>, Option<Arc<Intent>>, bool)>| async move {
             let path = visit.path_in(&visit.above.0);
             let (_, outer, is_below_mark) = visit.above;
@@ -61,9 +72,9 @@ impl Enforcer<'_> {
             }
 
             let recorded = registry.intent(dir.ino).cloned();
-            let guessed = guess(&dir, &path, policy, marked, outer.as_deref()).filter(|_| recorded.is_none());
-            found.borrow_mut().extend(guessed.clone());
-            Ok(Some((path.into(), recorded.or(guessed).map(Arc::new).or(outer), is_marked)))
+            let inferred = infer(&dir, &path, policy, marked, outer.as_deref()).filter(|_| recorded.is_none());
+            found.borrow_mut().extend(inferred.clone());
+            Ok(Some((path.into(), recorded.or(inferred).map(Arc::new).or(outer), is_marked)))
         };
         let root = client.fs().table().directory(InodeId::ROOT);
         trees
@@ -71,7 +82,8 @@ impl Enforcer<'_> {
             .await
             .map_err(client_failure)?;
 
-        // Each audit must end at the intents below its tree.
+        // Each audit must stop at the intents below its tree. Those are not recorded yet, so the audits use a copy of
+        // the registry that has them all.
         let found = found.take();
         let mut future = (**registry).clone();
         for record in found.iter().cloned().map(Record::Tree) {
@@ -91,6 +103,8 @@ impl Enforcer<'_> {
             let regions = trees.group_policy(group.id).await.map_err(client_failure)?;
             trees.note_group_policy(group.id, &regions, &[].into()).await.map_err(client_failure)?;
         }
+
+        // This marker comes last, so that an interrupted derivation is repeated.
         trees.record(Record::Derivation, None).await.map(drop).map_err(client_failure)
     }
 }
@@ -104,7 +118,7 @@ mod tests {
 
     fn below(outer: Option<&Intent>, regions: &[u16], sync: u8, marked: &[u16]) -> Option<Intent> {
         let dir = Attr::blank(NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: GroupId(3) });
-        guess(&dir, "/d", InodePolicy { regions: regions.to_vec(), sync }, marked.to_vec(), outer)
+        infer(&dir, "/d", InodePolicy { regions: regions.to_vec(), sync }, marked.to_vec(), outer)
     }
 
     #[test]

@@ -1,4 +1,8 @@
-//! A group's policy covers the inodes that live in it. Below its directory there may be *guests*, which do not.
+//! Extends a group's data policy to the inodes of other groups below its directory.
+//!
+//! A group's policy covers only the inodes whose home is that group, the *host*. Below its directory there may be
+//! *guests*: inodes with another home, for example because they were renamed in. A user expects the policy to cover the
+//! whole directory, so guests get the host's regions as a policy of their own.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,25 +22,27 @@ use tokio::time::timeout;
 
 use super::{Enforcer, shown};
 
-/// A group that takes longer counts as down.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A group that takes longer than this to report its policy counts as down.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The most paths of uncovered guests that are collected for the warning.
 const NAMED_MAX: usize = 1000;
 
 impl Enforcer<'_> {
-    /// After the policy of the group at `path` has gone from `old` to `new`: extends it to the files of other groups,
-    /// and to the directories that had the old one. Other directories may be placed apart on purpose, so it names them.
+    /// Call this after the policy of `host`, the group at `path`, has changed from the regions `old` to `new`. Extends
+    /// the policy to guest files, and to the guest directories that had the old one. Other guest directories may have
+    /// been placed apart on purpose, so they are only named in a warning.
     pub(crate) async fn cover_guests(&self, path: &str, host: GroupId, old: &[u16], new: &[u16]) -> Result {
         let fs = self.client.fs();
         let top = fs.trees().resolve(path.as_bytes()).await.map_err(|error| path_failure(path, error))?;
-        let with_way = |known: &GroupIntent| GroupIntent {
+        let with_groups_above = |known: &GroupIntent| GroupIntent {
             groups_above: &known.groups_above | &top.groups_above(),
             ..known.clone()
         };
-        // Setting the policy has warned if the global group is down.
-        let _ = fs.trees().note_group(host, with_way).await;
+        // An error is ignored: setting the policy has already warned if `global` is down.
+        let _ = fs.trees().note_group(host, with_groups_above).await;
 
         let ask = async |id| {
-            Some((id, timeout(PATIENCE, self.client.copies(id)).await.ok()?.ok()??.policy.unwrap_or_default().regions))
+            Some((id, timeout(TIMEOUT, self.client.copies(id)).await.ok()?.ok()??.policy.unwrap_or_default().regions))
         };
         let policies = join_all(self.cluster.groups.iter().map(|group| ask(group.id))).await;
         let policies = &BTreeMap::from_iter(policies.into_iter().flatten());
@@ -56,6 +62,7 @@ impl Enforcer<'_> {
                     }
                     !old.is_empty() && has_all(&regions, old)
                 }
+                // The guest's group has not answered.
                 None => false,
             };
 

@@ -1,4 +1,15 @@
 //! Makes trees follow their intents. Commands and the nodes' [`Steward`](crate::Steward) share this code.
+//!
+//! A *promise* is the protection that a user has asked for a tree, and an *intent* is its stored form in the registry
+//! of `global`. The protection itself comes from each inode's policy and home group, which are changed inode by inode.
+//! An interruption or a concurrent rename can thus leave a *stray*: an entry that does not follow its intent. (This is
+//! unrelated to stray blobs.) An intent therefore becomes `Applied` only after a walk has found no stray.
+//!
+//! An intent holds from its *top* inode down to the next inode with an intent. Three operations build on each other:
+//!
+//! - *audit* walks the tree and lists the strays, and can set missing policies as it goes;
+//! - *enforce* audits and sets policies, and moves the inodes of a *surviving* tree (`--survive`) into its group;
+//! - *settle* enforces, waits until enough regions have the groups' logs, and records the intent's new state.
 
 mod copies;
 pub(crate) mod derive;
@@ -26,8 +37,9 @@ use metadata::wire::types::{InodeId, TimeNs};
 
 use crate::subvolume::quota;
 
-/// A pass misses what is renamed meanwhile.
+/// The most passes that move the inodes of a surviving tree. One pass can miss entries that are renamed meanwhile.
 const PASSES_MAX: usize = 3;
+/// The most strays that an audit lists.
 const STRAYS_MAX: usize = 1000;
 
 /// Applies intents, and tells the user what a change does to them.
@@ -41,19 +53,19 @@ pub(crate) struct Enforcer<'a> {
 /// What a walk has seen of a tree.
 #[derive(Default)]
 pub(crate) struct Audit {
-    /// The groups of its inodes, and of new ones.
+    /// The groups that hold the tree's inodes, or will get its new ones.
     pub groups: BTreeSet<GroupId>,
     /// The paths of the first entries that do not follow the intent.
     pub strays: Vec<String>,
-    /// Other intents hold below it.
+    /// True if inodes below the top have intents of their own.
     pub has_nested: bool,
-    /// The inodes that were moved to make it follow.
+    /// The number of inodes that were moved into the group of a surviving tree.
     pub moved: u64,
-    /// The tree has `sync`, and too few regions have the logs of its groups yet.
+    /// True if the tree has `sync`, and too few regions have the logs of its groups yet.
     pub awaits_logs: bool,
 }
 
-/// Shows a walk on a counter.
+/// Returns a callback that shows a walk's progress on a counter.
 pub(crate) fn shown(counter: &Counter) -> impl Fn(u64, u64) {
     |done, found| {
         counter.set_total(found);
@@ -72,7 +84,7 @@ impl Watcher for Enforcer<'_> {
             ));
         }
 
-        // A tree that goes on surviving only loses further regions.
+        // If the tree keeps `--survive`, it loses only additional regions, so the warning leaves survival out.
         let promise = |intent: &Intent| {
             Promise::of_tree(
                 &Intent { survival: intent.survival.clone().filter(|_| new.survival.is_none()), ..intent.clone() },
@@ -111,13 +123,15 @@ impl Enforcer<'_> {
         self.client.change_tree(top, self).await.map_err(client_failure)
     }
 
-    /// Walks a tree down to the next intents. With `mends`, each inode first gets the policy.
+    /// Walks a tree down to the next intents, and lists its strays. With `mends`, each inode first gets the intent's
+    /// policy in addition to its own.
     pub async fn audit(&self, registry: &Registry, top: &Located, intent: &Intent, mends: bool) -> Result<Audit> {
         let fs = self.client.fs();
         let wanted = &intent.policy.filtered(|region| !self.cluster.is_removed(region));
         let audit = &RefCell::new(Audit::default());
         let check = |visit: Visit<Arc<str>>| async move {
-            // The intent of a hard-linked file exempts it only from the tree in which it was named.
+            // A hard-linked file can be in several trees. Its own intent exempts it only from the tree that contains
+            // the path in that intent.
             let is_inside = |nested: &Intent| {
                 nested.top.kind == FileKind::Directory || Path::new(&nested.path).starts_with(&top.path)
             };
@@ -134,13 +148,15 @@ impl Enforcer<'_> {
             } else {
                 wanted.clone()
             };
-            // A large file gets its policy in steps, of which an interruption may have left some out.
+            // A large file's copies are requested in several updates, so after an interruption the file may have the
+            // policy but lack some requests.
             if mends && (!policy.covers(wanted) || copies::lacks_requests(self.client, &attr, wanted).await?) {
                 policy = policy.union(wanted);
                 fs.writes().set_inode_policy(attr.node(), &policy).await?;
             }
 
             let path = visit.path_in(&visit.above);
+            // Rules of `place auto` place new directories in further groups.
             let rules =
                 self.cluster.rules.iter().filter(|rule| rule.directory.ino == attr.ino && intent.survival.is_none());
             let mut audit = audit.borrow_mut();
@@ -163,7 +179,7 @@ impl Enforcer<'_> {
     }
 
     /// Makes a tree follow an intent, as far as that is possible. With `options`, a surviving tree is also checked on
-    /// one state of its group, in which no rename can hide anything.
+    /// one consistent state of its group, where no concurrent rename can hide a stray.
     pub async fn enforce(&self, top: &Located, intent: &Intent, options: Option<&ClientOptions>) -> Result<Audit> {
         let change = self.client.change_tree(top.clone(), self).await.map_err(client_failure)?;
         let Some(survival) = &intent.survival else { return self.audit(&change.registry, top, intent, true).await };
@@ -206,6 +222,8 @@ impl Enforcer<'_> {
             None if audit.awaits_logs => IntentState::Applying,
             None => IntentState::Applied,
         };
+
+        // Find the top again, because enforcing may have moved it to another group.
         let moved = self.client.fs().trees().find(intent.top, &found.path).await.map_err(client_failure)?;
         self.revise(
             intent,
@@ -215,10 +233,10 @@ impl Enforcer<'_> {
         Ok(audit)
     }
 
-    /// Settles all intents that a change has written.
+    /// Settles all intents that a change has written, which `rewritten` names by their tops.
     pub async fn settle_all(&self, rewritten: impl IntoIterator<Item = InodeId>) -> Result {
         for top in rewritten {
-            // A failover could still discard the change itself.
+            // Until enough regions have the logs, a failover could discard the change itself, so report no success.
             if self.settle(top, None).await?.awaits_logs {
                 let problem = "the change is made, but has not reached enough regions to outlive this one: the nodes \
                                continue, and `globalfs doctor` ends with 0 when it has";
@@ -228,7 +246,8 @@ impl Enforcer<'_> {
         Ok(())
     }
 
-    /// Records what was seen of a tree, unless a command has asked for something else meanwhile.
+    /// Replaces the intent `seen` by `next` with a compare-and-swap, unless a command has asked for something else
+    /// meanwhile.
     pub async fn revise(&self, seen: &Intent, next: Intent) -> Result {
         loop {
             let registry = self.client.registry().await.map_err(client_failure)?;
@@ -244,13 +263,15 @@ impl Enforcer<'_> {
     }
 }
 
-/// An intent with its tree's present place.
+/// Returns the intent with the present home, path and ancestor groups of its top.
 pub(crate) fn relocated(intent: &Intent, found: &Located) -> Intent {
     let groups_above = if found.is_misplaced() { intent.groups_above.clone() } else { found.groups_above() };
     Intent { top: found.attr.node(), path: found.path.clone(), groups_above, ..intent.clone() }
 }
 
-/// What to write if the intent `seen` was to become `next`, and is `present` by now.
+/// Merges the change from `seen` to `next` with a concurrent change from `seen` to `present`. Returns `None` if nothing
+/// is to be written: the user has asked for another protection, the intent was set back to `Applying`, or the result
+/// equals `present`.
 fn merged(seen: &Intent, present: &Intent, mut next: Intent) -> Option<Intent> {
     let is_reopened = present.state == IntentState::Applying && seen.state != IntentState::Applying;
     if next.state == seen.state {

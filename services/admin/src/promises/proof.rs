@@ -1,7 +1,9 @@
-//! Checks on one state of its group that a whole surviving tree is there, with its policy.
+//! Checks that all of a surviving tree (`--survive`) is in its group and has its policy.
 //!
-//! If anything in the tree is not, then some directory that is has an entry that is not. So only such pairs are looked
-//! for, by two joins in temporary files.
+//! A walk by names can miss entries that are renamed meanwhile, so this check scans the rows of one consistent state of
+//! the group. An inode is *covered* if it is in the group and has the policy. The tree's top is covered, so if anything
+//! below it is not, then some covered directory has an entry that is not: a *gap*. It is therefore enough to look for
+//! gaps, which takes two joins. Both are partitioned by inode number in temporary files, to bound memory.
 
 use std::collections::BTreeSet;
 
@@ -22,15 +24,17 @@ use multicast::ids::GroupId;
 use super::{Enforcer, STRAYS_MAX};
 use crate::operator::Operator;
 
+/// The number of partitions of each join.
 const PARTS: usize = 128;
 
-/// A directory, a name in it, and its inode.
+/// A directory entry: the directory, the name, and the inode that it refers to.
 type Name = (InodeId, Bytes, NodeRef);
 type Stored<T> = std::result::Result<T, metadata::Error>;
 
-/// The rows of one group, each in the part of its inode.
+/// The rows of one group, partitioned by inode number.
 #[derive(Default)]
 struct Rows {
+    /// All directory entries, each in the partition of the inode that it refers to.
     names: Spill,
     /// The inodes that have the policy.
     covered: Spill,
@@ -53,6 +57,7 @@ impl Rows {
 
     /// The entries of covered directories that are in another group, or not covered.
     fn gaps(&self, group: GroupId) -> Stored<Vec<Name>> {
+        // First join, on the inode of each entry: keep the unprotected entries, and partition them by directory.
         let mut suspects = Spill::default();
         for part in 0..PARTS {
             let covered = BTreeSet::<InodeId>::from_iter(self.covered.records(part)?);
@@ -64,6 +69,7 @@ impl Rows {
             })?;
         }
 
+        // Second join, on the directory: keep the entries whose directory is covered.
         let mut gaps = Vec::new();
         for part in 0..PARTS {
             let covered = BTreeSet::<InodeId>::from_iter(self.covered.records(part)?);
@@ -74,7 +80,8 @@ impl Rows {
 }
 
 impl Enforcer<'_> {
-    /// The paths of the first entries that do not follow the intent.
+    /// Returns the paths of up to `STRAYS_MAX` entries that do not follow the intent, from a scan on the group's
+    /// primary.
     pub(super) async fn strays_in_one_state(
         &self,
         options: &ClientOptions,
@@ -95,6 +102,7 @@ impl Enforcer<'_> {
         .await?;
         endpoint.close().await;
 
+        // The group may hold other trees too. A gap counts only if the nearest intent above it is this one.
         let mut strays = Vec::new();
         let has_intent = |ino| ino == intent.top.ino || tree.registry.intent(ino).is_some();
         for (dir, name, _) in rows.gaps(group.id)?.into_iter().filter(|(.., node)| !has_intent(node.ino)) {

@@ -1,4 +1,7 @@
-//! Intents whose tops are no longer where they were: renamed files, and trees that a copy has replaced.
+//! Keeps an intent (the stored form of a promise) attached to its tree when the recorded path leads elsewhere.
+//!
+//! An intent is keyed by the inode at its top, and its path is only a hint. A renamed file has to be searched for, to
+//! learn its new path. A tree that a copy has replaced has a new top inode, to which the intent must be passed on.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -12,12 +15,14 @@ use metadata::wire::registry::{Intent, IntentState, Record};
 use super::{Enforcer, relocated};
 
 impl Enforcer<'_> {
-    /// Looks for a renamed file, in ever wider circles around its old path.
+    /// Searches for a file that no longer has its recorded path: below its old directory first, then below each
+    /// ancestor in turn. Returns `file` unchanged if it was not renamed, or is not found.
     pub(super) async fn search(&self, file: Located) -> fs_client::Result<Located> {
         let trees = self.client.fs().trees();
         let found = &OnceCell::new();
         let wanted = file.attr.ino;
 
+        // The directory of the previous iteration, whose subtree need not be walked again.
         let mut searched = None;
         for (end, _) in file.path.rmatch_indices('/').filter(|_| file.is_misplaced()) {
             let Ok(dir) = trees.resolve(&file.path.as_bytes()[..=end]).await else { continue };
@@ -44,7 +49,8 @@ impl Enforcer<'_> {
         let successor = successor_of(self.client, self.cluster, &registry, intent).await.map_err(client_failure)?;
         let Some(successor) = successor else { return Ok(()) };
 
-        // Several intents may have had this path, and the successor follows the last.
+        // Several intents may have had this path, and the successor follows the last of them. So take the successor's
+        // own policy, not this intent's.
         let policy = self.client.policy(&successor.path).await.map_err(client_failure)?;
         let next = Intent { policy, state: IntentState::Applying, ..relocated(intent, &successor) };
         self.client.fs().trees().record(Record::Tree(next), Some(0)).await.map_err(client_failure)?;

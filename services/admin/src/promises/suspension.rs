@@ -1,4 +1,8 @@
-//! Passes the topology's [suspensions](metadata::wire::suspension) on to the groups.
+//! Copies the topology's [suspensions](metadata::wire::suspension) into the groups.
+//!
+//! A failover *suspends* the lost region: policies still name it, but no writer waits for it, and a substitute may get
+//! its copies. Each group has its own copy of the suspensions, which must follow the topology. Both commands and the
+//! steward send these updates, so a sender with an older topology must not undo the update of a newer one.
 
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::GroupId;
@@ -14,23 +18,24 @@ use multicast::levels::SUSPENSION_LEVEL;
 use super::Enforcer;
 
 impl Enforcer<'_> {
-    /// Updates the groups that the facts show to be outdated.
+    /// Updates the groups whose suspensions differ from the topology's, according to `facts`.
     pub(crate) async fn spread_suspensions(&self, facts: &Facts) -> Result {
         if facts.outdated_suspensions().next().is_none() {
             return Ok(());
         }
 
-        // First, because this read gives a new client the time to find the group after a failover.
+        // This read comes first, because it gives a new client the time to find `global` after a failover.
         let registry = self.client.registry().await.map_err(client_failure)?;
 
-        // The topology is read after the groups' states, and a group refuses the change if its state is newer. So an older
-        // topology never replaces a newer one.
+        // The topology is read after the groups' suspensions in `facts`, and a group refuses the change if its
+        // suspensions have changed since. So an older topology never replaces a newer one.
         let newest = self.cluster.clone().with_topology(&topology::fetch(self.client).await?);
         if newest.suspensions() != facts.suspensions {
             return Ok(());
         }
 
-        // Nobody has waited for the logs to reach a region that now counts, so its trees must settle again.
+        // A substitute or a returning region now begins to count, but nobody has waited for the logs to reach it. Its
+        // trees with `sync` go back to `Applying`, so that they are settled again.
         let gains_region = |intent: &&Intent| {
             let next = facts.suspensions.apply(&intent.policy);
             facts.outdated_suspensions().any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))
@@ -44,6 +49,7 @@ impl Enforcer<'_> {
         join_all(updates).await.into_iter().collect()
     }
 
+    /// Replaces one group's suspensions if they are still `old`. Skips a group whose level has no suspensions.
     async fn suspend_in(&self, home: GroupId, old: &GroupSuspensions, facts: &Facts) -> Result {
         if self.client.level(home).await.map_err(client_failure)? < SUSPENSION_LEVEL {
             return Ok(());

@@ -1,5 +1,8 @@
-//! A failover continues each group from the best replica that answers. A silent one may be better, and the only one with
-//! updates that were promised. The failover then refuses, until that node answers or the operator gives it up by name.
+//! Keeps a failover from discarding promised updates that only a *silent* node has: one that does not answer.
+//!
+//! A failover forces each group without a quorum to continue from its most advanced replica that answers. A silent
+//! replica outside the lost region may be further ahead, and may be the only one with updates that a promise covers.
+//! The failover then refuses, until that node answers or the operator gives it up with `--give-up`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +14,8 @@ use multicast::safeguard::Safeguard;
 
 use super::risk::Standing;
 
-/// Fails if a force could discard promised updates that a silent node outside `lost` still has.
+/// Fails if forcing a group could discard promised updates that a silent node outside `lost` still has. `given_up`
+/// names the nodes whose loss the operator accepts.
 pub(super) fn check(
     cluster: &Cluster,
     assessment: &Assessment<'_>,
@@ -35,6 +39,7 @@ pub(super) fn check(
         };
         let subject = match assessment.promises.iter().find(is_at_risk) {
             Some(judged) => assessment.report(judged).subject,
+            // The registry could not be read, so any tree may have a promise.
             None if assessment.registry.is_none() => "a tree".into(),
             None => continue,
         };
@@ -50,7 +55,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// A group of which no replica answers seems lost, but a silent node may still have it.
+/// Returns a warning for each group that seems lost because no replica outside `lost` answers, although a silent node
+/// may still have one.
 pub(super) fn warnings(cluster: &Cluster, standings: &[Standing<'_>], lost: &Region) -> impl Iterator<Item = String> {
     standings.iter().filter(|standing| standing.outside.is_empty()).filter_map(|standing| {
         let mut nodes = silent_members(standing, lost);
@@ -65,7 +71,8 @@ pub(super) fn warnings(cluster: &Cluster, standings: &[Standing<'_>], lost: &Reg
     })
 }
 
-/// If no replica answers, any silent node may be a member.
+/// Returns the group's silent members outside `lost`. If no replica outside answers, the membership is unknown, and
+/// every silent node there counts.
 fn silent_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
     let is_member = |node: &Node| {
         standing.outside.first().is_none_or(|(_, best)| best.members.iter().any(|member| member.node == node.id.0))
@@ -73,7 +80,8 @@ fn silent_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
     standing.silent.iter().copied().filter(|node| node.region != lost.name && is_member(node)).collect()
 }
 
-/// Without `sync`, a promise covers only what is older than the allowed lag.
+/// Whether the best replica that answers may lag by more than `timeouts.lag`. Without `sync`, a promise covers only the
+/// updates that are older than that.
 fn is_stale(cluster: &Cluster, standing: &Standing<'_>) -> bool {
     standing.outside.first().is_none_or(|(_, best)| u128::from(best.silence_ms) > cluster.timeouts.lag.as_millis())
 }

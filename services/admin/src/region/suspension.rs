@@ -1,4 +1,8 @@
-//! What a failover does to the promises that name the lost region.
+//! Plans and carries out what a failover does to the promises that name the lost region.
+//!
+//! A failover changes no policy. It *suspends* the region until its return: writers no longer wait for it, and a
+//! *substitute*, if the operator names one, gets its copies. The plan tells the operator for each promise whether its
+//! tree will still take writes, and with how many copies.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,12 +21,13 @@ use crate::follow;
 use crate::operator::Operator;
 use crate::promises::Enforcer;
 
-/// The command's client may still count a group as unreachable that has just been forced.
+/// The pause before a second attempt to update the groups. The command's client may still count a group as unreachable
+/// that has just been forced.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The part of a failover's plan that concerns policies.
 pub struct Suspension<'a> {
-    /// False below the level at which groups can suspend a region.
+    /// False if a group's level is too low to suspend a region.
     pub is_possible: bool,
     /// The region that gets the lost one's copies.
     pub substitute: Option<&'a Region>,
@@ -37,8 +42,9 @@ pub struct PlannedPromise {
     subject: String,
     /// The regions that get its contents.
     regions: Vec<String>,
-    /// The buckets that have a file when `fsync` returns in one of those regions. `None` without `sync`.
+    /// The number of buckets that have a file when `fsync` returns in one of `regions`. `None` without `sync`.
     synced_copies: Option<usize>,
+    /// False if writes can fail, because they need a group or a region that is down.
     takes_writes: bool,
 }
 
@@ -61,7 +67,8 @@ impl fmt::Display for PlannedPromise {
 }
 
 impl<'a> Suspension<'a> {
-    /// Without a `named` substitute, that of an earlier run stays.
+    /// Predicts the effect of suspending `lost`. `named` is the substitute that the operator has asked for; without it,
+    /// the substitute of an earlier run stays.
     pub(super) fn plan(
         cluster: &'a Cluster,
         assessment: &Assessment<'_>,
@@ -78,7 +85,8 @@ impl<'a> Suspension<'a> {
         let mut after = before.clone();
         after.0.insert(lost.number, substitute.map(|region| region.number));
 
-        let is_left = |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
+        let has_replica_left =
+            |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
         let is_silent = |region: &Region| {
             let mut nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
             nodes.all(|node| standings.iter().flat_map(|one| &one.silent).any(|silent| silent.id == node.id))
@@ -90,14 +98,17 @@ impl<'a> Suspension<'a> {
             let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
             let sync = usize::from(policy.sync);
             let answering = regions.iter().filter(|region| !is_silent(region)).count();
+            // Without suspensions, writers still count the lost region, so `sync + 1` other buckets must be left.
             let can_sync = (is_possible || buckets > sync) && answering >= regions.len().min(sync + 1);
             PlannedPromise {
                 subject: assessment.report(judged).subject,
                 regions: regions.iter().map(|region| region.name.clone()).collect(),
                 synced_copies: (sync > 0).then(|| buckets.clamp(1, sync + 1)),
-                takes_writes: judged.promise.groups.iter().all(is_left) && (sync == 0 || can_sync),
+                takes_writes: judged.promise.groups.iter().all(has_replica_left) && (sync == 0 || can_sync),
             }
         };
+
+        // A promise is also affected if the lost region is the substitute of one of its regions.
         let is_concerned = |judged: &&Judged| {
             let mut regions = judged.promise.policy.regions.iter();
             regions.any(|region| *region == lost.number || before.stand_in(*region) == Some(lost.number))
@@ -108,6 +119,7 @@ impl<'a> Suspension<'a> {
         named.map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named)).map(|()| plan)
     }
 
+    /// Fails if `substitute` cannot take the place of `lost`.
     fn check_substitute(&self, cluster: &Cluster, lost: &Region, substitute: &Region) -> Result {
         let name = &substitute.name;
         let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
@@ -136,14 +148,17 @@ impl<'a> Suspension<'a> {
         Ok(())
     }
 
+    /// Whether any affected promise has `sync`.
     pub(super) fn has_synced_trees(&self) -> bool {
         self.promises.iter().any(|planned| planned.synced_copies.is_some())
     }
 
-    /// Tells the groups, once they all have their primaries. The operator's topology must have the suspension.
+    /// Passes the suspension on to the groups. Call this once they all have primaries, with an operator whose topology
+    /// has the suspension.
     pub(super) async fn carry_out(&self, operator: &Operator<'_>) -> Result {
         if let Some(substitute) = self.substitute.filter(|_| self.has_synced_trees()) {
-            // Any other group may be down with a second region, until that one's failover.
+            // Only `global` must get its learner now. Any other group may be down with a second region, until that
+            // region's failover.
             follow::prepare_promise(operator, &[substitute], &[GroupId::GLOBAL]).await?;
         }
         tell_groups(operator).await;
@@ -151,7 +166,8 @@ impl<'a> Suspension<'a> {
     }
 }
 
-/// The steward does the same, a little later.
+/// Copies the topology's suspensions into the groups. A failure is only a warning, because the steward does the same a
+/// little later.
 pub(super) async fn tell_groups(operator: &Operator<'_>) {
     let Operator { client, cluster, progress, .. } = *operator;
     let spread =

@@ -1,5 +1,12 @@
-//! A copy is born in the groups of its source, and shares its blobs. It gets the protection of its new place while it
-//! is still in its staging directory.
+//! Gives the result of a clone or restore the protection of its target path.
+//!
+//! The copy is created in the groups of its source and shares the source's blobs, so at first it may lack what was
+//! promised for the target. It gets that protection while it is still in its staging directory, before it is renamed
+//! into place.
+//!
+//! An *intent* is the stored form of a tree's promise, and is keyed by the inode at the tree's top. The copy has new
+//! inodes, so intents and the rules of `place auto` must be passed on to them. A *successor* is a directory of the
+//! copy, and its *predecessors* are the old directories whose settings it may take over.
 
 use std::path::Path;
 
@@ -25,12 +32,14 @@ impl Job<'_> {
         Enforcer { client: self.client, cluster: self.cluster, progress: self.progress }
     }
 
-    /// The directories whose settings a new one takes: the one that it replaces, or else the one that it restores.
+    /// Returns the directories whose settings a successor may take over, in order of preference: the directory that it
+    /// replaces, then its source if that is restored to its own path.
     fn predecessors(&self, successor: &Successor) -> impl Iterator<Item = InodeId> {
         successor.replaced.into_iter().chain((self.plan.source == self.plan.target).then_some(successor.source))
     }
 
-    /// Protects the copy in each staging directory. Its group is the one whose policy the copy is to have, if any.
+    /// Protects the copy in each staging directory. Each directory is paired with the group whose policy its copy must
+    /// adopt, if any.
     pub(super) async fn protect(&self, staging_dirs: &[(NodeRef, Option<GroupId>)], totals: &Totals) -> Result {
         let trees = self.client.fs().trees();
         self.pass_intents(&totals.successors).await?;
@@ -39,11 +48,13 @@ impl Job<'_> {
         let registry = trees.registry().await.map_err(client_failure)?;
         for (staging_dir, group) in staging_dirs {
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
+            // A copy without an intent of its own must follow the intent of the tree around it.
             if let Some(outer) = copy.outer(&registry).filter(|_| registry.intent(copy.attr.ino).is_none()) {
-                let audit = self.check(self.enforcer().enforce(&copy, outer, None).await?)?;
+                let audit = self.require_no_strays(self.enforcer().enforce(&copy, outer, None).await?)?;
                 trees.note_groups(*staging_dir, &audit.groups).await.map_err(client_failure)?;
             }
 
+            // Look the copy up again, because enforcing an intent may have moved it to another group.
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             if let Some(group) = group {
                 trees.adopt_group_policy(copy.attr.node(), *group).await.map_err(client_failure)?;
@@ -55,6 +66,7 @@ impl Job<'_> {
         Ok(())
     }
 
+    /// Looks up the copy in a staging directory. The result carries the target path, which the copy does not have yet.
     async fn copy_in(&self, staging_dir: NodeRef) -> fs_client::Result<Located> {
         let fs = self.client.fs();
         let dir = fs.attrs().attr(staging_dir).await?;
@@ -66,7 +78,8 @@ impl Job<'_> {
         })
     }
 
-    fn check(&self, audit: Audit) -> Result<Audit> {
+    /// Fails if the audit has found an entry that does not follow the intent.
+    fn require_no_strays(&self, audit: Audit) -> Result<Audit> {
         let Some(stray) = audit.strays.first() else { return Ok(audit) };
         let problem = format!(
             "{} is unchanged, because {} cannot get its protection: use `globalfs copy`",
@@ -76,13 +89,15 @@ impl Job<'_> {
         Err(Failure::new(ErrorKind::Conflict, problem))
     }
 
-    /// The inner ones first, so that each walk ends at them.
+    /// Gives each successor the intent of its predecessor, and enforces it. Inner directories come first, so that the
+    /// walk of an outer one stops at their intents.
     async fn pass_intents(&self, successors: &[Successor]) -> Result {
         let trees = self.client.fs().trees();
         let registry = self.client.registry().await.map_err(client_failure)?;
         for successor in successors.iter().rev() {
             let Some(old) = self.predecessors(successor).find_map(|old| registry.intent(old)) else { continue };
             let mut intent = Intent { top: successor.copy, state: IntentState::Applying, ..old.clone() };
+            // An intent that comes back from the past also gains what was asked for while its tree was gone.
             if successor.replaced != Some(old.top.ino) {
                 let copy = trees.find(successor.copy, "/").await.map_err(client_failure)?;
                 let later =
@@ -90,19 +105,21 @@ impl Job<'_> {
                 let last = later.max_by_key(|other| registry.version_of(Subject::Tree(other.top.ino)));
                 intent = intents::revived(intent, last, copy.and_then(|copy| copy.outer(&registry)));
             }
+
             intent.survival.take_if(|survival| self.cluster.deleted_groups.contains(&survival.group));
             if intent.survival.is_some() {
-                self.secure_way(&intent, successors).await.map_err(|error| self.failure(error))?;
+                self.protect_ancestors(&intent, successors).await.map_err(|error| self.failure(error))?;
             }
 
             trees.record(Record::Tree(intent), None).await.map_err(client_failure)?;
-            self.check(self.enforcer().settle(successor.copy.ino, None).await?)?;
+            self.require_no_strays(self.enforcer().settle(successor.copy.ino, None).await?)?;
         }
         Ok(())
     }
 
-    /// The new directories above a surviving tree must outlive any region too.
-    async fn secure_way(&self, intent: &Intent, successors: &[Successor]) -> fs_client::Result<()> {
+    /// The directories above a tree with `--survive` must outlive any one region too. This moves the new ones among
+    /// them to `global` if their group's quorum depends on one region.
+    async fn protect_ancestors(&self, intent: &Intent, successors: &[Successor]) -> fs_client::Result<()> {
         let fs = self.client.fs();
         let members = Members::ask(self.client, self.cluster).await;
         let above = fs.trees().ancestors(&*fs.attrs().attr(intent.top).await?).await?;
@@ -118,6 +135,7 @@ impl Job<'_> {
         Ok(())
     }
 
+    /// Gives each successor the `place auto` rule of its predecessor.
     async fn pass_rules(&self, successors: &[Successor]) -> Result {
         let is_ruled = |old: &InodeId| self.cluster.rules.iter().any(|rule| rule.directory.ino == *old);
         let pairs = Vec::from_iter(
@@ -140,7 +158,8 @@ impl Job<'_> {
         topology::change(self.client, &Cluster::load(&self.cluster.file)?, pass).await.map(drop)
     }
 
-    /// After the copy has got its name: records the new paths, and waits for that name as `fsync` would.
+    /// Runs after the copy has been renamed into place. Records the intents' new paths, and waits until the new name is
+    /// as durable as `fsync` would make it.
     pub(super) async fn conclude(&self, totals: &Totals) -> Result {
         let fs = self.client.fs();
         let registry = fs.trees().registry().await.map_err(client_failure)?;
@@ -151,7 +170,8 @@ impl Job<'_> {
             }
         }
 
-        // Files are no successors, so that a large tree needs no list of them.
+        // Only directories are successors, so that a large tree needs no list of its files. The intents of single files
+        // are therefore passed on here, by path.
         let is_inside = |intent: &&Intent| {
             intent.top.kind == FileKind::File && Path::new(&intent.path).starts_with(self.plan.target)
         };
