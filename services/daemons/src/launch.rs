@@ -1,4 +1,8 @@
-//! Starts what `setup` or `join` has prepared: by the package's units, or in place.
+//! Starts the node and the mount of a machine that `setup` or `join` has prepared.
+//!
+//! They run either as the package's systemd units or, with `--dir`, without systemd. Before a server is committed to a
+//! cluster, its unit is started once for a *rehearsal*: the unit tries the bucket with its own user, environment and
+//! sandbox, and exits.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -25,8 +29,9 @@ use crate::program::{self, Program};
 pub const SYSTEM_HOME: &str = "/var/lib/globalfs";
 /// Where units and commands look for the configuration.
 pub const SYSTEM_FILE: &str = "/etc/globalfs/cluster.toml";
-/// The command stops the unit long before, unless it was interrupted.
+/// How long the unit stays up after a rehearsal. The command stops it long before, unless the command was interrupted.
 const REHEARSAL_LINGER: Duration = Duration::from_secs(3);
+/// The stack size of the thread that waits for a new server's replicas.
 const WAITER_STACK_BYTES: usize = 8 << 20;
 
 /// Who runs a machine's node and mount.
@@ -42,14 +47,15 @@ pub enum Mode {
 
 /// How to start a machine.
 pub struct Launch {
-    /// Who runs it.
+    /// Who runs the machine's node and mount.
     pub mode: Mode,
-    /// Where it mounts the volume, absolute.
+    /// The absolute path at which to mount the volume, if any.
     pub mount: Option<PathBuf>,
 }
 
 impl Launch {
-    /// Fails if the start would, so that no token is spent on it.
+    /// Fails if `start` would fail, so that no token is spent on a machine that cannot start. Also creates the mount
+    /// point, and resolves its path.
     pub fn check(&mut self, is_server: bool) -> Result {
         let invalid = |problem| Err(Failure::new(ErrorKind::InvalidInput, problem));
         match (self.mode, is_server, &self.mount) {
@@ -79,8 +85,8 @@ impl Launch {
         }
     }
 
-    /// Calls `on_ready` once the machine serves. In the foreground it returns only when that has ended. A client that
-    /// `is_new` replaces the mount of its former identity.
+    /// Starts the machine, and calls `on_ready` once it serves. In the foreground this returns only when the machine
+    /// stops serving. A client that `is_new` replaces the mount of its former identity.
     pub fn start(
         &self,
         cluster: Cluster,
@@ -110,6 +116,7 @@ impl Launch {
         Ok(())
     }
 
+    /// Links `SYSTEM_FILE` to the configuration, then enables and starts the units of the node and the mount.
     fn start_units(&self, cluster: &Cluster, is_new: bool, progress: &Progress) -> Result {
         let link = Path::new(SYSTEM_FILE);
         if !link.is_symlink() {
@@ -122,7 +129,7 @@ impl Launch {
         if let Some(own) = cluster.enrolment.as_ref().filter(|_| cluster.is_server()) {
             give_to_unit(&cluster.region(&own.region)?.bucket)?;
             enable(&format!("globalfs-node@{}", own.machine.name), "start")?;
-            settle(cluster, progress)?;
+            await_first_layout(cluster, progress)?;
         }
 
         let Some(point) = &self.mount else { return Ok(()) };
@@ -137,7 +144,7 @@ fn give_to_unit(bucket: &BucketConfig) -> Result {
 
     let folder = Path::new(bucket.url.trim_start_matches("file://"));
     if bucket.is_folder() && !folder.join("meta").exists() {
-        // Only what the checks have left, because the directory may have a user's files too.
+        // Not recursive: only what the bucket checks have created, because the directory may have a user's files too.
         let ours = ["", "globalfs-bucket", "probe", ".globalfs-unfinished"].map(|name| folder.join(name));
         run(Command::new("chown")
             .args(["--from=root", "--no-dereference", "globalfs:"])
@@ -157,7 +164,7 @@ pub fn run_unit_once(node: &str, bucket: &BucketConfig) -> Result {
     started.map(drop)
 }
 
-/// The unit's side of [`run_unit_once`]. False if this start is no rehearsal.
+/// The unit's side of [`run_unit_once`]. Returns false if this start is not a rehearsal.
 pub fn answer_rehearsal(config: Option<&Path>, program: &Program) -> Result<bool> {
     let is_unconfigured_unit = config.is_some_and(|file| file == Path::new(SYSTEM_FILE) && !file.exists());
     let has_answered = is_unconfigured_unit && rehearsal::answer(&Home(SYSTEM_HOME.into()))?;
@@ -169,6 +176,7 @@ pub fn answer_rehearsal(config: Option<&Path>, program: &Program) -> Result<bool
     Ok(has_answered)
 }
 
+/// Fails unless this machine can take a system-wide installation.
 fn check_system(needs_units: bool) -> Result {
     let has_units = || {
         Path::new("/run/systemd/system").exists()
@@ -188,11 +196,12 @@ fn check_system(needs_units: bool) -> Result {
     Err(Failure::new(kind, format!("{problem}; to run in place, pass --dir DIR --foreground")))
 }
 
+/// Enables a unit, then runs `systemctl` on it with `verb`.
 fn enable(unit: &str, verb: &str) -> Result {
     ["enable", verb].iter().try_for_each(|verb| run(Command::new("systemctl").args([verb, unit])).map(drop))
 }
 
-/// Returns its output.
+/// Runs a command, and returns its standard output. Fails if the command does.
 fn run(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     if !output.status.success() {
@@ -204,8 +213,9 @@ fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
-/// Only a first start waits for the cluster: later ones are what brings its quorum back.
-fn settle(cluster: &Cluster, progress: &Progress) -> Result {
+/// On a server's first start, waits until the server has its replicas. Later starts must not wait for the cluster,
+/// because they may be what brings its quorum back.
+fn await_first_layout(cluster: &Cluster, progress: &Progress) -> Result {
     let marker = cluster.home().0.join(setup::STARTING);
     if marker.exists() {
         process::runtime()?.block_on(setup::await_layout(cluster, progress))?;
@@ -214,7 +224,7 @@ fn settle(cluster: &Cluster, progress: &Progress) -> Result {
     Ok(())
 }
 
-/// Runs the node, and holds its ready line back until it has its replicas.
+/// Runs the node in this process, and holds back its ready line until the node has its replicas.
 fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + Send + 'static) -> Result {
     let (announce, announced) = mpsc::channel::<String>();
 
@@ -222,7 +232,7 @@ fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + 
     let outer = program.clone();
     let wait = move || {
         let Ok(line) = announced.recv() else { return };
-        if let Err(failure) = settle(&file, &outer.progress) {
+        if let Err(failure) = await_first_layout(&file, &outer.progress) {
             outer.progress.warn(failure.message());
             std::process::exit((outer.exit_code)(failure.kind));
         }
