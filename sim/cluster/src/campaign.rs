@@ -1,4 +1,4 @@
-//! Runs simulations on all processors, and sums up what they find.
+//! Runs many jobs in parallel, one process for each, and sums up their failures. Also shrinks a failing seed.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -14,14 +14,14 @@ use crate::job::Job;
 use crate::report::Report;
 use crate::search;
 
-/// Plays one job with its timeline. Returns whether it has passed.
+/// Plays one job, and prints its timeline unless `json` is set. Returns whether the job has passed.
 pub fn replay(job: &Job, log: Option<&str>, json: bool) -> Result<bool> {
     let report = job.run(if json { Stdio::null() } else { io::stdout().into() }, log)?;
     show(job, &report, json);
     Ok(report.failures.is_empty())
 }
 
-/// Returns whether all have passed.
+/// Plays the jobs on all processors, with the follow-up jobs that their reports name. Returns whether all have passed.
 pub fn run(jobs: impl Iterator<Item = Job> + Send, json: bool) -> Result<bool> {
     let bar = ProgressBar::no_length().with_style(ProgressStyle::with_template("{spinner} {pos} clusters, {elapsed}")?);
     let jobs = Mutex::new(jobs);
@@ -53,6 +53,7 @@ pub fn run(jobs: impl Iterator<Item = Job> + Send, json: bool) -> Result<bool> {
     Ok(played.iter().all(|(_, report)| report.failures.is_empty()))
 }
 
+/// Prints a job's whole report as JSON, or for each failure the command line that replays it.
 fn show(job: &Job, report: &Report, json: bool) {
     if json {
         return println!("{}", serde_json::json!({ "replay": job.to_string(), "report": report }));
@@ -62,6 +63,7 @@ fn show(job: &Job, report: &Report, json: bool) {
     }
 }
 
+/// Prints how often each kind of failure has occurred, and the totals of the campaign.
 fn sum_up(played: &[(Job, Report)], seconds: u64) {
     let mut kinds: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
     for (job, report) in played {
@@ -78,7 +80,7 @@ fn sum_up(played: &[(Job, Report)], seconds: u64) {
     println!("{} clusters, {failed} failed; {minutes} virtual minutes in {seconds} s", played.len());
 }
 
-/// The steps of a seed that its first failure needs.
+/// Drops each step of a seed without which its first failure is still of the same kind. Returns the remaining steps.
 pub fn shrink(seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard>) -> Result<Vec<usize>> {
     let failure = |steps: &[usize]| -> Result<Option<String>> {
         let report = Job::Seed { seed, steps: Some(steps.into()), without }.run(Stdio::null(), None)?;
@@ -87,7 +89,7 @@ pub fn shrink(seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard>) 
     let mut steps = steps.unwrap_or_else(|| (0..search::step_count(seed)).collect());
     let wanted = failure(&steps)?.with_context(|| format!("seed {seed} passes, so there is nothing to shrink"))?;
 
-    // Whole runs of steps first, because most steps do not matter.
+    // Try to drop four steps at a time before single ones, because most steps do not matter.
     for len in [4, 1] {
         for dropped in steps.clone().rchunks(len) {
             let fewer = Vec::from_iter(steps.iter().copied().filter(|step| !dropped.contains(step)));

@@ -1,12 +1,14 @@
-//! Every command of the program is drawn by the search and has cells in the table, or has a reason why not.
+//! Tests that no command of `globalfs` escapes the simulation: each must be drawn by the search and have cells in the
+//! table of promises, or be listed here with the reason why not.
 
 use crate::host::command_of;
 use crate::search::commands::{ON_DATA, ON_MEMBERS, ON_NODES, OTHERS};
 use crate::table::actions::{ON_CLUSTERS, ON_TREES};
 
-/// Reasons, each with its commands. A name stands for its subcommands too.
+/// Pairs of a reason and the commands that it excuses, separated by commas. A name stands for its subcommands too.
 type Reasons = &'static [(&'static str, &'static str)];
 
+/// The commands that neither the search nor the table must play.
 const IN_NEITHER: Reasons = &[
     (
         "it only reads",
@@ -21,12 +23,14 @@ const IN_NEITHER: Reasons = &[
     ("it needs a replica that a bug has halted", "group skip"),
 ];
 
+/// The further commands that the lists of `search/commands.rs` may lack.
 const NOT_DRAWN: Reasons = &[(
     "a step of its own runs it",
     "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
           backup restore, node set, token revoke",
 )];
 
+/// The further commands that the table may lack.
 const WITHOUT_CELLS: Reasons = &[
     ("it changes no tree, replica or bucket", "cache, identity, tenant, join, key, history, snapshot, node set, token"),
     ("it only adds", "node add, region add, region follow, group add-learner, place apply, data scrub"),
@@ -39,6 +43,7 @@ const WITHOUT_CELLS: Reasons = &[
     ("it needs an older release: see test_doctor.py", "upgrade finish"),
 ];
 
+/// The full names of all commands below `command` that have no subcommands, such as `data set`.
 fn leaves(command: &clap::Command) -> Vec<String> {
     let with_parent = |one: &clap::Command| match one.has_subcommands() {
         true => leaves(one).iter().map(|leaf| format!("{} {leaf}", one.get_name())).collect(),
@@ -47,7 +52,8 @@ fn leaves(command: &clap::Command) -> Vec<String> {
     command.get_subcommands().flat_map(with_parent).collect()
 }
 
-fn forgotten<'a>(lines: impl Iterator<Item = &'a str>, reasons: Reasons) -> Vec<String> {
+/// The commands that none of `lines` runs, and that neither `IN_NEITHER` nor `reasons` excuses.
+fn uncovered<'a>(lines: impl Iterator<Item = &'a str>, reasons: Reasons) -> Vec<String> {
     let played = Vec::from_iter(lines.map(command_of));
     let excused = Vec::from_iter(IN_NEITHER.iter().chain(reasons).flat_map(|(_, names)| names.split(", ")));
     let is_excused = |name: &str| excused.iter().any(|excuse| format!("{name} ").starts_with(&format!("{excuse} ")));
@@ -57,11 +63,11 @@ fn forgotten<'a>(lines: impl Iterator<Item = &'a str>, reasons: Reasons) -> Vec<
 #[test]
 fn search_draws_every_command() {
     let lines = [ON_DATA, ON_MEMBERS, ON_NODES, OTHERS].into_iter().flatten().flat_map(|command| command.lines);
-    assert_eq!(forgotten(lines.copied(), NOT_DRAWN), [""; 0], "add these to search/commands.rs, or give a reason");
+    assert_eq!(uncovered(lines.copied(), NOT_DRAWN), [""; 0], "add these to search/commands.rs, or give a reason");
 }
 
 #[test]
 fn table_has_every_command() {
     let names = ON_TREES.iter().chain(ON_CLUSTERS).map(|action| action.name);
-    assert_eq!(forgotten(names, WITHOUT_CELLS), [""; 0], "add these to table/actions.rs, or give a reason");
+    assert_eq!(uncovered(names, WITHOUT_CELLS), [""; 0], "add these to table/actions.rs, or give a reason");
 }

@@ -1,4 +1,7 @@
-//! The machines and buckets of a cluster, set up by the manual's commands.
+//! The servers and buckets of a simulated cluster, set up with the commands that the manual gives.
+//!
+//! A cluster is made in one of two ways, and most methods handle both. With `setup`, machines join by tokens. With
+//! `init`, an operator's machine holds the certificate authority, and the files are copied from there to each machine.
 
 use std::fs;
 
@@ -9,18 +12,22 @@ use crate::report::Checked;
 
 /// The names of the regions, by their numbers.
 pub const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
+/// The options of `setup` and `join` that run the server in the command's own process and the machine's directory.
 const IN_PLACE: &str = "--dir ~/globalfs --foreground";
+/// The contents of a file with credentials for the buckets.
 const KEYS: &str = "aws_access_key_id = simulated\naws_secret_access_key = simulated\n";
-/// Their defaults depend on the real machine.
+/// Fixed memory limits for `cluster.toml`, because the defaults depend on the real machine.
 const LIMITS: &str = "[limits]\nnode_memory = \"64MiB\"\nclient_memory = \"64MiB\"\n";
 
 pub struct Fleet {
-    /// The machine with the authority's key in a cluster of `init`. After `setup`, every server has that.
+    /// In a cluster of `init`, the machine with the certificate authority's key. `None` after `setup`, where every
+    /// server has that key.
     pub authority: Option<Host>,
-    /// Those that are meant to run.
+    /// The servers that are meant to run. A temporary fault does not take a server off this list.
     pub servers: Vec<Host>,
-    /// By region.
+    /// The current bucket of each region, indexed by the region's number.
     pub buckets: Vec<Bucket>,
+    /// How many names `fresh` has returned.
     names_given: usize,
 }
 
@@ -30,7 +37,8 @@ impl Fleet {
         Fleet { authority, servers: Vec::new(), buckets: buckets.collect(), names_given: 0 }
     }
 
-    /// A cluster of `setup`, with these numbers of servers in its regions. `timeouts` are lines of `cluster.toml`.
+    /// Founds a cluster of `setup`, with `sizes[r]` servers in region `r`. `timeouts` are lines of `cluster.toml`.
+    /// Without `wants_copies`, the further regions join with `--no-copies`.
     pub fn set_up(sizes: &[usize], timeouts: &str, wants_copies: bool) -> Checked<Fleet> {
         let mut fleet = Fleet::new(sizes.len(), None);
         let first = Host::new("us-1", 0)?;
@@ -44,6 +52,7 @@ impl Fleet {
         let all = sizes.iter().enumerate().flat_map(|(region, size)| (1..=*size).map(move |number| (region, number)));
         for (region, number) in all.skip(1) {
             let host = Host::new(&format!("{}-{number}", REGIONS[region]), region)?;
+            // Only the first server of a region names the region's bucket.
             let bucket = if number == 1 {
                 new_region(&host)? + if wants_copies { "" } else { " --no-copies" }
             } else {
@@ -55,7 +64,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// A cluster of `init`, with one server in each region.
+    /// Founds a cluster of `init`, with one server in each region.
     pub fn init(regions: usize, timeouts: &str) -> Checked<Fleet> {
         let authority = Host::new("operator", 0)?;
         let mut fleet = Fleet::new(regions, Some(authority.clone()));
@@ -64,6 +73,7 @@ impl Fleet {
             REGIONS[..regions].join(",")
         ))?;
 
+        // `init` writes loopback addresses. Replace them with those of the simulated machines.
         let written = fs::read_to_string(authority.config())?;
         let mut text = written.split("\n[limits]").next().unwrap_or_default().to_owned();
         for (region, name) in REGIONS[..regions].iter().enumerate() {
@@ -87,12 +97,14 @@ impl Fleet {
         self.operator().insist("place apply")?.expect(if is_whole { &[0] } else { &[0, 6] }).map(drop)
     }
 
+    /// Gives `host` the files of a node from the operator's machine, and starts the node with `option`.
     fn install_node(&self, host: &Host, option: &str) -> Checked<Running> {
         self.distribute(host, &format!("node.{}", host.name))?;
         host.receive(self.operator(), &["tls/content.keys"])?;
         Ok(host.start(&format!("node --name {} {option}", host.name), ""))
     }
 
+    /// Copies the configuration, the authority's certificate, and the certificate and key of `identity` to `host`.
     fn distribute(&self, host: &Host, identity: &str) -> Checked {
         host.receive(
             self.operator(),
@@ -105,12 +117,12 @@ impl Fleet {
         self.authority.as_ref().unwrap_or_else(|| &self.servers[0])
     }
 
-    /// Starts a server on its disk, as its unit does.
+    /// Starts a server on its existing disk, as its systemd unit does.
     pub fn boot(host: &Host) {
         host.start(&format!("node --name {}", host.name), "");
     }
 
-    /// A name that nothing has had.
+    /// A new name: `prefix` and a number that no earlier name has had.
     pub fn fresh(&mut self, prefix: &str) -> String {
         self.names_given += 1;
         format!("{prefix}{}", self.names_given)
@@ -129,12 +141,13 @@ impl Fleet {
         self.start_empty(host, "")
     }
 
-    /// Starts a server that has lost its disk, and is not among `servers`.
+    /// Erases a server's disk, and brings the server back into the cluster. `host` must not be among `servers`.
     pub fn replace_disk(&mut self, host: Host) -> Checked<Host> {
         fs::remove_dir_all(host.path("globalfs"))?;
         self.start_empty(host, "--replace")
     }
 
+    /// Starts a server that has no data, and adds it to `servers`. `join_option` applies only to a cluster of `setup`.
     fn start_empty(&mut self, host: Host, join_option: &str) -> Checked<Host> {
         if self.authority.is_some() {
             self.install_node(&host, "--initialise")?.await_ready()?;
@@ -143,7 +156,8 @@ impl Fleet {
             let join = || host.start(&format!("join {} {join_option}", site(&host)), &token);
             let mut server = join();
 
-            // A voter that the operator has chosen is replaced only once its groups are the planner's again.
+            // The replacement of a voter that the operator has chosen by hand is refused until `group auto` has
+            // returned its groups to the planner.
             if !server.becomes_ready()? && server.process.output().stderr.contains("`globalfs group auto ") {
                 self.operator().insist("group auto")?.expect(&[0])?;
                 server = join();
@@ -153,7 +167,7 @@ impl Fleet {
         self.adopt(host)
     }
 
-    /// Counts a running server, under the name that the cluster has given it.
+    /// Adds a running server to `servers`, under the name that the cluster has given it.
     pub fn adopt(&mut self, mut host: Host) -> Checked<Host> {
         if self.authority.is_none() {
             let enrolment: cluster::config::home::Enrolment =
@@ -164,6 +178,7 @@ impl Fleet {
         Ok(host)
     }
 
+    /// Makes a machine with a client's configuration and certificate, on which a mount can start.
     pub fn add_client(&mut self, region: usize) -> Checked<Host> {
         let host = Host::new(&self.fresh(&format!("app-{}-", REGIONS[region])), region)?;
         if self.authority.is_some() {
@@ -186,14 +201,17 @@ impl Fleet {
     }
 }
 
+/// The options of `setup` and `join` that say where a server runs: its directory, region and address.
 pub fn site(host: &Host) -> String {
     format!("{IN_PLACE} --region {} --address {}", REGIONS[host.region], host.address())
 }
 
+/// The options of `setup` and `join` that name the bucket of a new region, and its credentials.
 fn new_region(host: &Host) -> Checked<String> {
     Ok(format!("--bucket s3://data-{} {}", REGIONS[host.region], keys_option(host)?))
 }
 
+/// Writes the buckets' credentials to a file on `host`, and returns the option that names the file.
 fn keys_option(host: &Host) -> Checked<&'static str> {
     fs::write(host.path("keys"), KEYS)?;
     Ok("--keys ~/keys")

@@ -1,4 +1,6 @@
-//! A machine with its directory, and the command lines that run on it.
+//! A simulated machine with its directory, and the `globalfs` command lines that run on it.
+//!
+//! Each command is a simulated process that calls the program's real entry point. All times here are virtual.
 
 use std::ffi::OsString;
 use std::fs;
@@ -17,15 +19,16 @@ use crate::report::{self, Checked, Failure, note, require};
 pub const HANG: Duration = Duration::from_mins(10);
 /// The exit codes with which the manual says to repeat a command: unavailable, partly done, timed out.
 const TRANSIENT: [u8; 3] = [4, 6, 8];
+/// `Host::insist` runs a command at most this many times.
 const ATTEMPTS: usize = 5;
 
-/// The directory that has those of all machines.
+/// The parent of the directories of all machines.
 pub fn root() -> &'static Path {
     static ROOT: LazyLock<PathBuf> = LazyLock::new(|| std::env::temp_dir().join("machines"));
     &ROOT
 }
 
-/// Repeats a check, ever less often, until it passes or the time is over.
+/// Repeats a check with growing pauses until it passes or `time` is over. Returns the last result.
 pub fn eventually<T>(time: Duration, mut check: impl FnMut() -> Checked<T>) -> Checked<T> {
     let began = kernel::now();
     loop {
@@ -36,11 +39,13 @@ pub fn eventually<T>(time: Duration, mut check: impl FnMut() -> Checked<T>) -> C
     }
 }
 
+/// A simulated machine that runs a server, mounts or an operator's commands.
 #[derive(Clone, PartialEq)]
 pub struct Host {
     pub name: String,
     pub region: usize,
     pub machine: Machine,
+    /// The real directory that stands in for the machine's disk.
     folder: PathBuf,
 }
 
@@ -65,7 +70,7 @@ impl Host {
         self.path("globalfs/cluster.toml")
     }
 
-    /// Copies files of another machine's directory `globalfs`.
+    /// Copies the named files from the directory `globalfs` of `from` into that of this machine.
     pub fn receive(&self, from: &Host, names: &[&str]) -> Checked {
         fs::create_dir_all(self.path("globalfs/tls"))?;
         for name in names {
@@ -74,7 +79,8 @@ impl Host {
         Ok(())
     }
 
-    /// Starts `globalfs` with these arguments, split as by a shell. `~/` is the machine's directory.
+    /// Starts `globalfs` with the arguments in `line`, split as by a shell, and with `input` as its standard input. An
+    /// argument that begins with `~/` is a path in the machine's directory.
     pub fn start(&self, line: &str, input: &str) -> Running {
         let line = line.trim_start_matches("globalfs ");
         note(&self.name, format_args!("$ globalfs {line}"));
@@ -85,6 +91,7 @@ impl Host {
         arguments.extend(words.iter().map(expand));
         let process = self.machine.start(input, move || {
             let exit = globalfs::run(&arguments);
+            // `ExitCode` does not reveal its number, so compare it with each byte.
             (0..=u8::MAX).find(|code| ExitCode::from(*code) == exit).expect("an exit code is a byte")
         });
         Running { host: self.name.clone(), command: command_of(line), process }
@@ -100,7 +107,7 @@ impl Host {
         self.run(line)?.expect(&[0])
     }
 
-    /// Runs a command, and repeats it a few times while the cluster is not ready for it.
+    /// Runs a command, and repeats it a few times while its exit code is transient. The caller checks the last code.
     pub fn insist(&self, line: &str) -> Checked<Done> {
         for _ in 1..ATTEMPTS {
             match self.run(line)? {
@@ -121,13 +128,17 @@ pub fn command_of(line: &str) -> String {
     Vec::from_iter(line.split([' ', ',']).take_while(is_subcommand)).join(" ")
 }
 
+/// A command or server that has been started.
 pub struct Running {
     host: String,
+    /// The command's name without its arguments, such as `data set`.
     command: String,
     pub process: Process,
 }
 
 impl Running {
+    /// Waits for the command's end, and adds its outcome to the timeline. Fails if the command hangs or its line does
+    /// not parse, but accepts any exit code.
     pub fn finish(&self) -> Checked<Done> {
         let ending = self.process.wait(HANG);
         let kernel::Output { stdout, stderr } = self.process.output();
@@ -145,7 +156,7 @@ impl Running {
         Ok(Done { outcome, code: ending.code(), is_killed: ending == Ending::Killed, stdout, stderr })
     }
 
-    /// Waits until a server says that it is ready, or has ended.
+    /// Waits until a server prints that it is ready. Returns false if the server ends instead.
     pub fn becomes_ready(&self) -> Checked<bool> {
         let until = kernel::now() + HANG;
         while !self.process.output().stdout.lines().any(|line| line.starts_with("ready ")) {
@@ -177,22 +188,24 @@ pub struct Done {
 }
 
 impl Done {
+    /// Fails unless the exit code is among `codes`.
     pub fn expect(self, codes: &[u8]) -> Checked<Done> {
         require(codes.contains(&self.code), &self.outcome, self.said())?;
         Ok(self)
     }
 
+    /// All that the command has printed: its standard error, then its standard output.
     pub fn said(&self) -> String {
         format!("{}{}", self.stderr, self.stdout)
     }
 
-    /// `Null` if it has printed no document.
+    /// The standard output as JSON, or `Null` if it does not parse.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_default()
     }
 }
 
-/// The elements of an array, or none.
+/// The elements of a JSON array. Any other value has none.
 pub fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }

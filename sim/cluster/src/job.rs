@@ -1,4 +1,8 @@
-//! One simulation. It takes over its process, so each gets a new one, with an empty environment and directory.
+//! A job is one simulated cluster: a seed of the search, or a part of the table of promises.
+//!
+//! The simulator takes over the process that it runs in. Each job therefore runs in a child process of this program,
+//! with an empty environment and directory. The child prints its report as JSON on standard output, and its timeline on
+//! standard error.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -13,21 +17,23 @@ use serde::{Deserialize, Serialize};
 use crate::report::{self, Failure, Report};
 use crate::{search, table};
 
-/// Ends a thread that computes for ever. Unlike a timeout, it does not depend on the machine's load.
+/// A job's limit of processor time, which ends an endless loop. Unlike a timeout, it does not depend on the real
+/// machine's load.
 const CPU_SECONDS_MAX: u64 = 600;
-/// The machines' files are small and short-lived, so they are kept in memory.
+/// Where a job's directory is made. The machines' files are small and short-lived, so they are kept in memory.
 const SCRATCH: &str = "/dev/shm";
 
 #[derive(Clone, Serialize, Deserialize)]
 pub enum Job {
-    /// Without `steps`, all are played.
+    /// Plays the given `steps` of a seed, or all if `None`. `without` plants a bug by switching a safeguard off.
     Seed { seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard> },
-    /// In a sample, each command is killed at only one of its steps.
+    /// Plays a part of the table. With `is_sample`, each command is killed at only one of its steps.
     Table { part: table::Part, is_sample: bool },
 }
 
 impl Job {
-    /// Runs it in a new process, which writes its timeline to `timeline`.
+    /// Runs the job in a child process, which writes its timeline to `timeline`. A crash of the child is a failure in
+    /// the report.
     pub fn run(&self, timeline: Stdio, log: Option<&str>) -> Result<Report> {
         let folder = tempfile::Builder::new().prefix("globalfs-sim-").tempdir_in(SCRATCH).context(SCRATCH)?;
         let mut command = Command::new("/proc/self/exe");
@@ -41,7 +47,7 @@ impl Job {
         }))
     }
 
-    /// Plays it in this process, prints its report, and exits.
+    /// The child's side of `run`: plays the job in this process, prints its report, and exits.
     pub fn simulate_here(self, log: Option<&str>) -> Result<Infallible> {
         setrlimit(Resource::Cpu, Rlimit { current: Some(CPU_SECONDS_MAX), maximum: Some(CPU_SECONDS_MAX) })?;
         set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -61,7 +67,7 @@ impl Job {
     }
 }
 
-/// The line that replays it.
+/// Formats the command line that replays the job.
 impl fmt::Display for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("./x sim cluster ")?;

@@ -1,7 +1,13 @@
 //! Runs whole clusters of the shipped program on [simulated machines](sim_machine), and checks them as a user would.
 //!
-//! Servers and commands are real command lines of `globalfs`. [`search`] draws a cluster and its bad days from a seed,
-//! and [`table`] plays every kind of promise against every command.
+//! Servers and commands are real command lines of `globalfs`. They run in virtual time, and a seed decides every
+//! choice, so each failure can be replayed. A *promise* is the protection that was asked for a directory tree, such as
+//! copies in two regions. There are two kinds of scenario:
+//!
+//! - [`search`] draws a cluster and a sequence of commands and faults from a seed.
+//! - [`table`] plays every kind of promise against every command.
+//!
+//! See `docs/internals/simulated-clusters.md`.
 
 mod campaign;
 #[cfg(test)]
@@ -99,6 +105,7 @@ fn main() -> ExitCode {
 /// Returns whether all checks have passed.
 fn run(args: &Args) -> Result<bool> {
     if let Some(job) = &args.job {
+        // On success, `simulate_here` exits the process.
         match serde_json::from_str::<Job>(job)?.simulate_here(args.log.as_deref())? {}
     }
 
@@ -113,6 +120,8 @@ fn run(args: &Args) -> Result<bool> {
 
     if let Some(name) = &args.table {
         let job = |part| Job::Table { part, is_sample: args.sample };
+
+        // An exact name selects one cluster, with its timeline. Any other name is a prefix.
         if let Some(part) = table::Part::named(name) {
             return campaign::replay(&job(part), args.log.as_deref(), args.json);
         }

@@ -1,4 +1,8 @@
 //! A mount without FUSE: a process with the shipped `Fs`, whose calls come from the scenario and not from the kernel.
+//!
+//! The *scenario* is the code that drives a simulation, and is a simulated process of its own. It spawns each call on
+//! the mount's runtime and waits for the result, so the call suffers the faults of the mount's machine, and fails if
+//! the mount is killed.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -18,26 +22,29 @@ use crate::fleet::REGIONS;
 use crate::host::{HANG, Host};
 use crate::report::{self, Checked, Failure, note};
 
+/// How often a waiting caller checks whether the mount's process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
 pub struct Mount {
     pub host: Host,
     pub durability: Durability,
+    /// Whether a series of small new files is committed to the log first, and uploaded afterwards.
     pub log_first: bool,
     pub process: Process,
-    /// Never dropped, because that would run the mount's code in the scenario's process.
+    /// Leaked, because dropping the client would run the mount's code in the scenario's process.
     client: &'static Client,
+    /// The runtime in the mount's process, on which all calls run.
     runtime: Handle,
 }
 
 impl Mount {
-    /// Starts one without a disk cache.
+    /// Starts a mount without `log_first`. No simulated mount has a disk cache.
     pub fn start(host: &Host, durability: Durability) -> Checked<Mount> {
         Mount::start_with(host, durability, false)
     }
 
-    /// Starts another with the same options.
+    /// Starts another mount with the same options on `host`.
     pub fn start_again(&self, host: &Host) -> Checked<Mount> {
         Mount::start_with(host, self.durability, self.log_first)
     }
@@ -56,7 +63,7 @@ impl Mount {
         Ok(Mount { host: host.clone(), durability, log_first, process, client, runtime })
     }
 
-    /// Runs calls in the mount's process, and waits for them. They fail if it dies.
+    /// Runs `work` in the mount's process, and waits for its result. Fails if the mount dies.
     pub fn call<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         work: impl FnOnce(&'static Client) -> F,
@@ -69,7 +76,7 @@ impl Mount {
         receive(self.process, &answered).unwrap_or_else(|| Err(Error::Config("the mount has ended".into())))
     }
 
-    /// As [`Mount::call`], with a path.
+    /// As [`Mount::call`], and passes `work` an owned copy of `path`.
     pub fn at<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         path: &str,
@@ -78,7 +85,8 @@ impl Mount {
         self.call(|client| work(client, path.into()))
     }
 
-    /// As `globalfs sync`.
+    /// As `globalfs sync`: commits the mount's closed files, and brings its view up to date with other clients'
+    /// updates.
     pub fn catch_up(&self) -> Result<()> {
         self.call(|client| async {
             client.fs().writes().commit_closed().await?;
@@ -141,7 +149,8 @@ impl Mount {
         })
     }
 
-    /// Links as an older release does, which leaves the directory's policy to the cluster.
+    /// Links as an older release does: with a bare `Link`, which leaves it to the cluster to apply the directory's
+    /// policy of copies to the file.
     pub fn link_without_policy(&self, from: &str, to: &str) -> Result<()> {
         let to = to.to_owned();
         self.at(from, |client, from| async move {
@@ -199,13 +208,14 @@ pub fn split(path: &str) -> (&str, &str) {
     (if directory.is_empty() { "/" } else { directory }, name)
 }
 
-/// Bytes that no other file has, and that are the same in each run.
+/// `len` bytes that repeat `label`. They are the same in each run, and differ between files with different labels.
 pub fn content(label: &str, len: usize) -> Bytes {
     let line = format!("{label}\n");
     Bytes::from(line.repeat(len / line.len() + 1)).slice(..len)
 }
 
-/// `None` if the sender's process has ended.
+/// Waits for a message from `process`. Returns `None` if that process ends first, or if it hangs, which is also
+/// recorded as a failure.
 fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
     let until = kernel::now() + HANG;
     while kernel::now() < until {
@@ -218,7 +228,8 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
     None
 }
 
-/// Connects as `globalfs mount` does, and ends like it when its region is given up.
+/// The main function of a mount's process. Connects as `globalfs mount` does, passes the client and its runtime to
+/// `started`, and ends like a real mount when a failover gives its region up.
 fn serve(
     host: &Host,
     durability: Durability,

@@ -1,4 +1,7 @@
-//! A user's checks: read the files, ask `doctor`, and do what it says.
+//! The checks of the search, made as a user would: read the files, ask `doctor`, and do what it says.
+//!
+//! `doctor` gives a verdict on each promise, which is *kept* if its protection exists now. Its findings (`points` in
+//! its JSON) may have a *remedy*: commands to run, or advice for a person. `model` says which files are expected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -22,13 +25,15 @@ use crate::report::{self, Checked, Failure, note, require};
 const REPAIR_TIME: Duration = Duration::from_mins(5);
 /// The time in which groups must answer again.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// After a failover, each surviving mount reads at most this many of the expected files.
 const FILES_PER_OLD_MOUNT: usize = 16;
 
 pub fn ask_doctor(world: &mut World, _: &mut Rnd) -> Checked {
     doctor(world).map(drop)
 }
 
-/// Asks `doctor`, and from now on expects what it calls kept.
+/// Runs `doctor`, and returns its report. From now on, the model expects the files of each promise that the report
+/// calls kept to survive the next loss.
 pub fn doctor(world: &World) -> Checked<Value> {
     let asked = kernel::now();
     let report = world.operator().run("doctor --json")?.json();
@@ -42,8 +47,8 @@ pub fn doctor(world: &World) -> Checked<Value> {
     Ok(report)
 }
 
-/// Without faults, the cluster reaches "kept" by itself or says what it needs, and each printed command clears its
-/// finding.
+/// Applies `doctor`'s remedies until its verdict is "kept", or only problems for a person remain. Without faults, this
+/// must happen within `REPAIR_TIME`, and each printed command must clear its finding.
 pub fn follow_doctor(world: &mut World) -> Checked {
     let began = kernel::now();
     let mut tried = BTreeSet::new();
@@ -57,6 +62,8 @@ pub fn follow_doctor(world: &mut World) -> Checked {
         let is_problem = |point: &&Value| point["topic"] == "Promises" && point["severity"] == "problem";
         let problems = Vec::from_iter(items(&report["points"]).filter(is_problem));
         let is_late = kernel::now() > began + REPAIR_TIME;
+
+        // Look for a problem whose commands can run now, without a person acting first. Each remedy is applied once.
         match problems
             .iter()
             .find(|point| point["remedy"]["commands"][0].is_string() && !advice(point).ends_with("and run"))
@@ -106,11 +113,13 @@ pub fn heals_alone(world: &World) -> Checked {
     Ok(())
 }
 
-/// What a person must do or decide. If it ends with "and run", the commands work only afterwards.
+/// What a person must do or decide about a finding. If the text ends with "and run", the remedy's commands work only
+/// afterwards.
 fn advice(point: &Value) -> &str {
     point["remedy"]["advice"].as_str().unwrap_or_default()
 }
 
+/// Runs the commands of a finding's remedy, each of which must succeed. The model gives up all promises first.
 fn apply_remedy(world: &World, point: &Value) -> Checked {
     note("doctor", &point["what"]);
     world.model.lock().withdraw("/");
@@ -121,7 +130,7 @@ fn apply_remedy(world: &World, point: &Value) -> Checked {
             && let Some(other) = advice(point).split('`').find(|part| part.contains("--forget"))
         {
             done = world.operator().insist(other)?;
-            // The nodes may have finished it since `doctor` spoke.
+            // The nodes may have finished the interrupted command since `doctor` reported it.
             if done.stderr.contains("neither an unfinished command") && !doctor(world)?.to_string().contains(other) {
                 return Ok(());
             }
@@ -132,8 +141,8 @@ fn apply_remedy(world: &World, point: &Value) -> Checked {
     Ok(())
 }
 
-/// Every group that still has a replica must have a primary after this command has succeeded. A group without any ends
-/// the run: only the backup has it.
+/// Checks, after `command` has succeeded, that every group that still has a replica has a primary. A group that has
+/// lost all its replicas ends the run without a failure, because only the backup has its data.
 pub fn quorums(world: &mut World, command: &str) -> Checked {
     eventually(PATIENCE, || {
         let listed = world.operator().run("group list --json")?.json();
@@ -143,7 +152,8 @@ pub fn quorums(world: &mut World, command: &str) -> Checked {
             &listed,
         )?;
         for group in items(&listed["groups"]) {
-            // A new replica is no member until its log arrives, and so has nothing from which to continue.
+            // A new replica is no member until its log arrives, and so has no state from which the group could
+            // continue.
             let has_no_log = |member: &Value| member["role"] == "none" || member["state"] == "down";
             let is_lost = items(&group["members"]).all(has_no_log) && !world.model.lock().losses.is_empty();
             world.is_over |= is_lost;
@@ -164,7 +174,7 @@ pub fn read_files(world: &mut World) -> Checked {
     }
 
     let reader = eventually(PATIENCE, || Mount::start(&world.mounts[0].host, Durability::Call))?;
-    // If a group does not answer, the files in it show that.
+    // An error is ignored here: if a group does not answer, the reads of its files fail and report that.
     let _ = eventually(PATIENCE, || Ok(reader.catch_up()?));
     let symptoms = reader.call(|client| {
         let reads = files.clone().into_iter().map(|(path, file)| symptom(client, path, file.contents));
@@ -179,7 +189,7 @@ pub fn read_files(world: &mut World) -> Checked {
         match symptom {
             Some(symptom) => {
                 let kind =
-                    format!("after {after}, a file {symptom} that was {} {}", file.origin, file.ground.describe());
+                    format!("after {after}, a file {symptom} that was {} {}", file.origin, file.reason.describe());
                 damage.entry(kind).or_default().push(path);
             }
             None if file.has_outlived_loss => report::count("files read after a loss"),
@@ -187,6 +197,7 @@ pub fn read_files(world: &mut World) -> Checked {
         }
     }
 
+    // Report one failure for each kind of damage. The last is returned, so that it ends the scenario.
     let mut failures = Vec::from_iter(
         damage
             .into_iter()
@@ -197,13 +208,14 @@ pub fn read_files(world: &mut World) -> Checked {
     last.map_or(Ok(()), Err)
 }
 
-/// Mounts that have seen lost updates must recover without a remount.
+/// Checks the mounts that ran during a failover. They may have seen updates that are now lost, and must recover without
+/// a remount.
 pub fn read_through_old_mounts(world: &World) -> Checked {
     let files = world.model.lock().files.clone();
     for mount in world.mounts.iter().filter(|mount| mount.process.ending().is_none()) {
         eventually(PATIENCE, || {
             let caught_up = mount.call(|client| async { Ok(client.fs().names().catch_up().await?) });
-            // It also reports a write that has failed.
+            // An error is only noted, because catching up also reports an earlier write that has failed.
             note(&mount.host.name, format_args!("catches up: {caught_up:?}"));
             for tree in &world.trees {
                 let listed = mount.walk(tree).map(drop);
@@ -227,7 +239,7 @@ pub fn read_through_old_mounts(world: &World) -> Checked {
     Ok(())
 }
 
-/// What is wrong with a file, unless it has one of these contents.
+/// What is wrong with a file, in words for a failure's kind. `None` if the file has one of `contents`.
 async fn symptom(client: &Client, path: String, contents: Vec<Bytes>) -> Option<&'static str> {
     match client.read_file(&path).await {
         Ok(read) if contents.contains(&read) => None,
@@ -238,7 +250,8 @@ async fn symptom(client: &Client, path: String, contents: Vec<Bytes>) -> Option<
     }
 }
 
-/// A file that went to the log first must end in its writer's region as after a put, whoever has uploaded it.
+/// Checks that each file that went to the log first has its blob in its writer's region, as after a direct upload,
+/// whether the mount or a node has uploaded it.
 pub fn origins(world: &World) -> Checked {
     let expected = world.model.lock().expected_origins();
     if expected.is_empty() {

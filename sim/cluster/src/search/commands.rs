@@ -1,25 +1,34 @@
-//! The command lines that operators draw, and how to see that each has done what it said.
+//! The command lines that the search draws for its operators, each with the effects that its success must have.
 //!
-//! `{home}` is a region and its group, `{tree}` a directory with files, `{region}` and `{node}` are any, `{local}` is a
-//! node of `{home}`, and `{name}` is new. Two operators at once share the first two.
+//! Lines and effects contain placeholders, which `operator` fills in:
+//!
+//! - `{home}`: a region, and the group of the same name.
+//! - `{tree}`: a directory with files.
+//! - `{region}`, `{node}`: any living region, and any server.
+//! - `{local}`: a server in `{home}`, if that region has one.
+//! - `{name}`: a new name.
+//!
+//! Two operators that run a command at once share `{home}` and `{tree}`, and draw the other values separately.
 
 use self::Effect::{Copies, Lacks, LosesUpdates, RemovesNode, Shows, ShrinksGlobal, Weakens};
 
-/// One command, after those that give it something to work on.
+/// A command to test, with the commands that prepare something for it to work on.
 pub struct Command {
+    /// The command lines in order, of which the last is under test. The first that fails ends the sequence.
     pub lines: &'static [&'static str],
-    /// A command without any must change nothing that users see, which the checks of files and promises show.
+    /// A command without effects must change nothing that users see, which the checks of files and promises verify.
     pub effects: &'static [Effect],
-    /// A second operator with other arguments may rightly undo the effects.
+    /// A second operator with other arguments may rightly undo the effects, so listings are checked only if there is a
+    /// single operator.
     pub is_contested: bool,
 }
 
-/// What holds once the last line has ended with 0.
+/// What holds once the last line has ended with 0, unless the variant names another time.
 #[derive(Clone, Copy)]
 pub enum Effect {
-    /// This command prints a line that has these words in this order.
+    /// The command in the first field prints a line that has the words of the second field, in their order.
     Shows(&'static str, &'static str),
-    /// It prints no such line.
+    /// The command in the first field prints no line that has the words of the second field in their order.
     Lacks(&'static str, &'static str),
     /// This directory has the files of `{tree}`.
     Copies(&'static str),
@@ -41,6 +50,7 @@ const fn contested(lines: &'static [&'static str], effects: &'static [Effect]) -
     Command { lines, effects, is_contested: true }
 }
 
+/// Commands on the copies and the placement of files.
 pub const ON_DATA: &[Command] = &[
     command(&["data set /{home} --add {region} --no-check"], &[Shows("data list", "{home} {region}")]),
     command(&["data set / --add {region}"], &[Shows("data list", "{home} {region}")]),
@@ -53,6 +63,7 @@ pub const ON_DATA: &[Command] = &[
     command(&["compact {tree}"], &[]),
 ];
 
+/// Commands on groups and their members.
 pub const ON_MEMBERS: &[Command] = &[
     command(&["group create {name} --on {node}"], &[Shows("group list", "{name} {node}")]),
     command(&["group create {name} --on {node}", "group delete {name}"], &[Lacks("group list", "{name}")]),
@@ -72,11 +83,13 @@ pub const ON_MEMBERS: &[Command] = &[
     command(&["region set {region} --follow auto"], &[Shows("region list", "{region} auto")]),
 ];
 
+/// Commands that remove a server.
 pub const ON_NODES: &[Command] = &[
     command(&["node drain {local} --shrink", "node remove {local}"], &[RemovesNode]),
     command(&["node remove {local} --lost"], &[RemovesNode]),
 ];
 
+/// The remaining administration: snapshots, backup, subvolumes, tenants, keys and more.
 pub const OTHERS: &[Command] = &[
     command(&["snapshot create {tree} {name}"], &[Shows("snapshot list", "{name}")]),
     command(&["snapshot create / {name}", "snapshot delete / {name}"], &[Lacks("snapshot list", "{name}")]),

@@ -1,4 +1,7 @@
-//! What goes wrong for a while, and destroys nothing.
+//! Conditions: temporary faults that destroy no data, such as a partition, a frozen server or a wrong clock.
+//!
+//! A step switches a condition on and returns. A thread switches it off after 3 to 120 s, or earlier if the scenario
+//! ends it, so a condition overlaps the steps that follow.
 
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle, sleep};
@@ -15,11 +18,13 @@ use crate::host::Host;
 use crate::report::{Checked, note};
 
 pub struct Condition {
+    /// The virtual time at which the condition ends by itself.
     pub until: Duration,
-    /// The machine that it concerns, if only one.
+    /// The affected machine, if the condition concerns a single one.
     host: Option<Host>,
-    /// Dropping it ends the condition early.
+    /// Dropping this sender ends the condition early.
     hold: mpsc::Sender<()>,
+    /// The thread that switches the condition off.
     ending: JoinHandle<()>,
 }
 
@@ -35,7 +40,7 @@ impl Condition {
     }
 }
 
-/// Calls `switch` with true now, and with false at the condition's end.
+/// Begins a condition of random length. Calls `switch` with true now, and with false at the condition's end.
 fn impose(
     world: &mut World,
     random: &mut Rnd,
@@ -56,6 +61,7 @@ fn impose(
     Ok(())
 }
 
+/// Imposes a condition on the state of one machine.
 fn on_machine(
     world: &mut World,
     random: &mut Rnd,
@@ -67,7 +73,8 @@ fn on_machine(
     impose(world, random, Some(host), what, move |is_on| machine.state(|state| switch(state, is_on)))
 }
 
-/// Between one region and some or all of the others.
+/// Imposes a condition on the network links from one region to all others, or to all but one. With `is_mutual`, it also
+/// affects the opposite direction.
 fn on_lines(world: &mut World, random: &mut Rnd, what: &str, is_mutual: bool, switch: fn(&mut Line, bool)) -> Checked {
     let region = world.region(random);
     let mut others = Vec::from_iter((0..world.fleet.buckets.len()).filter(|other| *other != region));
@@ -87,10 +94,12 @@ fn on_lines(world: &mut World, random: &mut Rnd, what: &str, is_mutual: bool, sw
     })
 }
 
+/// Holds back the bulk data that one region's nodes send, so that far replicas lag. Votes and requests pass.
 pub fn delay_learners(world: &mut World, random: &mut Rnd) -> Checked {
     on_lines(world, random, "no log entry passes", false, |line, is_on| line.is_bulk_stalled = is_on)
 }
 
+/// Holds back requests to buckets between regions, so that the copies of blobs lag.
 pub fn delay_copies(world: &mut World, random: &mut Rnd) -> Checked {
     on_lines(world, random, "no request to a bucket passes", true, |line, is_on| line.are_buckets_stalled = is_on)
 }
@@ -105,6 +114,7 @@ pub fn delay_mount(world: &mut World, random: &mut Rnd) -> Checked {
     on_machine(world, random, &host, "receives no reply and no invalidation", |state, is_on| state.is_stalled = is_on)
 }
 
+/// Freezes, isolates or switches off a server that is under no other condition.
 pub fn silence_server(world: &mut World, random: &mut Rnd) -> Checked {
     let host = random.pick(&world.fleet.servers).clone();
     if world.conditions.iter().any(|condition| condition.affects(&host)) {
@@ -128,6 +138,7 @@ pub fn slow_disk(world: &mut World, random: &mut Rnd) -> Checked {
     })
 }
 
+/// Draws the error of a clock, in seconds. A positive error puts the clock ahead.
 pub fn clock_error_s(random: &mut Rnd) -> i64 {
     *random.pick(&[-600, 20, 3600, 3600, 86_400, 86_400])
 }
@@ -148,7 +159,7 @@ pub fn fail_bucket(world: &mut World, random: &mut Rnd) -> Checked {
         bucket.count_outage(is_on)
     })?;
 
-    // Mounts divert their blobs until they try the bucket again.
+    // Mounts divert their blobs until they try the bucket again, so the model counts it as unavailable for longer.
     let until = world.conditions.iter().map(|condition| condition.until).max().unwrap_or_default() + LAG;
     world.model.lock().unavailable_until.insert(region, until);
     Ok(())

@@ -1,4 +1,7 @@
-//! Destroys regions, buckets and disks, often right after `doctor` has spoken, and then follows the manual.
+//! Disasters: steps that destroy regions, buckets or disks, and then recover as the manual says.
+//!
+//! They often run `doctor` just before the loss, so that the loss tests its verdict: the files of a promise that it has
+//! called kept must survive. A *failover* makes the cluster continue without a region, which may later *return*.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -13,31 +16,33 @@ use crate::fleet::{Fleet, REGIONS};
 use crate::host::{Host, eventually, items};
 use crate::report::{Checked, note, require};
 
+/// The time in which a repeated failover, return or start of a mount must succeed.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// Done, and done with a list of lost files.
+/// The exit codes of a completed failover: done, and done with a list of lost files.
 const FAILED_OVER: [u8; 2] = [0, 6];
 
 /// One region or two die with their buckets, are failed over, and may return.
 pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
-    let mut doomed = vec![world.region(random)];
+    let mut lost_regions = vec![world.region(random)];
     if random.chance(500) && world.regions.len() > 3 {
-        doomed.extend(random.choose(world.regions.iter().copied().filter(|region| *region != doomed[0])));
+        lost_regions.extend(random.choose(world.regions.iter().copied().filter(|region| *region != lost_regions[0])));
     }
-    if world.fleet.servers.iter().all(|host| doomed.contains(&host.region)) {
+    if world.fleet.servers.iter().all(|host| lost_regions.contains(&host.region)) {
         return Ok(());
     }
+
     let was_kept = random.chance(700) && checks::doctor(world)?["verdict"] == "kept";
     let is_first_loss = world.model.lock().losses.is_empty();
 
-    let servers = Vec::from_iter(doomed.iter().map(|region| destroy_region(world, *region)));
-    // Trouble does not wait for the operator.
+    let servers = Vec::from_iter(lost_regions.iter().map(|region| destroy_region(world, *region)));
+    // A further fault may come before the operator reacts.
     if random.chance(350) {
         conditions::silence_server(world, random)?;
     }
     sleep(Duration::from_secs(random.range(2, 8)));
     let has_shrunk_global = world.model.lock().has_shrunk_global;
-    match fail_over(world, random, &doomed, &servers.concat()) {
-        // Only the backup has the root directory then.
+    match fail_over(world, random, &lost_regions, &servers.concat()) {
+        // An operator has left `global` without a surviving replica, so only the backup has the root directory.
         Err(failure) if has_shrunk_global && failure.detail.contains("replica of group global answers") => {
             world.is_over = true;
             return Ok(());
@@ -63,7 +68,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         checks::follow_doctor(world)?;
     }
     if random.chance(400) {
-        doomed.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
+        lost_regions.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
         if was_kept && is_first_loss && world.fleet.authority.is_none() {
             checks::heals_alone(world)?;
         }
@@ -71,7 +76,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// Returns its servers.
+/// Halts a region's servers and mounts, and takes its bucket down. Returns the halted servers.
 fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
     note("", format_args!("region {} dies with its bucket", REGIONS[region]));
     world.regions.retain(|other| *other != region);
@@ -80,13 +85,15 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
     world.model.lock().begin_loss("a failover");
     world.model.lock().unavailable_until.insert(region, Duration::MAX);
 
+    // The operator's machine survives, in a living region.
     if let Some(authority) = &world.fleet.authority {
         authority.machine.state(|machine| machine.region = world.regions[0]);
     }
     world.halt_servers(|host| host.region == region)
 }
 
-/// It may be refused while other things are wrong, but not afterwards.
+/// Fails over from `regions`, whose servers are `dead`. The first attempt may be interrupted, or be refused while
+/// conditions last. Once those have ended, the failover must succeed.
 fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Host]) -> Checked {
     let substitute = world.fleet.servers.last().map(|host| host.region).filter(|_| world.names_substitute);
     let option = substitute.map(|region| format!("--substitute {}", REGIONS[region])).unwrap_or_default();
@@ -125,7 +132,7 @@ fn advised_recovery(message: &str) -> Option<&str> {
     advice.split('`').nth(1)?.strip_prefix("globalfs ")
 }
 
-/// `region return` lists only updates that the cluster lacks.
+/// Restarts a failed-over region, and runs `region return`, which may list only updates that the cluster lacks.
 fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let name = REGIONS[region];
     note("", format_args!("region {name} comes back with its disks and its bucket"));
@@ -168,7 +175,8 @@ fn silent_node(message: &str) -> Option<&str> {
     command.split(' ').next()
 }
 
-/// A bucket loses contents, and nobody is told. Whatever `doctor` still calls kept must outlive another.
+/// A bucket silently loses contents, and usually a second one follows. Whatever `doctor` still calls kept after the
+/// first loss must survive the second.
 pub fn damage_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     if random.chance(600) {
         world.heal();
@@ -209,7 +217,7 @@ pub fn damage_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     checks::read_files(world)
 }
 
-/// Only if `doctor` calls that harmless, so the model loses nothing.
+/// Destroys and replaces a server's disk, but only if `doctor` calls that harmless. So every file stays expected.
 pub fn lose_disk(world: &mut World, random: &mut Rnd) -> Checked {
     let report = checks::doctor(world)?;
     let is_good =

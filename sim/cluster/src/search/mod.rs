@@ -1,8 +1,12 @@
-//! Draws a cluster and its bad days from a seed.
+//! The random search: draws a cluster and a sequence of steps from a seed, plays them, and checks what users can see.
 //!
-//! No step tells a story. Each is a command, a condition or a loss, with calls of applications after it, and the
-//! stories are in how those overlap. Each step has a stream of random numbers of its own: leaving one out, or changing the
-//! product, leaves the choices of the others as they were.
+//! A *step* is an operator's command, a *condition* (a temporary fault) or a *disaster* (a loss of data). After each
+//! step, applications begin calls on files, and the next step does not wait for them. No step scripts a whole failure
+//! scenario: scenarios arise from how steps and calls overlap. At the end all conditions are lifted. The cluster must
+//! then repair itself or say what it needs, and must have every file that `model` expects.
+//!
+//! Each step has a stream of random numbers of its own. Leaving a step out, as `--shrink` does, or changing the product
+//! therefore leaves the random numbers of the other steps as they were.
 
 mod checks;
 pub mod commands;
@@ -22,15 +26,18 @@ use sim_engine::rng::Rnd;
 use self::world::World;
 use crate::report::{Checked, note};
 
+/// The stream of random numbers that chooses the steps.
 const PLAN_STREAM: u64 = 0;
+/// The stream that shapes the cluster.
 const WORLD_STREAM: u64 = 1;
+/// The stream of step 0. The later steps take the following numbers.
 const FIRST_STEP_STREAM: u64 = 2;
-/// Beyond those of all steps.
+/// The stream that decides whether mounts use `log_first`. Its number is beyond those of all steps.
 const LOG_FIRST_STREAM: u64 = 1000;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
-/// What happens on any day, with its weight.
+/// The ordinary steps, each with its weight in the draw.
 const ROUTINE: &[(u64, Step)] = &[
     (1, work::remove),
     (1, work::crash_mount),
@@ -53,20 +60,22 @@ const ROUTINE: &[(u64, Step)] = &[
     (1, checks::ask_doctor),
 ];
 
-/// What is most likely to be still under way when a disaster comes.
-const UNREST: &[(u64, Step)] = &[(3, conditions::delay_learners), (1, conditions::delay_copies)];
+/// The lags that are drawn shortly before a disaster, so that they are likely to be still under way when it comes.
+const BEFORE_DISASTER: &[(u64, Step)] = &[(3, conditions::delay_learners), (1, conditions::delay_copies)];
 
-/// What ends a round of those.
+/// The steps that end a round, each with its weight.
 const DISASTERS: &[(u64, Step)] =
     &[(10, losses::lose_regions), (4, losses::damage_bucket), (1, losses::lose_disk), (3, restore::restore)];
 
+/// The steps of a seed: the first files, then one or two rounds of routine steps that each end with a disaster.
 fn plan(seed: u64) -> Vec<Step> {
     let random = &mut Rnd::new(seed, PLAN_STREAM);
-    // A run that has much of a few things reaches states that an even mixture does not.
+    // Each seed scales the weights anew. A run with many steps of a few kinds reaches states that an even mixture does
+    // not.
     let routine = Vec::from_iter(ROUTINE.iter().map(|(weight, step)| (weight * random.pick(&[0, 1, 1, 3]), *step)));
 
     let mut steps: Vec<Step> = vec![work::create];
-    // A tree gets its promise before its bad days, or amid them.
+    // A tree gets its promise either before all faults, or amid them and just before each disaster.
     let is_promised_early = random.chance(500);
     steps.extend(is_promised_early.then_some(operator::promise as Step));
     for _ in 0..*random.pick(&[1, 1, 1, 1, 2]) {
@@ -74,7 +83,7 @@ fn plan(seed: u64) -> Vec<Step> {
             steps.push(weighted(random, &routine));
         }
         for _ in 0..random.range(0, 2) {
-            steps.push(weighted(random, UNREST));
+            steps.push(weighted(random, BEFORE_DISASTER));
         }
         steps.extend((!is_promised_early).then_some(operator::promise as Step));
         steps.push(weighted(random, DISASTERS));
@@ -82,6 +91,7 @@ fn plan(seed: u64) -> Vec<Step> {
     steps
 }
 
+/// Draws a step with a probability in proportion to its weight.
 fn weighted(random: &mut Rnd, choices: &[(u64, Step)]) -> Step {
     random.choose(choices.iter().flat_map(|(weight, step)| (0..*weight).map(|_| *step))).unwrap_or(work::create)
 }
@@ -94,13 +104,14 @@ pub fn step_count(seed: u64) -> usize {
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
     let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), log_first)?;
+
     for (number, step) in plan(seed).into_iter().enumerate() {
         if chosen.is_none_or(|chosen| chosen.contains(&number)) && !world.is_over {
             note("", format_args!("---- step {number}"));
             let random = &mut Rnd::new(seed, FIRST_STEP_STREAM + number as u64);
             let pause = Duration::from_millis(*random.pick(&[50, 500, 1000, 1500]));
             step(&mut world, random)?;
-            work::carry_on(&mut world, random)?;
+            work::start_calls(&mut world, random)?;
             if log_first {
                 work::unpack(&mut world, random)?;
             }

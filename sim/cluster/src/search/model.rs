@@ -1,8 +1,16 @@
-//! What users were told, and what they may therefore expect.
+//! The oracle of the search: which files must be readable, given what users were told.
 //!
-//! Every acknowledged file is expected until a loss. A promise, or `doctor`'s word, gives it a *margin*: the number of
-//! further losses that it must outlive. A loss takes one from each margin, and a file without any is no longer expected.
-//! Where the manual leaves room, the model expects less.
+//! After a disaster, some files are rightly gone and others must have survived. To tell them apart, the model gives
+//! each acknowledged file a *margin*: the number of further losses that it must survive. A *loss* is the destruction of
+//! a region, of a bucket's contents, or of all servers.
+//!
+//! - A file without protection has margin 0: it is expected until the next loss.
+//! - A margin comes from a promise with `--sync` or `--survive`, from `doctor` calling a promise kept, or from a
+//!   verified backup.
+//! - A loss drops the files with margin 0 from the model, and takes one from every other margin.
+//!
+//! Where the manual leaves room, the model expects the weaker guarantee. All points in time are virtual, and count from
+//! the start of the simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,33 +25,39 @@ pub const LAG: Duration = Duration::from_secs(30);
 
 /// What a command that ended with 0 has promised for a tree.
 pub struct Promise {
-    /// Its name in `doctor`: the tree, or its group.
+    /// The promise's name in `doctor`: the tree, or its group.
     pub subject: String,
-    /// The regions whose loss an acknowledged file outlives. With 0 it gets a copy later.
+    /// How many regions an acknowledged file may lose and still survive. With 0, the file gets its copies later.
     pub sync: usize,
+    /// The regions that are to have the tree's contents.
     pub regions: Vec<usize>,
+    /// When the command ended.
     pub since: Duration,
 }
 
+/// A file that is expected to be readable.
 #[derive(Clone)]
 pub struct File {
-    /// The acknowledged content, then that of an overwrite which has not been acknowledged.
+    /// What a read may return: the acknowledged content, then that of an overwrite which has not been acknowledged.
     pub contents: Vec<Bytes>,
-    /// How it came to be, such as `renamed`.
+    /// How the file came to be, such as `renamed`. Used in the messages of failures.
     pub origin: &'static str,
-    /// Why it is expected.
-    pub ground: Ground,
+    /// Why the file is expected.
+    pub reason: Reason,
     pub has_outlived_loss: bool,
-    /// Its call was under way during a loss, so the lost replicas may have another attempt of it.
+    /// The file's call was under way during a loss, so the lost replicas may have another attempt of that call.
     pub may_be_repeated: bool,
-    /// It may lack its policy, so that no write to it waits for copies.
+    /// The file may lack its tree's policy, in which case no write to it waits for copies.
     pub may_lack_policy: bool,
+    /// When the file's call returned.
     acknowledged: Duration,
+    /// The number of further losses that the file must survive.
     margin: usize,
 }
 
+/// Why a file is expected. This affects only the message of a failure.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Ground {
+pub enum Reason {
     NoLossSince,
     Promise,
     PromiseDuringCall,
@@ -52,23 +66,24 @@ pub enum Ground {
     Backup,
 }
 
-impl Ground {
+impl Reason {
     pub fn describe(self) -> &'static str {
         match self {
-            Ground::NoLossSince => "with no loss since",
-            Ground::Promise => "under a promise",
-            Ground::PromiseDuringCall => "while its promise was made",
-            Ground::LossDuringCall => "under a promise during the loss",
-            Ground::Doctor => "before `doctor` said kept",
-            Ground::Backup => "before the backup was verified",
+            Reason::NoLossSince => "with no loss since",
+            Reason::Promise => "under a promise",
+            Reason::PromiseDuringCall => "while its promise was made",
+            Reason::LossDuringCall => "under a promise during the loss",
+            Reason::Doctor => "before `doctor` said kept",
+            Reason::Backup => "before the backup was verified",
         }
     }
 }
 
-/// The state at the start of a call.
+/// The model's state at the start of an application's call, from which `acknowledge` tells what happened during it.
 #[derive(Clone, Copy)]
 pub struct Call {
     began: Duration,
+    /// How many losses were over when the call began. Every other loss overlaps the call.
     losses: usize,
     /// The caller gives its file the tree's policy.
     pub obeys_policy: bool,
@@ -76,64 +91,70 @@ pub struct Call {
 
 #[derive(Default)]
 pub struct Model {
-    /// The files that are expected.
+    /// The files that are expected, by path.
     pub files: BTreeMap<String, File>,
-    /// By tree.
+    /// The promises in force, by the path of their tree.
     pub promises: BTreeMap<String, Promise>,
     /// The kinds of the losses so far.
     pub losses: Vec<&'static str>,
-    /// How many of those are over. A region's lasts until its failover.
-    settled: usize,
-    /// The regions that are lost, or whose buckets are down, each with the end of that. Writers may do without them.
+    /// How many of `losses` are over. The loss of a region lasts until its failover.
+    losses_ended: usize,
+    /// For each region that was lost or whose bucket was down, the time at which that outage ends. Until then, writers
+    /// may do without the region.
     pub unavailable_until: BTreeMap<usize, Duration>,
     /// The region that stands in for each lost one.
     pub substitutes: BTreeMap<usize, usize>,
-    /// The region in which each content of an unpacked file was written.
+    /// For each content that `work::unpack` writes, the writer's region.
     pub writers: BTreeMap<Bytes, usize>,
-    /// The same by the paths that have those contents, also if they are no longer expected.
+    /// For each path with a content of `writers`, that content and its writer's region. Includes files that are no
+    /// longer expected.
     origins: BTreeMap<String, (Bytes, usize)>,
     /// A command has warned that it breaks a promise. That tree keeps its policy, which may refuse writes.
     pub has_broken_promise: bool,
-    /// An operator has removed replicas of `global`, so a region may have its last one.
+    /// An operator has removed replicas of `global`, so a single region may have its last replica.
     pub has_shrunk_global: bool,
 }
 
 impl Model {
-    /// The losses that a promise can cover with the regions that it has had ever since this time.
+    /// The most losses that a promise can cover: one less than the number of its regions, or their substitutes, that
+    /// have been available ever since `since`.
     fn margin_max(&self, promise: &Promise, since: Duration) -> usize {
         let in_effect = promise.regions.iter().map(|region| self.substitutes.get(region).unwrap_or(region));
         let is_available = |region: &&usize| self.unavailable_until.get(region).is_none_or(|until| *until < since);
         BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
     }
 
-    /// The trees that must take writes. A promise for a group does not replace a tree's own, broken one.
+    /// The trees that must take writes. Once a promise has been broken, trees with only a group's promise are left out,
+    /// because that does not replace a tree's own, broken policy.
     pub fn writable_trees(&self) -> Vec<String> {
         let is_writable = |(tree, promise): &(&String, &Promise)| promise.subject == **tree || !self.has_broken_promise;
         self.promises.iter().filter(is_writable).map(|(tree, _)| tree.clone()).collect()
     }
 
-    /// The unpacked files with their writers' regions. One that has ever been unavailable may have been passed over.
+    /// The unpacked files with their writers' regions. Omits regions that have ever been unavailable, because their
+    /// blobs may have gone to another bucket.
     pub fn expected_origins(&self) -> Vec<(String, usize)> {
         let origins = self.origins.iter().map(|(path, (_, region))| (path.clone(), *region));
         origins.filter(|(_, region)| !self.unavailable_until.contains_key(region)).collect()
     }
 
-    /// A path has got this content by a write, a new name or a clone.
+    /// Records that a path has got this content by a write, a new name or a clone. Only contents of `writers` count.
     pub fn note_origin(&mut self, path: &str, content: &Bytes) {
         self.origins.extend(self.writers.get(content).map(|region| (path.into(), (content.clone(), *region))));
     }
 
     pub fn begin_call(&self) -> Call {
-        Call { began: kernel::now(), losses: self.settled, obeys_policy: true }
+        Call { began: kernel::now(), losses: self.losses_ended, obeys_policy: true }
     }
 
-    /// The new content may or may not arrive, and has only the protection of a new file.
+    /// Records the start of an overwrite. The new content may or may not arrive, and the file keeps at most the margin
+    /// of a new file.
     pub fn begin_overwrite(&mut self, path: &str, content: Bytes) {
         let sync = self
             .promises
             .get(split(path).0)
             .map_or(0, |promise| promise.sync.min(self.margin_max(promise, kernel::now())));
-        // The file may have further names.
+        // The file may have further names, so forget the old content's origin under every path.
         if let Some((old, _)) = self.origins.remove(path) {
             self.origins.retain(|_, (content, _)| *content != old);
         }
@@ -143,28 +164,30 @@ impl Model {
         }
     }
 
+    /// Records that `call` has succeeded, and has left `content` at `path`. Each loss during the call counts against
+    /// the file's margin. If those losses exceed what was promised, the file is not expected at all.
     pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
         self.note_origin(path, &content);
 
         let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0 && call.obeys_policy);
-        let suffered = self.losses.len() - call.losses;
-        let ground = match promise {
-            None => Ground::NoLossSince,
-            Some(promise) if promise.since > call.began => Ground::PromiseDuringCall,
-            Some(_) if suffered > 0 => Ground::LossDuringCall,
-            Some(_) => Ground::Promise,
+        let new_losses = self.losses.len() - call.losses;
+        let reason = match promise {
+            None => Reason::NoLossSince,
+            Some(promise) if promise.since > call.began => Reason::PromiseDuringCall,
+            Some(_) if new_losses > 0 => Reason::LossDuringCall,
+            Some(_) => Reason::Promise,
         };
 
         let margin_max = promise.map_or(0, |promise| self.margin_max(promise, call.began));
-        match promise.map_or(0, |promise| promise.sync).checked_sub(suffered).map(|margin| margin.min(margin_max)) {
+        match promise.map_or(0, |promise| promise.sync).checked_sub(new_losses).map(|margin| margin.min(margin_max)) {
             Some(margin) => self.files.insert(
                 path.into(),
                 File {
                     contents: vec![content],
                     origin,
-                    ground,
-                    has_outlived_loss: suffered > 0,
-                    may_be_repeated: suffered > 0,
+                    reason,
+                    has_outlived_loss: new_losses > 0,
+                    may_be_repeated: new_losses > 0,
                     may_lack_policy: !call.obeys_policy,
                     acknowledged: kernel::now(),
                     margin,
@@ -181,31 +204,35 @@ impl Model {
         files.map(|(path, file)| (path.clone(), file.contents[0].clone())).collect()
     }
 
-    /// A `doctor` that began at `asked` has called this subject's promise kept.
+    /// Raises the margins of a tree's files, because a `doctor` that began at `asked` has called the promise of
+    /// `subject` kept.
     pub fn confirm(&mut self, subject: &str, asked: Duration) {
         let Some((tree, promise)) = self.promises.iter().find(|(_, promise)| promise.subject == subject) else {
             return;
         };
+
+        // Without `--sync`, the verdict says nothing about files that are younger than the allowed lag.
         let age_min = if promise.sync == 0 { LAG } else { Duration::ZERO };
         let margin = promise.sync.max(1);
         for (_, file) in self.files.iter_mut().filter(|(path, _)| split(path).0 == tree) {
             if file.margin < margin && file.contents.len() == 1 && file.acknowledged + age_min < asked {
                 file.margin = margin;
-                file.ground = Ground::Doctor;
+                file.reason = Reason::Doctor;
             }
         }
     }
 
-    /// The backup has all that was acknowledged before this time, and nothing else outlives all servers.
+    /// Prepares for the loss of all servers: the backup has the files that were acknowledged before `until`, and
+    /// nothing else survives.
     pub fn rely_on_backup(&mut self, until: Duration) {
         self.withdraw("/");
         for file in self.files.values_mut().filter(|file| file.acknowledged < until) {
             file.margin = 1;
-            file.ground = Ground::Backup;
+            file.reason = Reason::Backup;
         }
     }
 
-    /// Ends the promises at and below a path.
+    /// Ends the promises at and below `top`. The files there stay expected, but only until the next loss.
     pub fn withdraw(&mut self, top: &str) {
         self.promises.retain(|tree, _| !tree.starts_with(top));
         self.files.iter_mut().filter(|(path, _)| path.starts_with(top)).for_each(|(_, file)| file.margin = 0);
@@ -220,7 +247,8 @@ impl Model {
         }
     }
 
+    /// Marks all losses so far as over, so that they do not count against calls that begin later.
     pub fn end_losses(&mut self) {
-        self.settled = self.losses.len();
+        self.losses_ended = self.losses.len();
     }
 }

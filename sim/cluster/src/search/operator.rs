@@ -1,4 +1,8 @@
-//! Operators, alone or two at once. Their commands may die wherever they wait, and are then repeated or not.
+//! The steps in which operators run commands, alone or two at once.
+//!
+//! A command may be killed wherever it waits, and is then repeated or not. Most commands may also be refused. A command
+//! that ends with 0, however, must have the effects that `commands` lists for it. Those are checked only on a *calm*
+//! cluster, one without a current or recent condition, because a command may otherwise read a replica that lags.
 
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -28,12 +32,14 @@ const SETTLING: Duration = Duration::from_secs(2);
 /// The exit code of a command that has changed nothing.
 const REFUSED: u8 = 9;
 
-/// Runs a command that may be interrupted. The result has the messages of all attempts.
+/// Runs a command that may be killed at a random wait, and may then be repeated. The result is that of the last
+/// attempt, with the standard error of both.
 pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
-    let is_doomed = random.chance(150);
+    let is_interrupted = random.chance(150);
     let scale = *random.pick(&[150, 500]);
     let turns = random.below(scale);
     let is_repeated = random.chance(600);
+
     let run = |turns: Option<u64>| {
         let command = host.start(line, "");
         turns.inspect(|turns| command.process.kill_after_turns(*turns));
@@ -42,8 +48,8 @@ pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
         command.finish()
     };
 
-    let first = run(is_doomed.then_some(turns))?;
-    if !(is_doomed && first.is_killed && is_repeated) {
+    let first = run(is_interrupted.then_some(turns))?;
+    if !(is_interrupted && first.is_killed && is_repeated) {
         return Ok(first);
     }
     run(None).map(|second| Done { stderr: first.stderr + &second.stderr, ..second })
@@ -60,6 +66,7 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     random.shuffle(&mut regions);
     regions.sort_by_key(|region| *region != first);
 
+    // Draw the kind of promise, and limit it to what the living regions allow.
     let survives = random.chance(500) && regions.len() >= 3 && tree == "/top";
     let count = if survives { 3 } else { *random.pick(&[2, 3, 5]) }.min(regions.len());
     let sync = if survives { 1 } else { *random.pick(&[0, 1, 1, 1, 2, 2]) }.min(count - 1);
@@ -73,6 +80,7 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
         _ => format!("data set {tree} --tree --regions {names} --sync {sync}"),
     };
 
+    // The old promise ends as soon as the command starts. The new one counts only after an unqualified success.
     world.model.lock().withdraw(if is_for_group { split(&tree).0 } else { &tree });
     let done = attempt(&world.operator(), random, &line)?;
     if done.code == 0 && !done.said().contains("does not reach") {
@@ -120,6 +128,7 @@ fn change_address(world: &mut World, random: &mut Rnd) -> Checked {
     checks::quorums(world, "node set")
 }
 
+/// Issues a token and revokes it. A machine must then be unable to join with it.
 fn revoke_token(world: &mut World) -> Checked {
     let issued = world.operator().insist("token client --json")?.expect(&[0])?.json();
     let field = |name: &str| issued[name].as_str().unwrap_or_default();
@@ -130,7 +139,7 @@ fn revoke_token(world: &mut World) -> Checked {
     require(joined.code != 0, "a machine joins with a revoked token", joined.said())
 }
 
-/// No such command may cost a healthy group its quorum.
+/// Changes the members of a group, or removes a server. No such command may cost a healthy group its quorum.
 pub fn change_members(world: &mut World, random: &mut Rnd) -> Checked {
     // A server can go only where its region has others.
     let has_spares = world.fleet.servers.len() > world.regions.len();
@@ -147,6 +156,7 @@ pub fn add_server(world: &mut World, random: &mut Rnd) -> Checked {
     if world.is_calm() { world.fleet.add_server(region).map(drop) } else { Ok(()) }
 }
 
+/// Gives a region a new, empty bucket with `region set`.
 pub fn change_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     if !world.is_calm() {
         return Ok(());
@@ -167,7 +177,7 @@ pub fn change_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// A command that says so may weaken a promise.
+/// Lowers the model's expectations by the warnings in a command's output. A command may weaken a promise if it says so.
 fn heed_warnings(world: &World, done: &Done) {
     if ["breaks the promise", "ends the promise"].iter().any(|words| done.said().contains(words)) {
         world.model.lock().withdraw("/");
@@ -202,7 +212,8 @@ impl Arguments {
     }
 }
 
-/// Returns the command's name if it has ended with 0 on a calm cluster.
+/// Draws a command, has one or two operators run it at once, and checks its effects. Returns the command's name if it
+/// has ended with 0 for an operator, and the cluster is calm.
 fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Checked<Option<String>> {
     let command = random.pick(choices);
     let name = command_of(command.lines[command.lines.len() - 1]);
@@ -212,12 +223,13 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     let operators = Vec::from_iter(
         (0..*random.pick(&[1, 2, 2, 2])).map(|number| Arguments::draw(world, random, home, &tree, first + number)),
     );
+
     for effect in command.effects {
         if let Effect::Weakens(path) = effect {
             world.model.lock().withdraw(&operators[0].fill(path));
         }
     }
-    // A command may read a replica that trails.
+    // A command may read a replica that lags. Its copy must have only older files, and only if the cluster was calm.
     let was_calm = world.is_calm();
     let originals = world.model.lock().settled_files(&tree, SETTLING);
 
@@ -245,7 +257,7 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
                 Effect::RemovesNode if done.code == 0 || is_removed_anyway(world, done, &arguments.fill("{local}")) => {
                     drop(world.halt_servers(|host| host.name == arguments.fill("{local}")))
                 }
-                // Its old voters must not come back, and they will.
+                // The group's old voters must not come back after a recovery, but here they would. So the run ends.
                 Effect::LosesUpdates if matches!(done.code, 0 | 6) || done.is_killed => world.is_over = true,
                 _ => {}
             }
@@ -255,7 +267,8 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
     Ok((results.iter().any(|done| done.code == 0) && world.is_calm()).then_some(name))
 }
 
-/// A removal may have committed before it was killed or lost its connection.
+/// Whether a `node remove` that did not end with 0 has taken effect, judged by the topologies that servers have saved.
+/// It may have committed before it was killed or lost its connection.
 fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
     if !done.outcome.contains("node remove") || done.code == REFUSED {
         return false;
@@ -267,13 +280,14 @@ fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
     entries.any(|entry| entry.removed && entry.name == node)
 }
 
-/// Returns the last line's result, or that of the first which fails.
+/// Runs the lines in order. Returns the result of the first that fails, or else that of the last.
 fn run_lines(world: &World, random: &mut Rnd, lines: &[&str], arguments: &Arguments) -> Checked<Done> {
     let done = attempt(&world.operator(), random, &arguments.fill(lines[0]))?;
     heed_warnings(world, &done);
     if done.code != 0 || lines.len() == 1 { Ok(done) } else { run_lines(world, random, &lines[1..], arguments) }
 }
 
+/// Checks that the directory `copy`, which the command `name` has made, has each of `originals`.
 fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &str) -> Checked {
     let reader = Mount::start(&world.mounts[0].host, Durability::Call)?;
     reader.catch_up()?;
@@ -286,7 +300,7 @@ fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &s
             format!("{copied}: {:?}", read.err()),
         )?;
         report::count("copies compared");
-        // That command writes the bytes anew, in its own region.
+        // `copy` writes the bytes anew, in its own region. The other commands keep the original's blobs.
         if name != "copy" {
             world.model.lock().note_origin(&copied, content);
         }
@@ -295,6 +309,7 @@ fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &s
     Ok(())
 }
 
+/// Checks that an effect `Shows` or `Lacks` of the command `name` holds within `PROPAGATION`.
 fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Arguments) -> Checked {
     let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else { return Ok(()) };
     let wanted = arguments.fill(wanted);
@@ -319,7 +334,8 @@ fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Argument
     })
 }
 
-/// `data list` omits a directory that has its parent's policy, so this puts the nearest listed one into `PATH REGION`.
+/// Replaces the path in `wanted`, which has the form `PATH REGION`, with the nearest path at or above it in `listing`.
+/// `data list` omits a directory that has its parent's policy.
 fn as_inherited(wanted: &str, listing: &str) -> String {
     let Some((path, region)) = wanted.split_once(' ') else { return wanted.into() };
     let listed = listing.lines().filter_map(|line| line.split_whitespace().next());

@@ -1,4 +1,7 @@
-//! Restores the backup on new machines. The old servers are dead, or still run, or boot again later.
+//! The disaster step that restores the backup on new machines.
+//!
+//! A restore beside a running cluster must be refused, even on a machine with a wrong clock. A restore after all
+//! servers have died must bring back every file of the verified backup, even if the old servers boot again later.
 
 use std::fs;
 use std::thread::sleep;
@@ -17,6 +20,7 @@ use crate::report::{Checked, note, require};
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(21);
 
 pub fn restore(world: &mut World, random: &mut Rnd) -> Checked {
+    // Usually let the backup catch up, so that the restore must bring back the files written so far.
     if random.chance(800) {
         world.await_calls();
         sleep(BACKUP_AGE_MAX + Duration::from_secs(4));
@@ -32,11 +36,13 @@ pub fn restore(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
+/// A new machine that is no part of the cluster.
 fn new_spare(world: &mut World) -> Checked<Host> {
     Host::new(&world.fleet.fresh("spare-"), world.regions[0])
 }
 
-/// Returns whether the restore has taken place. `holder` has the files that the manual says to save.
+/// Restores from the backup: with `backup restore` on `holder` in a cluster of `init`, or else with `setup --restore`
+/// on `spare`. `holder` has the files that the manual says to save. Returns whether the restore has taken place.
 fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool> {
     if world.fleet.authority.is_some() {
         return Ok(holder.run(&format!("backup restore --yes {option}"))?.code == 0);
@@ -45,6 +51,7 @@ fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool
     spare.start(&format!("setup --restore ~/recovery {} {option}", fleet::site(spare)), "").becomes_ready()
 }
 
+/// Tries a restore while the cluster runs, and checks that it is refused.
 fn try_beside_cluster(world: &World, random: &mut Rnd, spare: &Host) -> Checked {
     // Nobody could tell a cluster without a reachable server from a dead one.
     let is_reachable =
@@ -64,6 +71,8 @@ fn try_beside_cluster(world: &World, random: &mut Rnd, spare: &Host) -> Checked 
     )
 }
 
+/// Halts all servers, restores the backup on new ones, and reads the expected files. Does nothing more if
+/// `backup verify` fails.
 fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked {
     world.heal();
     let holder = world.operator();
@@ -79,6 +88,7 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
     world.model.lock().rely_on_backup(asked.saturating_sub(BACKUP_AGE_MAX));
     world.model.lock().begin_loss("a restore");
 
+    // In a cluster of `init`, each node keeps its name and moves to a new machine, so its address changes in the file.
     if world.fleet.authority.is_some() {
         for host in &old {
             let new = Host::new(&host.name, host.region)?;
@@ -94,14 +104,15 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
         drop(world.fleet.adopt(spare)?)
     }
     world.model.lock().end_losses();
-    // A bucket that went back further would be the old cluster's again, which all processes rightly refuse.
+    // A bucket that was rolled back to before the restore would be the old cluster's again, which all processes rightly
+    // refuse.
     world.earlier_contents = world.fleet.buckets.iter().map(|bucket| bucket.contents()).collect();
 
     if random.chance(500) {
         old.iter().for_each(Fleet::boot);
         sleep(Duration::from_secs(random.range(3, 20)));
     }
-    // Nobody has told the applications.
+    // Nobody has told the applications, so they go on writing through the old cluster's mounts.
     work::create(world, random)?;
     world.await_calls();
 

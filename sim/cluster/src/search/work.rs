@@ -1,4 +1,8 @@
-//! What applications do. Each call waits on a thread of its own, so it is under way across whatever comes next.
+//! The applications' workload: calls that create, overwrite, rename, link, upload and remove files through mounts.
+//!
+//! A step starts its calls on threads of their own and returns, so the calls are still under way during the faults and
+//! commands that follow. A call that succeeds is recorded in the model, which then expects its file. A call that fails
+//! is no failure of the run, unless a function here says otherwise.
 
 use std::sync::Arc;
 use std::thread::{self, sleep};
@@ -16,20 +20,25 @@ use crate::host::eventually;
 use crate::mount::{Mount, content, split};
 use crate::report::{self, Checked, note, require};
 
+/// A file of this size is stored inline, in the metadata.
 const INLINE_BYTES: usize = 200;
+/// A file of this size is stored in a blob.
 const BLOB_BYTES: usize = 6000;
 /// An upload of this size has an inode before it has a name.
 const LARGE_BYTES: usize = 1100 << 10;
-/// The sizes that the files of one run may have.
+/// The mixtures of file sizes. A run draws one mixture, and then each new file's size from it.
 pub const MIXTURES: [&[usize]; 3] = [&[INLINE_BYTES], &[BLOB_BYTES], &[INLINE_BYTES, BLOB_BYTES, BLOB_BYTES]];
+/// `import` creates its files on at most this many threads.
 const IMPORTERS: usize = 32;
+/// The number of files in one series of `unpack`.
 const UNPACKED_FILES: usize = 24;
 
-/// A file that a call is to give a path and a content.
+/// A planned call, after which `path` is to have `content`.
 struct Change {
     mount: Mount,
     model: Arc<Mutex<Model>>,
     call: Call,
+    /// What the call does to the file, such as `renamed`. Used in the timeline and in failures.
     origin: &'static str,
     path: String,
     content: Bytes,
@@ -53,6 +62,7 @@ impl Change {
         Change::new(world, random, origin, path, content)
     }
 
+    /// Runs `work` on a new thread, and records the file in the model if `work` succeeds.
     fn start(self, world: &mut World, work: impl FnOnce(&Change) -> fs_client::Result<()> + Send + 'static) -> Checked {
         let Change { origin, path, .. } = &self;
         note(&self.mount.host.name, format_args!("{path} is being {origin}, {} bytes", self.content.len()));
@@ -75,6 +85,7 @@ impl Change {
     }
 }
 
+/// A mount in a region that `World::region` draws, which is most often the focus.
 fn mount_in_focus(world: &World, random: &mut Rnd) -> Mount {
     let region = world.region(random);
     world.mounts.iter().find(|mount| mount.host.region == region).unwrap_or(&world.mounts[0]).clone()
@@ -84,7 +95,8 @@ fn new_path(random: &mut Rnd, tree: &str) -> String {
     format!("{tree}/{:010x}", random.below(1 << 40))
 }
 
-/// An expected file on which no call works.
+/// Draws an expected file that has its policy and on which no call works, from the directories that `is_in` accepts.
+/// Returns its path and content.
 fn settled_file(world: &World, random: &mut Rnd, is_in: impl Fn(&str) -> bool) -> Option<(String, Bytes)> {
     let model = world.model.lock();
     let (path, file) = random.choose(
@@ -96,8 +108,8 @@ fn settled_file(world: &World, random: &mut Rnd, is_in: impl Fn(&str) -> bool) -
     Some((path.clone(), file.contents[0].clone()))
 }
 
-/// Applications wait for no operator and no fault, so this follows every step.
-pub fn carry_on(world: &mut World, random: &mut Rnd) -> Checked {
+/// Starts a random mix of calls. This follows every step, because applications wait for no operator and no fault.
+pub fn start_calls(world: &mut World, random: &mut Rnd) -> Checked {
     for work in [relocate, overwrite, upload, upload, create] {
         if random.chance(650) {
             work(world, random)?;
@@ -106,7 +118,8 @@ pub fn carry_on(world: &mut World, random: &mut Rnd) -> Checked {
     if random.chance(200) { link_as_older_release(world, random) } else { Ok(()) }
 }
 
-/// Such a file has its tree's promise only once `doctor` has called that kept.
+/// Links a file into another tree without giving it that tree's policy. Such a file has the tree's promise only once
+/// `doctor` has called the promise kept.
 fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { return Ok(()) };
@@ -121,7 +134,7 @@ fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
     })
 }
 
-/// Two files in each tree.
+/// Starts to create two files in each tree.
 pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
     for tree in [world.trees.clone(), world.trees.clone()].concat() {
         Change::of_new_file(world, random, "created", &tree)
@@ -144,7 +157,8 @@ pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// A job has a mount of its own, which is killed right after the last file. The nodes must upload what is left.
+/// Creates the files through a mount of their own, and kills that mount right after the last file. The nodes must
+/// upload what is left in the log.
 fn create_and_vanish(template: &Mount, changes: Vec<Change>) {
     let Ok(mount) = template.start_again(&template.host) else { return };
     create_in_turn(&Vec::from_iter(changes.into_iter().map(|change| Change { mount: mount.clone(), ..change })));
@@ -190,6 +204,8 @@ fn relocate(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     for _ in 0..random.range(2, 5) {
         let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { break };
+
+        // The file is expected again, under its new path, once the call has succeeded.
         world.model.lock().files.remove(&old);
         let new = format!("{}-{}", new_path(random, &tree), &split(&old).1[..10]);
 
@@ -209,7 +225,7 @@ fn relocate(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// A whole file from a slow sender, by the path on which the gateway and `copy` publish.
+/// Uploads a whole file as a slow sender would, through the calls with which the gateway and `copy` publish files.
 fn upload(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let time = Duration::from_millis(random.below(8000));
@@ -239,7 +255,8 @@ pub fn remove(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// Many files of one writer. At some point among them, the buckets' provider takes its own backup.
+/// Creates many files through one mount, and waits for them. Partway through, it saves the buckets' contents as their
+/// provider's own backup would, so that a later rollback loses the remaining files' blobs.
 pub fn import(world: &mut World, random: &mut Rnd) {
     let tree = world.tree(random);
     let mount = mount_in_focus(world, random);
@@ -256,7 +273,7 @@ pub fn import(world: &mut World, random: &mut Rnd) {
     create_all(after);
 }
 
-/// The creation of `count` files in one tree through one mount.
+/// Plans the creation of `count` files in one tree through one mount.
 fn new_files(world: &World, random: &mut Rnd, mount: &Mount, tree: &str, count: usize) -> Vec<Change> {
     let new = |_| {
         let path = new_path(random, tree);
@@ -274,7 +291,7 @@ fn create_all(changes: &[Change]) {
     });
 }
 
-/// Ends at the first failure.
+/// Creates the files one after the other, and stops at the first failure.
 fn create_in_turn(changes: &[Change]) {
     let is_created = |change: &&Change| change.mount.create(&change.path, change.content.clone()).is_ok();
     changes.iter().take_while(is_created).for_each(Change::acknowledge);

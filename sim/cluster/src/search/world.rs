@@ -1,4 +1,7 @@
 //! The cluster of a seed, and what the scenario knows about it.
+//!
+//! Faults show where several steps meet in one place. Each run therefore has a *focus*, one region and one tree, which
+//! steps choose more often than the others.
 
 use std::sync::Arc;
 use std::thread::{JoinHandle, sleep};
@@ -18,29 +21,31 @@ use crate::host::Host;
 use crate::mount::Mount;
 use crate::report::{Checked, note};
 
-/// How often, in thousandths, a step chooses the focus. Faults show where several steps meet in one place.
+/// How often, in thousandths, a step takes the focus instead of a uniform choice.
 const FOCUS_CHANCE: u64 = 700;
 /// The time in which connections are made again and groups elect their primaries.
 const RECOVERY: Duration = Duration::from_secs(8);
 
+/// The state that all steps of a run share.
 pub struct World {
     pub fleet: Fleet,
-    /// The regions that live.
+    /// The numbers of the regions that are not lost.
     pub regions: Vec<usize>,
     pub mounts: Vec<Mount>,
     pub model: Arc<Mutex<Model>>,
     /// The directories that get files. The first is the focus of the run.
     pub trees: Vec<String>,
-    /// The region in which that one began.
+    /// The region that is the focus of the run.
     pub focus: usize,
-    /// Those of new files, in bytes.
+    /// The sizes from which new files draw theirs, in bytes.
     pub sizes: &'static [usize],
     /// The threads that wait for calls of mounts.
     pub calls: Vec<JoinHandle<()>>,
+    /// The temporary faults since the last `heal`, including those that have ended by themselves.
     pub conditions: Vec<Condition>,
-    /// What each region's bucket had at some earlier time.
+    /// What each region's bucket had at some earlier time. A rollback resets the bucket to this.
     pub earlier_contents: Vec<Contents>,
-    /// A loss that nothing was promised to outlive has left no cluster to go on with.
+    /// The run ends early without a failure: a loss that nothing was promised to survive has left no usable cluster.
     pub is_over: bool,
     /// The operator names a substitute at a failover.
     pub names_substitute: bool,
@@ -49,6 +54,7 @@ pub struct World {
 }
 
 impl World {
+    /// Draws a cluster and starts it, with a mount in each region and the empty trees.
     pub fn found(random: &mut Rnd, log_first: bool) -> Checked<World> {
         let count = *random.pick(&[2, 2, 2, 3, 3, 3, 3, 3, 4, 5]);
         let focus = random.index(count);
@@ -120,24 +126,26 @@ impl World {
         })
     }
 
+    /// Draws a living region, with a bias to the focus.
     pub fn region(&self, random: &mut Rnd) -> usize {
         let any = *random.pick(&self.regions);
         if random.chance(FOCUS_CHANCE) && self.regions.contains(&self.focus) { self.focus } else { any }
     }
 
+    /// Draws a tree, with a bias to the focus.
     pub fn tree(&self, random: &mut Rnd) -> String {
         let any = random.index(self.trees.len());
         self.trees[if random.chance(FOCUS_CHANCE) { 0 } else { any }].clone()
     }
 
-    /// A machine for commands. An operator would choose one that works.
+    /// The machine on which to run a command. Like a real operator, this prefers one that no condition affects.
     pub fn operator(&self) -> Host {
         let is_well = |host: &&Host| self.conditions.iter().all(|condition| !condition.affects(host));
         let servers = self.fleet.servers.iter().rev();
         self.fleet.authority.iter().chain(servers).find(is_well).unwrap_or(self.fleet.operator()).clone()
     }
 
-    /// Whether no condition lasts, or has only just ended.
+    /// Whether every condition has ended, and the cluster has had the time to recover.
     pub fn is_calm(&self) -> bool {
         self.conditions.iter().all(|condition| condition.until + RECOVERY < kernel::now())
     }
@@ -161,7 +169,7 @@ impl World {
     pub fn halt_servers(&mut self, is_chosen: impl Fn(&Host) -> bool) -> Vec<Host> {
         let halted = Vec::from_iter(self.fleet.servers.extract_if(.., |host| is_chosen(host)));
         for host in &halted {
-            // First, so that no reboot follows.
+            // End its conditions first, because the end of a power-off would boot the server again.
             self.conditions.extract_if(.., |condition| condition.affects(host)).for_each(Condition::end);
             host.machine.halt();
         }

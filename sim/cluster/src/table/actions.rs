@@ -1,4 +1,7 @@
-//! The columns of the table. The words before a name's comma are its command, if it is one.
+//! The actions of the table of promises: the commands and calls that might break a promise.
+//!
+//! An action's name begins with its command, if it has one, and a comma separates the variant. `coverage` relies on
+//! that. `Cell::expand` explains the placeholders, such as `{target}`.
 
 use fs_client::{Durability, OpenOptions};
 use sim_machine::cloud::Contents;
@@ -17,18 +20,21 @@ pub struct Action {
     /// Runs once, before the cells of an action on trees.
     pub(super) prepare: fn(&Bench) -> Checked,
     pub(super) run: fn(&mut Cell) -> Checked,
-    /// It is also killed at each of its steps.
+    /// Whether the action is also played with a kill at each of its steps.
     pub(super) is_interrupted: bool,
 }
 
+/// An action that always runs to its end.
 const fn whole(name: &'static str, run: fn(&mut Cell) -> Checked) -> Action {
     Action { name, prepare: |_| Ok(()), run, is_interrupted: false }
 }
 
+/// An action that runs to its end, and is also killed at each of its steps.
 const fn interrupted(name: &'static str, run: fn(&mut Cell) -> Checked) -> Action {
     Action { is_interrupted: true, ..whole(name, run) }
 }
 
+/// The actions on one directory. Each cell runs its action on its own tree.
 pub const ON_TREES: &[Action] = &[
     interrupted("place set", |cell| cell.run("place set {target} --group us")),
     interrupted("place set, without a move", |cell| cell.run("place set {target} --group us --no-move")),
@@ -64,6 +70,7 @@ pub const ON_TREES: &[Action] = &[
     whole("gateway, multipart", upload_in_parts),
 ];
 
+/// The actions that affect the whole cluster. Each runs once for all cells.
 pub const ON_CLUSTERS: &[Action] = &[
     interrupted("data set, on the root", |cell| cell.run("data set / --none")),
     whole("data trim", |cell| cell.run("data trim")),
@@ -74,7 +81,7 @@ pub const ON_CLUSTERS: &[Action] = &[
     interrupted("node drain", |cell| cell.run("node drain eu-1 --shrink")),
     whole("region set, to share a bucket", |cell| cell.run("region set eu --bucket-of us")),
     interrupted("region set", change_bucket),
-    whole("group add-voter", unbalance),
+    whole("group add-voter", add_second_voter_in_us),
     whole("nobody, while a bucket is replaced", replace_bucket),
     whole("doctor, after a bucket was emptied", empty_bucket),
     whole("purge", purge),
@@ -89,6 +96,7 @@ fn move_in(cell: &mut Cell, from: &str, to: &str) -> Checked {
     cell.attempt(cell.bench.mount.move_to(&cell.expand(from), &cell.expand(to)))
 }
 
+/// Writes a file and moves it into the target, through the mount with `durability=fsync`.
 fn move_in_by_journal(cell: &mut Cell) -> Checked {
     let journal = &cell.bench.journal;
     let draft = cell.expand("{source}/draft");
@@ -98,17 +106,19 @@ fn move_in_by_journal(cell: &mut Cell) -> Checked {
     Ok(journal.catch_up()?)
 }
 
+/// Moves the target below `/us`. The promise must follow the tree.
 fn move_away(cell: &mut Cell) -> Checked {
     let new = cell.expand("/us/moved-{name}");
     cell.attempt(cell.bench.mount.move_to(&cell.target(), &new))?;
     if !cell.is_refused && cell.place != Place::Child {
         cell.tree = cell.tree.replacen(&cell.target(), &new, 1);
     }
-    // What has left an encrypted tree is plain.
+    // What has left an encrypted tree is stored in plain text, so the buckets may now have these contents.
     cell.secrets.clear();
     Ok(())
 }
 
+/// Deletes the tree's only file and the target through the gateway, and then puts a new file into the tree.
 fn empty_by_s3(cell: &mut Cell) -> Checked {
     let gateway = &cell.bench.gateway;
     gateway.delete(&cell.expand("{tree}/child/old"))?;
@@ -118,6 +128,7 @@ fn empty_by_s3(cell: &mut Cell) -> Checked {
     gateway.put(&next, cell.content(&next))
 }
 
+/// Under a synchronous promise, even a part of an unfinished upload must have its second copy when it is acknowledged.
 fn upload_in_parts(cell: &mut Cell) -> Checked {
     let path = cell.expand("{target}/parts");
     let content = cell.content(&path);
@@ -131,7 +142,8 @@ fn upload_in_parts(cell: &mut Cell) -> Checked {
     })
 }
 
-fn unbalance(cell: &mut Cell) -> Checked {
+/// Gives the group that must survive the loss of any region a second voter in `us`.
+fn add_second_voter_in_us(cell: &mut Cell) -> Checked {
     let node = cell.bench.fleet.lock().add_server(US)?;
     cell.run(&format!("group add-voter us-eu-ap {}", node.name))
 }
@@ -146,6 +158,7 @@ fn change_bucket(cell: &mut Cell) -> Checked {
     Ok(())
 }
 
+/// Replaces the bucket of `eu` with an empty one. No command runs, but a new mount in `eu` connects and closes.
 fn replace_bucket(cell: &mut Cell) -> Checked {
     let mut fleet = cell.bench.fleet.lock();
     fleet.buckets[EU].reset_to(&Contents::default());
@@ -155,12 +168,14 @@ fn replace_bucket(cell: &mut Cell) -> Checked {
     Ok(visitor.call(|client| client.close())?)
 }
 
+/// Deletes all blobs of `eu`. `doctor` must report a problem.
 fn empty_bucket(cell: &mut Cell) -> Checked {
     cell.bench.fleet.lock().buckets[EU].delete_blobs();
     cell.bench.operator.run("doctor")?.expect(&[5]).map(drop)
 }
 
-/// Neither a live writer nor a killed one leaves what it has never committed.
+/// Checks that `purge` deletes blobs that were uploaded but never committed, by a live writer and by a killed one. The
+/// killed writer's blob may go only with `--discard-uploads`, because that writer might merely be paused.
 fn purge(cell: &mut Cell) -> Checked {
     let bench = cell.bench;
     let path = cell.expand("{tree}/secret");
@@ -182,9 +197,9 @@ fn purge(cell: &mut Cell) -> Checked {
         file.close().await
     })?;
 
-    let doomed = Mount::start(&bench.fleet.lock().add_client(US)?, Durability::Call)?;
-    let (file, abandoned) = upload(&doomed)?;
-    doomed.process.kill();
+    let killed_writer = Mount::start(&bench.fleet.lock().add_client(US)?, Durability::Call)?;
+    let (file, abandoned) = upload(&killed_writer)?;
+    killed_writer.process.kill();
     // A killed process closes nothing.
     std::mem::forget(file);
     bench.mount.remove_all(&path)?;

@@ -1,4 +1,6 @@
-//! The cluster on which cells are played, and its end.
+//! The test bench of the table: the cluster that the cells of one part share, and the loss of `us` that ends it.
+//!
+//! The cluster has one server in each of `us`, `eu` and `ap`.
 
 use std::thread::{self, sleep};
 use std::time::{Duration, SystemTime};
@@ -18,7 +20,9 @@ use crate::report::{self, Checked, Failure, note, require};
 pub const US: usize = 0;
 pub const EU: usize = 1;
 pub const AP: usize = 2;
+/// The time in which background work, such as copies and the backup, must catch up.
 pub const PATIENCE: Duration = Duration::from_mins(2);
+/// The section `timeouts` of `cluster.toml`.
 const TIMEOUTS: &str = "election = '2s'\nsession = '15s'\ncollect = '4s'\nstray = '10m'\nlag = '20s'\n";
 const CELLS_AT_ONCE: usize = 8;
 /// Mounts learn of new rules and borders within this time.
@@ -27,10 +31,11 @@ const SETTLING: Duration = Duration::from_secs(7);
 pub struct Bench {
     pub fleet: Mutex<Fleet>,
     pub operator: Host,
+    /// The mount in `us` through which cells work by default.
     pub mount: Mount,
-    /// Has `durability=fsync`.
+    /// A mount in `us` with `durability=fsync`, whose updates go through a journal.
     pub journal: Mount,
-    /// The only client outside `us`.
+    /// The mount in `ap`, which reads the files after `us` has died.
     pub reader: Mount,
     pub gateway: Gateway,
 }
@@ -50,7 +55,8 @@ impl Bench {
         Ok(bench)
     }
 
-    /// Cells that run at once must not race to found it.
+    /// Founds the group that `--survive` uses for these regions, so that cells which run at once do not race to found
+    /// it.
     pub fn found_surviving_group(&self, regions: &str) -> Checked {
         self.mount.make_directories(&format!("/{regions}"))?;
         self.operator.insist(&format!("place set /{regions} --survive {regions}"))?.expect(&[0]).map(drop)
@@ -71,6 +77,7 @@ impl Bench {
         regions.iter().flat_map(|region| self.fleet.lock().buckets[*region].blobs()).collect()
     }
 
+    /// Destroys `us` with its bucket, and checks that each cell's promised files are still readable and in the backup.
     pub fn destroy_and_read(&self, cells: Vec<Cell<'_>>) -> Checked {
         self.operator.must("data status --wait")?;
         let cells = each(cells, Cell::remember_files);
@@ -92,7 +99,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Until the cluster says that a restore would bring back all that was acknowledged.
+    /// Waits until the cluster says that a restore would bring back all that was acknowledged.
     fn await_backup(&self) -> Checked {
         let wanted = SystemTime::now() + Duration::from_secs(1);
         sleep(SETTLING);
@@ -104,7 +111,7 @@ impl Bench {
     }
 }
 
-/// Works on several cells at a time. Reports those that fail, and returns the others.
+/// Runs `work` on all cells, several at a time. Reports the cells that fail, and returns the others.
 pub fn each<'b>(cells: Vec<Cell<'b>>, work: impl Fn(&mut Cell<'b>) -> Checked + Sync) -> Vec<Cell<'b>> {
     let left = Mutex::new(cells.into_iter());
     let next = || left.lock().next();

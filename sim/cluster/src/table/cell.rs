@@ -1,4 +1,8 @@
-//! One tree with one promise, and what is true of it.
+//! A cell of the table: one directory tree with one promise, and the checks that the promise still holds.
+//!
+//! A cell named `c001` has the promised tree `/c001/tree`, with the parent `/c001` and the child `/c001/tree/child`. A
+//! command may end the promise only if its output says so and names the path or the cell's group. The path is then
+//! *released*, and the checks skip it.
 
 use std::fmt;
 
@@ -13,21 +17,29 @@ use crate::report::{self, Checked, Failure, require};
 use crate::steps;
 
 const QUOTA_BYTES: u64 = 1 << 20;
-/// One blob.
+/// The size of a cell's files, each of which becomes one blob.
 const FILE_BYTES: usize = 8000;
 /// The words by which a message says that a promise ends.
 const WARNINGS: [&str; 6] = ["ends", "breaks", "will not", "leaves group", "inherit their", "deleted"];
 /// The exit codes of a command that declines, as opposed to one that finds the cluster unwell.
 const REFUSALS: [u8; 5] = [1, 2, 6, 7, 9];
 
+/// The kinds of promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// `data set --regions`: copies in a second region, made in the background.
     Copies,
+    /// `data set --sync 1`: the second copy exists before a write is acknowledged.
     Sync,
+    /// `place set --survive`: the tree stays readable and writable after the loss of a region.
     Survive,
+    /// Copies by the policy of the tree's own group.
     GroupPolicy,
+    /// A rule of `place auto`.
     PlacementRule,
+    /// An encrypted subvolume.
     Encryption,
+    /// A subvolume with a limit of `QUOTA_BYTES`.
     Quota,
 }
 
@@ -47,7 +59,7 @@ impl Kind {
     }
 }
 
-/// The directory that an action names.
+/// The directory that an action names, relative to the promised tree. That directory is the cell's *target*.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
     Tree,
@@ -73,16 +85,19 @@ pub struct Cell<'b> {
     pub place: Place,
     /// The command is killed after this many steps.
     pub fatal_step: Option<usize>,
-    /// No other cell's name contains it.
+    /// The cell's name. No other cell's name contains it, so a search for it in a command line finds only this cell.
     pub name: String,
+    /// The current path of the promised tree.
     pub tree: String,
-    /// All that its commands have printed.
+    /// All that the cell's commands have printed.
     pub said: String,
+    /// How many steps the last command has taken.
     pub steps: usize,
+    /// Whether the action was declined. A killed command does not count as declined.
     pub is_refused: bool,
-    /// The contents that were written into the tree.
+    /// The contents that were written into the tree. If it is encrypted, no bucket may have them in plain text.
     pub secrets: Vec<Bytes>,
-    /// The files that must outlive the region.
+    /// The paths and contents of the files that must survive the loss of `us`. Set by `remember_files`.
     promised: Vec<(String, Bytes)>,
 }
 
@@ -127,8 +142,12 @@ impl<'b> Cell<'b> {
         }
     }
 
-    /// Fills in `{target}`; `{source}`, an unprotected directory that has the shape of the parent; `{counterpart}`, the
-    /// target's match in there; and `{foreign}`, its only file.
+    /// Fills in the placeholders of a command line or path:
+    ///
+    /// - `{name}`, `{tree}`, `{target}`: the cell's name, its promised tree, and the directory that its action names.
+    /// - `{source}`: an unprotected directory that has the shape of the parent.
+    /// - `{counterpart}`: the directory in `{source}` that corresponds to the target.
+    /// - `{foreign}`: the only file in `{source}`.
     pub fn expand(&self, text: &str) -> String {
         text.replace("{foreign}", "{source}/tree/child/foreign")
             .replace("{source}", "/us/{name}")
@@ -138,6 +157,7 @@ impl<'b> Cell<'b> {
             .replace("{name}", &self.name)
     }
 
+    /// Creates the source and the tree, each with one file, and makes the cell's promise.
     pub fn prepare(&mut self) -> Checked {
         let bench = self.bench;
         self.write(&bench.mount, &self.expand("{foreign}"))?;
@@ -169,6 +189,7 @@ impl<'b> Cell<'b> {
         lines.iter().try_for_each(|line| bench.operator.must(&self.expand(line)).map(drop))
     }
 
+    /// The content for a file at `path`, which is added to `secrets` if the path is in the tree.
     pub fn content(&mut self, path: &str) -> Bytes {
         let content = mount::content(path, FILE_BYTES);
         if is_within(path, &self.tree) {
@@ -183,7 +204,7 @@ impl<'b> Cell<'b> {
         written.map_err(|error| Failure::new("a write fails", format!("{path}: {error}")))
     }
 
-    /// Runs the cell's command.
+    /// Runs the cell's command, and kills it at `fatal_step`, if set. A refusal is no failure.
     pub fn run(&mut self, line: &str) -> Checked {
         let command = self.bench.operator.start(&self.expand(line), "");
         self.steps = steps::follow(&command, self.fatal_step);
@@ -211,7 +232,8 @@ impl<'b> Cell<'b> {
         Ok(lines.filter(|line| line.contains(subject)).map(String::from).collect())
     }
 
-    /// The line that `status` prints finishes the command, or is refused as it would have been.
+    /// Runs each unfinished command that mentions `subject`, by the line that `status` prints. That line must finish
+    /// the command, or be refused as the command would have been.
     pub fn repeat(&mut self, subject: &str) -> Checked {
         for line in self.unfinished(subject)? {
             let done = self.bench.operator.run(&line)?.expect(&[0, 2, 9])?;
@@ -225,7 +247,8 @@ impl<'b> Cell<'b> {
         Ok(())
     }
 
-    /// Whether a message has said that this path loses its promise. A parent's command cannot release survival.
+    /// Whether a command's output has said that `path` loses its promise. A command on the parent cannot release a
+    /// promise of `--survive`.
     fn is_released(&self, path: &str) -> bool {
         if self.kind == Kind::Survive && self.place == Place::Parent {
             return false;
@@ -249,7 +272,8 @@ impl<'b> Cell<'b> {
         promised.map(|(path, _)| Ok((path.clone(), self.bench.mount.read(path)?))).collect()
     }
 
-    /// They must exist as soon as the action has ended.
+    /// Checks that a synchronous promise has a copy of each file outside `us`. The copies must exist as soon as the
+    /// action has ended.
     pub fn check_second_copies(&self) -> Checked {
         if !self.kind.waits_for_copies() {
             return Ok(());
@@ -261,6 +285,8 @@ impl<'b> Cell<'b> {
             .try_for_each(|(path, content)| require(stored.contains(content), "a file has no second copy", path))
     }
 
+    /// Writes new files into the tree, which the later checks of copies cover too. Also checks the promises that are
+    /// not about copies: encryption, the quota and the placement rule.
     pub fn check_new_files(&mut self) -> Checked {
         let bench = self.bench;
         bench.mount.catch_up()?;
@@ -285,6 +311,7 @@ impl<'b> Cell<'b> {
         }
     }
 
+    /// Checks that a file cannot grow beyond the quota.
     fn check_quota(&self) -> Checked {
         let large = format!("{}/large", self.child());
         let grown = self.bench.mount.at(&large, |client, path| async move {
@@ -297,6 +324,7 @@ impl<'b> Cell<'b> {
         Ok(self.bench.mount.remove_all(&large)?)
     }
 
+    /// Records the files that must survive the loss of `us`, if the cell's promise is about copies.
     pub fn remember_files(&mut self) -> Checked {
         if matches!(self.kind, Kind::Copies | Kind::Sync | Kind::Survive | Kind::GroupPolicy) {
             self.promised = self.files()?;
@@ -304,6 +332,7 @@ impl<'b> Cell<'b> {
         Ok(())
     }
 
+    /// Reads the promised files after the loss of `us`. Under `--survive`, the tree must also take a write.
     pub fn check_after_loss(&mut self) -> Checked {
         for (path, content) in &self.promised {
             let read = self
@@ -320,7 +349,8 @@ impl<'b> Cell<'b> {
         Ok(())
     }
 
-    /// `verified` is the run of `backup verify`, which lists what a restore would lack.
+    /// Checks that the backup has the promised files. `verified` is the run of `backup verify`, which lists what a
+    /// restore would lack.
     pub fn check_backup(&self, verified: &Done) -> Checked {
         if self.promised.is_empty() {
             return Ok(());

@@ -1,7 +1,11 @@
-//! The table of promises. A cell is one kind of promise, one action, and the action's place.
+//! The table of promises: tests systematically that no action silently breaks the protection of a directory tree.
 //!
-//! A command also runs once for each of its steps, and is killed there. In the end the region `us` dies with its bucket,
-//! and a mount elsewhere reads every file. A cell passes if its promise has held, or if its end was reported beforehand.
+//! A *cell* combines one kind of promise, one *action* (a command, or calls of a mount or the gateway), and the
+//! action's *place*: the promised tree, its parent or its child. Most commands run once to their end, and then once
+//! more for each step before their last (see `steps`), at which they are killed.
+//!
+//! In the end the region `us` dies with its bucket, and a mount elsewhere reads every promised file. A cell passes if
+//! its promise has held, or if a command has reported the promise's end beforehand.
 
 pub mod actions;
 mod bench;
@@ -18,25 +22,29 @@ use self::cell::{Cell, Kind, Place};
 use crate::job::Job;
 use crate::report::{self, Checked, require};
 
+/// In the name of a part, this text precedes the step at which the command is killed.
 const KILLED_AT: &str = ", killed at step ";
 
 /// The cells that share a cluster: one action against all kinds of promises.
 #[derive(Clone, Serialize, Deserialize)]
 pub enum Part {
-    /// By its index in [`ON_TREES`]. Each interruption gets a tree of its own.
+    /// An action on a tree, by its index in [`ON_TREES`]. Each interruption gets a tree of its own.
     OnTrees { action: usize, place: Place },
-    /// By its index in [`ON_CLUSTERS`]. Each interruption needs another cluster.
+    /// An action on the cluster, by its index in [`ON_CLUSTERS`]. Each interruption needs another cluster, in which the
+    /// command is killed after `fatal_step`.
     OnCluster { action: usize, fatal_step: Option<usize> },
 }
 
 impl Part {
-    /// Without the interrupted actions on clusters, which follow as sequels.
+    /// All parts but the interrupted actions on clusters. Their steps are known only after a whole run, which names
+    /// them as follow-up jobs.
     pub fn all() -> impl Iterator<Item = Part> {
         let on_clusters = (0..ON_CLUSTERS.len()).map(|action| Part::OnCluster { action, fatal_step: None });
         on_clusters
             .chain((0..ON_TREES.len()).flat_map(|action| Place::ALL.map(|place| Part::OnTrees { action, place })))
     }
 
+    /// The part that displays as exactly `name`.
     pub fn named(name: &str) -> Option<Part> {
         let Some((whole, step)) = name.split_once(KILLED_AT) else {
             return Part::all().find(|part| part.to_string() == name);
@@ -67,13 +75,15 @@ pub fn play(part: &Part, is_sample: bool) -> Checked {
     bench.destroy_and_read(cells)
 }
 
-/// Where to kill a command that has run whole in this cell. A sample spreads its kills over the kinds and places.
+/// The steps at which to kill a command that has run to its end in `cell`: all but the last. A sample takes one of
+/// them, which varies with the kind and the place.
 fn fatal_steps(cell: &Cell, is_sample: bool) -> impl Iterator<Item = usize> {
     let position = cell.kind as usize * Place::ALL.len() + cell.place as usize;
     let sampled = 1 + position % cell.steps.saturating_sub(1).max(1);
     (1..cell.steps).filter(move |step| !is_sample || *step == sampled)
 }
 
+/// Plays an action on a tree of each kind, first whole and then interrupted. Returns the cells that have passed so far.
 fn change_trees<'b>(bench: &'b Bench, action: &Action, place: Place, is_sample: bool) -> Checked<Vec<Cell<'b>>> {
     (action.prepare)(bench)?;
     let change = |cell: &mut Cell| {
@@ -100,15 +110,17 @@ fn change_trees<'b>(bench: &'b Bench, action: &Action, place: Place, is_sample: 
             .flat_map(|cell| fatal_steps(cell, is_sample).map(|step| Cell::new(bench, cell.kind, place, Some(step)))),
     );
     if !interrupted.is_empty() {
+        // `prepare` takes this snapshot again, now with the new cells' trees.
         bench.operator.must("snapshot delete / before")?;
         cells.extend(bench::each(bench.prepare(interrupted)?, change));
     }
     Ok(cells)
 }
 
+/// Plays an action once on a cluster with a tree of each kind. Returns the cells that have passed so far.
 fn change_cluster(bench: &Bench, action: usize, fatal_step: Option<usize>, is_sample: bool) -> Checked<Vec<Cell<'_>>> {
     let mut cells = bench.prepare(Kind::ALL.map(|kind| Cell::new(bench, kind, Place::Tree, fatal_step)).into())?;
-    // One action stands for all cells. That of `purge` needs this one's tree.
+    // The action runs in one cell on behalf of all. That is the cell with `--sync`, whose tree `purge` needs.
     let Some(actor) = cells.iter_mut().find(|cell| cell.kind == Kind::Sync) else { return Ok(cells) };
     (ON_CLUSTERS[action].run)(actor)?;
     if ON_CLUSTERS[action].is_interrupted && fatal_step.is_none() {

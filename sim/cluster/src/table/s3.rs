@@ -1,4 +1,5 @@
-//! The gateway's operations, without HTTP. Its only bucket is the root directory.
+//! Calls the S3 gateway's operations directly, without HTTP. The gateway exports the root directory as its only bucket,
+//! so an object's key is its path without the first slash.
 
 use std::sync::Arc;
 
@@ -20,8 +21,9 @@ use crate::report::Checked;
 const BUCKET: &str = "all";
 
 pub struct Gateway {
+    /// The simulated process and the client on which the gateway runs.
     process: Mount,
-    /// Never dropped, like the process's client.
+    /// Leaked like the process's client, because a drop would run the gateway's code in the scenario's process.
     api: &'static dyn S3,
 }
 
@@ -107,6 +109,7 @@ fn key(path: &str) -> String {
     path.trim_start_matches('/').into()
 }
 
+/// Wraps `input` in a request that is already authenticated, with a key that acts as root on all buckets.
 fn request<T>(input: T) -> S3Request<T> {
     let key = Key {
         name: "key".into(),
