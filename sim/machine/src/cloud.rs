@@ -1,4 +1,7 @@
-//! Buckets in memory, behind the delays and cuts of the [network].
+//! Simulated object stores: buckets in memory, behind the delays and partitions of the [network].
+//!
+//! A request and its response travel separately, and either can fail. As with a real store, an error therefore does not
+//! mean that the request had no effect.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,14 +24,14 @@ use tokio::time::sleep;
 use crate::kernel::{self, Machine};
 use crate::network;
 
-/// What a store adds to each way of a request.
+/// The latency that a store adds to a request, and again to its response.
 const SERVICE_TIME: Duration = Duration::from_millis(8);
 /// How long a client takes to find that a store does not answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 static BUCKETS: Mutex<BTreeMap<String, Bucket>> = Mutex::new(BTreeMap::new());
 
-/// A bucket. Clones are handles.
+/// A simulated bucket. Clones are handles to the same bucket.
 #[derive(Clone, Debug)]
 pub struct Bucket(Arc<Mutex<State>>);
 
@@ -36,7 +39,7 @@ pub struct Bucket(Arc<Mutex<State>>);
 struct State {
     region: usize,
     objects: Arc<InMemory>,
-    /// It answers only while there is none.
+    /// The number of outages in progress. The bucket answers only while this is 0.
     outages: u32,
 }
 
@@ -57,24 +60,24 @@ impl Bucket {
         if begins { self.0.lock().outages += 1 } else { self.0.lock().outages -= 1 }
     }
 
-    /// A copy of its objects.
+    /// A copy of the bucket's objects.
     pub fn contents(&self) -> Contents {
         Contents(self.0.lock().objects.fork())
     }
 
-    /// Replaces all its objects.
+    /// Replaces all objects of the bucket.
     pub fn reset_to(&self, contents: &Contents) {
         self.0.lock().objects = Arc::new(contents.0.fork());
     }
 
-    /// The bytes of its blobs.
+    /// The contents of each blob in the bucket.
     pub fn blobs(&self) -> Vec<Bytes> {
         let objects = self.0.lock().objects.clone();
         let read = async |found: ObjectMeta| objects.get(&found.location).await?.bytes().await;
         at_once(objects.list(Some(&"blobs".into())).and_then(read).try_collect())
     }
 
-    /// Deletes its blobs, and leaves its stamp and the backup.
+    /// Deletes the blobs, and leaves the bucket's stamp and the backup.
     pub fn delete_blobs(&self) {
         let objects = self.0.lock().objects.clone();
         let delete = async |found: ObjectMeta| objects.delete(&found.location).await;
@@ -82,15 +85,17 @@ impl Bucket {
     }
 }
 
+/// Completes an operation of the in-memory store without a runtime.
 fn at_once<T>(work: impl Future<Output = Result<T>>) -> T {
     work.now_or_never().and_then(Result::ok).expect("a store in memory neither waits nor fails")
 }
 
+/// A client of the bucket `name` for the caller's machine. A missing bucket shows only at the first request.
 pub(crate) fn open(name: &str) -> Arc<dyn ObjectStore> {
     Arc::new(Client { name: name.into(), machine: Machine::current() })
 }
 
-/// A machine's way to a bucket.
+/// One machine's client of a bucket. The machine's region and faults decide how its requests fare.
 #[derive(Clone, Debug)]
 struct Client {
     name: Arc<str>,
@@ -98,7 +103,8 @@ struct Client {
 }
 
 impl Client {
-    /// One way of a request. Either can fail, so an error does not mean that nothing was done.
+    /// Simulates one network trip, of a request or of a response: waits for its delay, and applies the present faults.
+    /// Returns the bucket's objects if the message arrives.
     async fn travel(&self) -> Result<Arc<InMemory>> {
         let failure = |why: &str| Error::Generic { store: "S3", source: why.into() };
         let bucket = BUCKETS.lock().get(&*self.name).cloned().ok_or_else(|| failure("NoSuchBucket"))?;
@@ -119,7 +125,7 @@ impl Client {
         Ok(bucket.0.lock().objects.clone())
     }
 
-    /// Objects get their times from the store's clock, which is right.
+    /// Runs `work` without the machine's clock error: objects get their times from the store's clock, which is right.
     fn by_true_clock<T>(&self, work: impl Future<Output = T>) -> T {
         let error_s = self.machine.state(|machine| std::mem::take(&mut machine.clock_error_s));
         let result = at_once(work.map(Ok));
@@ -131,7 +137,7 @@ impl Client {
 #[async_trait]
 impl ObjectStore for Client {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        // A copy, because the payload may hold a share of its sender's buffer.
+        // Store a copy, because the payload may be a slice that keeps its sender's buffer alive.
         let payload = Bytes::copy_from_slice(&Bytes::from(payload)).into();
         let result = self.by_true_clock(self.travel().await?.put_opts(location, payload, options));
         self.travel().await.and(result)

@@ -1,8 +1,9 @@
-//! A simulated thread: a stack, and thread-local storage of its own.
+//! A simulated thread: a coroutine with its own stack and its own thread-local storage.
 //!
 //! Runtimes, locks and the allocator keep their state in thread-local variables, which plain coroutines would share.
-//! Only the C library can set such storage up. So a real thread is started for each coroutine, and ends at once
-//! without any cleanup. The coroutine then runs with that thread's thread pointer.
+//! Only the C library can set such storage up. So a real thread, the *donor*, is started for each coroutine, and exits
+//! at once without any cleanup. The coroutine then runs with the donor's *thread pointer*, the register through which
+//! code finds its thread-local variables.
 
 #![allow(unsafe_code)]
 
@@ -20,23 +21,25 @@ use crate::libc_calls::real;
 
 /// Unoptimised futures are large. Only the pages that are touched take memory.
 const STACK_BYTES: usize = 16 << 20;
-/// The real thread's stack, which also holds its thread-local storage.
+/// The size of the donor's stack, which also holds its thread-local storage.
 const DONOR_STACK_BYTES: usize = 256 << 10;
 
 thread_local! {
+    /// The handle by which this coroutine suspends itself. Null outside a coroutine.
     static YIELDER: Cell<*const Yielder<(), ()>> = const { Cell::new(ptr::null()) };
 }
 
-/// Dropping an unfinished one runs no destructor, as after SIGKILL. Its memory stays, because lists of waiters may
-/// point into it.
+/// A suspended simulated thread. Dropping it runs no destructor, as after SIGKILL. Its stack is leaked, because lists
+/// of waiters may point into it.
 pub struct Coroutine {
     inner: ManuallyDrop<corosensei::Coroutine<(), (), ()>>,
     thread_pointer: usize,
 }
 
-/// How a turn has ended.
+/// How a turn has ended. A turn is the run of a coroutine from one resumption to its next wait or its end.
 pub enum Turn {
     Suspended(Coroutine),
+    /// The body has returned, and another coroutine may reuse its stack.
     Finished(DefaultStack),
 }
 
@@ -50,16 +53,16 @@ impl Coroutine {
         Coroutine { inner: ManuallyDrop::new(inner), thread_pointer: new_thread_storage() }
     }
 
-    /// Runs it until it suspends or ends. Not inlined, so that no address of a thread-local variable is computed
-    /// between the two switches.
+    /// Runs the coroutine until it suspends or ends. Not inlined, so that no address of a thread-local variable is
+    /// computed between the two switches of the thread pointer.
     #[inline(never)]
     pub fn resume(mut self) -> Turn {
-        let own = thread_pointer();
-        // SAFETY: that storage is never freed, and only this coroutine uses it.
+        let scheduler_pointer = thread_pointer();
+        // SAFETY: the donor's storage is never freed, and only this coroutine uses it.
         unsafe { set_thread_pointer(self.thread_pointer) };
         let result = self.inner.resume(());
-        // SAFETY: this restores the caller's.
-        unsafe { set_thread_pointer(own) };
+        // SAFETY: this restores the caller's thread pointer.
+        unsafe { set_thread_pointer(scheduler_pointer) };
 
         match result {
             CoroutineResult::Yield(()) => Turn::Suspended(self),
@@ -68,20 +71,21 @@ impl Coroutine {
     }
 }
 
-/// Returns to the scheduler.
+/// Suspends the calling coroutine, and returns to the scheduler.
 pub fn suspend() {
     // SAFETY: the yielder lives on this coroutine's stack until its body ends.
     unsafe { YIELDER.get().as_ref() }.expect("only a simulated thread waits").suspend(());
 }
 
+/// Starts a donor thread, waits for its exit, and returns its thread pointer.
 fn new_thread_storage() -> usize {
     static THREAD_POINTER: AtomicUsize = AtomicUsize::new(0);
     static IS_RUNNING: AtomicU32 = AtomicU32::new(0);
 
     extern "C" fn donate(_: *mut c_void) -> *mut c_void {
         THREAD_POINTER.store(thread_pointer(), Ordering::SeqCst);
-        // SAFETY: at the exit Linux clears this word instead of the C library's, which therefore takes the thread for
-        // alive and keeps its storage.
+        // SAFETY: at the exit Linux clears `IS_RUNNING` instead of the C library's word for this thread. The library
+        // therefore believes that the thread is alive, and keeps its storage.
         unsafe {
             real::syscall(libc::SYS_set_tid_address, IS_RUNNING.as_ptr() as usize, 0, 0, 0, 0, 0);
             real::syscall(libc::SYS_exit, 0, 0, 0, 0, 0, 0);

@@ -1,12 +1,12 @@
 //! Simulated machines on which the shipped program runs unchanged: on one thread, in virtual time, from one seed.
 //!
-//! The program has threads that block, many runtimes, and libraries that read clocks and draw random numbers. Paused
-//! time in one tokio runtime reaches none of that. So this crate stands where the operating system does:
+//! The program has threads that block, many runtimes, and libraries that read clocks and draw random numbers. Pausing
+//! time in one tokio runtime controls none of these. So this crate takes the place of the operating system:
 //!
-//! * [`kernel`] schedules threads as coroutines, and `libc_calls` leads the C library's calls to it.
+//! * [`kernel`] schedules threads as coroutines, and `libc_calls` redirects calls of the C library to that kernel.
 //! * [`network`], [`cloud`] and `row_store` take the places of QUIC, of the object stores, and of RocksDB.
 //!
-//! A simulation takes over its process, so each needs a new one.
+//! A simulation takes over the real process, so each simulation needs a new process.
 
 pub mod cloud;
 mod coroutine;

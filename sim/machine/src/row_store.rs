@@ -1,5 +1,7 @@
-//! Sorted maps in place of RocksDB. A flush writes a column family into one file, so that what survives a crash, and
-//! what goes with a directory that is copied or removed, is the same as there.
+//! Sorted maps in place of RocksDB.
+//!
+//! Writes stay in memory until a flush writes the whole column family into one file. As with RocksDB, a crash leaves
+//! the rows of the last flush, and the rows go with a directory that is copied or removed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,17 +21,18 @@ type Map = BTreeMap<Bytes, Bytes>;
 struct Database {
     folder: PathBuf,
     families: Mutex<BTreeMap<String, Table>>,
-    /// Each snapshot holds a clone.
+    /// Counts the live snapshots: each holds a clone of this `Arc`.
     snapshots: Arc<()>,
 }
 
-/// A column family. Its map is copied when it is written while a snapshot has it.
+/// A column family. Its map is copied on write while a snapshot shares it.
 #[derive(Clone)]
 struct Table {
     file: PathBuf,
     rows: Arc<Mutex<Arc<Map>>>,
 }
 
+/// Loads the column families in `folder`, and creates those of `wanted` that are missing.
 pub fn open(folder: &Path, wanted: &[String]) -> Result<Arc<dyn RowStore>> {
     fs::create_dir_all(folder).map_err(failed)?;
     let mut families = BTreeMap::new();
@@ -96,7 +99,7 @@ impl RowStore for Database {
         }
     }
 
-    /// The flush before it has replaced the only file.
+    /// There are no old files to return: the preceding flush has overwritten the family's only file.
     fn rewrite(&self, _: &str) -> Result<Vec<PathBuf>> {
         Ok(Vec::new())
     }
@@ -167,8 +170,10 @@ impl<'s> Family<'s> for Handle<'s> {
     }
 }
 
+/// A snapshot of one column family.
 struct View {
     rows: Arc<Map>,
+    /// A clone of `Database::snapshots`.
     _counted: Arc<()>,
 }
 

@@ -1,7 +1,8 @@
 //! Schedules simulated threads, and keeps virtual time.
 //!
-//! A thread runs until it waits. The seed then chooses among those that are ready, and when none is, time jumps to the
-//! next timer. Nothing else decides on an order, so a seed gives the same run again.
+//! A failure can be replayed only if the seed decides every interleaving. So threads are never preempted: a thread runs
+//! until it waits, which is one *turn*. The seed then chooses among the threads that are ready, and when none is, time
+//! jumps to the next timer. Nothing else decides on an order, so a seed gives the same run again.
 
 #![allow(unsafe_code)]
 
@@ -20,13 +21,14 @@ pub use self::process::{Ending, Machine, MachineState, Output, Process};
 use crate::coroutine::{self, Coroutine, Turn};
 use crate::libc_calls::{Descriptor, Destructor};
 
-/// What a turn of a thread takes, so that threads which keep waking each other do not stop time.
+/// The virtual time that a turn takes, so that threads which keep waking each other do not stop time.
 const TURN: Duration = Duration::from_micros(2);
 /// The stream of random numbers for all that happens inside the machines.
 const RANDOM_STREAM: u64 = u64::MAX;
 
+/// An index into `Kernel::threads`. Never reused.
 pub(crate) type ThreadId = usize;
-/// The time of a timer, and a serial number that orders those of the same time.
+/// The time of a timer, and a serial number that orders timers of the same time.
 type TimerKey = (Duration, u64);
 
 /// What a thread waits for.
@@ -41,38 +43,47 @@ pub(crate) enum Event {
 }
 
 enum Timer {
+    /// Ends this thread's wait.
     Timeout(ThreadId),
+    /// The scheduler calls this function, outside any simulated thread.
     Call(Box<dyn FnOnce()>),
 }
 
 pub(crate) struct Thread {
     process: Process,
-    /// `None` while it runs, and after its end.
+    /// `None` while the thread runs, and after its end.
     coroutine: Option<Coroutine>,
     awaited: Option<Event>,
+    /// The timeout of the thread's present wait.
     timer: Option<TimerKey>,
+    /// The thread's last wait ended by its timeout.
     has_timed_out: bool,
     pub has_ended: bool,
-    /// Those of its thread-local variables.
+    /// The destructors of the thread's thread-local variables. They run in reverse order when its body returns.
     pub destructors: Vec<Destructor>,
 }
 
 pub(crate) struct Kernel {
+    /// The virtual time since the simulation's start.
     pub now: Duration,
     pub random: Rnd,
     pub threads: Vec<Thread>,
-    /// The running thread; during a timer's call the last one.
+    /// The running thread. During a timer's call, the thread that ran last.
     pub current: ThreadId,
+    /// The open descriptors, each with the process that opened it. All processes share one range of numbers.
     pub descriptors: BTreeMap<i32, (Process, Descriptor)>,
     ready: Vec<ThreadId>,
     waiting: BTreeSet<(Event, ThreadId)>,
     timers: BTreeMap<TimerKey, Timer>,
+    /// The number of timers set so far, which is the serial number of the latest.
     timers_set: u64,
     processes: Vec<ProcessState>,
     machines: Vec<MachineState>,
+    /// The stacks of finished threads, for reuse.
     used_stacks: Vec<DefaultStack>,
 }
 
+/// Lets the kernel live in a static, although it is neither `Send` nor `Sync`.
 struct OneThread(RefCell<Kernel>);
 
 // SAFETY: a simulation has one real thread, and turns all threads that the program starts into coroutines.
@@ -82,12 +93,13 @@ unsafe impl Send for OneThread {}
 
 static KERNEL: OnceLock<OneThread> = OnceLock::new();
 
-/// False before a simulation, and for the kernel's own calls of the C library.
+/// Whether calls of the C library are simulated. False before a simulation, and while the kernel is borrowed, so that
+/// the kernel's own calls reach the real library.
 pub(crate) fn is_intercepting() -> bool {
     KERNEL.get().is_some_and(|kernel| kernel.0.try_borrow_mut().is_ok())
 }
 
-/// `work` must not wait or wake a task.
+/// Gives `work` exclusive access to the kernel. `work` must not wait or wake a task.
 pub(crate) fn with<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
     work(&mut KERNEL.get().expect("a simulation runs").0.borrow_mut())
 }
@@ -107,12 +119,12 @@ pub(crate) fn jittered(delay: Duration) -> Duration {
     delay + Duration::from_nanos(with(|kernel| kernel.random.below(delay.as_nanos() as u64 / 4)))
 }
 
-/// Has the scheduler call a function, which must not wait.
+/// Has the scheduler call a function at this virtual time. The function must not wait.
 pub(crate) fn call_at(time: Duration, call: impl FnOnce() + 'static) {
     with(|kernel| kernel.set_timer(time, Timer::Call(Box::new(call))));
 }
 
-/// Suspends the calling thread. Returns false if the timeout has ended the wait.
+/// Suspends the calling thread until the event or the timeout. Returns false if the timeout has ended the wait.
 pub(crate) fn wait(event: Option<Event>, timeout: Option<Duration>) -> bool {
     with(|kernel| {
         let id = kernel.current;
@@ -131,12 +143,14 @@ pub(crate) fn sleep(time: Duration) {
     wait(None, Some(time));
 }
 
+/// What the scheduler does next. The kernel must not be borrowed while a thread or a timer's function runs.
 enum Next {
     Resume(Coroutine),
     Call(Box<dyn FnOnce()>),
     End(Ending),
 }
 
+/// Runs `main` as the first process, schedules until that process ends, and returns its exit code.
 pub(crate) fn run(seed: u64, main: impl FnOnce() -> u8 + 'static) -> u8 {
     let kernel = Kernel {
         now: Duration::ZERO,
@@ -168,6 +182,7 @@ pub(crate) fn run(seed: u64, main: impl FnOnce() -> u8 + 'static) -> u8 {
 }
 
 impl Kernel {
+    /// Chooses the next step. Timers that are due go before ready threads.
     fn next(&mut self) -> Next {
         loop {
             if let Some(ending) = self.process(Process::FIRST).ending {
@@ -215,6 +230,7 @@ impl Kernel {
         (time, self.timers_set)
     }
 
+    /// Ends a thread's wait, so that neither its event nor its timeout wakes it a second time.
     fn make_ready(&mut self, id: ThreadId) {
         if let Some(event) = self.threads[id].awaited.take() {
             self.waiting.remove(&(event, id));
@@ -225,7 +241,7 @@ impl Kernel {
         self.ready.push(id);
     }
 
-    /// Returns how many threads it has woken.
+    /// Wakes up to `count_max` threads that wait for the event, and returns their number.
     pub fn wake(&mut self, event: Event, count_max: usize) -> usize {
         let mut count = 0;
         while count < count_max

@@ -1,4 +1,6 @@
-//! Machines and their processes. A process that is killed gets no further turn and runs no destructor; its files are
+//! Simulated machines, their faults, and their processes.
+//!
+//! A kill acts like SIGKILL: the process gets no further turn from the scheduler and runs no destructor. Its files are
 //! closed, and its connections fall silent.
 
 use std::collections::VecDeque;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use super::{Event, Kernel, ThreadId, Timer, wait, with};
 use crate::libc_calls;
 
-/// How often the threads of a frozen machine look whether they may go on.
+/// How often the ready threads of a frozen machine check whether they may run again.
 const THAW_INTERVAL: Duration = Duration::from_millis(500);
 /// The exit code of a Rust program whose main thread has panicked.
 const PANICKED: u8 = 101;
@@ -19,26 +21,26 @@ const PANICKED: u8 = 101;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(usize);
 
-/// Where a machine is, and what is wrong with it.
+/// A machine's location, and its present faults.
 #[derive(Clone, Debug, Default)]
 pub struct MachineState {
-    /// Its name in the timeline.
+    /// The machine's name in the timeline of a run.
     pub name: String,
-    /// The number of its region.
+    /// The number of the machine's region.
     pub region: usize,
-    /// Its directory. It cannot open files in those beside it.
+    /// The machine's disk, a real directory. Its siblings belong to other machines, and cannot be opened from this one.
     pub folder: PathBuf,
-    /// By how many seconds its wall clock is ahead.
+    /// By how many seconds the machine's wall clock is ahead.
     pub clock_error_s: i64,
-    /// What a flush of its log takes.
+    /// How long a synchronous write to the log takes, before jitter.
     pub flush_time: Duration,
-    /// No thread of it runs.
+    /// No thread of the machine runs.
     pub is_frozen: bool,
-    /// It reaches no other machine and no bucket.
+    /// The machine reaches no other machine and no bucket.
     pub is_isolated: bool,
-    /// Its connections live, but deliver nothing to it.
+    /// The machine's connections stay alive, but deliver no stream data to it.
     pub is_stalled: bool,
-    /// The buckets refuse its keys.
+    /// The buckets refuse the machine's credentials.
     pub is_denied: bool,
 }
 
@@ -62,12 +64,12 @@ impl Machine {
         Process::current().machine()
     }
 
-    /// Its address, from the range that is reserved for tests of networks.
+    /// The machine's address, from the range that is reserved for tests of networks.
     pub fn address(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 0).to_bits() + self.0 as u32)
     }
 
-    /// Reads or changes its state. `work` must not call the simulation.
+    /// Reads or changes the machine's state. `work` must not call the simulation.
     pub fn state<T>(self, work: impl FnOnce(&mut MachineState) -> T) -> T {
         with(|kernel| work(&mut kernel.machines[self.0]))
     }
@@ -91,7 +93,7 @@ impl Machine {
         })
     }
 
-    /// Kills all its processes.
+    /// Kills all processes of the machine.
     pub fn halt(self) {
         let all = (0..with(|kernel| kernel.processes.len())).map(Process);
         all.filter(|process| process.machine() == self).for_each(Process::kill);
@@ -132,15 +134,16 @@ pub struct Output {
 
 pub(crate) struct ProcessState {
     machine: Machine,
+    /// The unread part of the standard input.
     pub input: VecDeque<u8>,
     pub output: Output,
     pub ending: Option<Ending>,
-    /// It is killed when its threads have used these up.
+    /// The process is killed when its threads have taken this many more turns. `None` sets no limit.
     turns_left: Option<u64>,
 }
 
 impl Process {
-    /// The one that steers the simulation. Only its output is the real one.
+    /// The process that steers the simulation. Only its output is printed; that of others is captured.
     pub(crate) const FIRST: Process = Process(0);
 
     /// The caller's process.
@@ -148,22 +151,22 @@ impl Process {
         with(|kernel| kernel.caller())
     }
 
-    /// What `getpid` tells it.
+    /// What `getpid` returns in this process.
     pub fn id(self) -> i32 {
         self.0 as i32 + 100
     }
 
-    /// Where it runs.
+    /// The machine on which the process runs.
     pub fn machine(self) -> Machine {
         with(|kernel| kernel.process(self).machine)
     }
 
-    /// `None` while it runs.
+    /// How the process has ended, or `None` while it runs.
     pub fn ending(self) -> Option<Ending> {
         with(|kernel| kernel.process(self).ending)
     }
 
-    /// All that it has printed so far.
+    /// All that the process has printed so far.
     pub fn output(self) -> Output {
         with(|kernel| kernel.process(self).output.clone())
     }
@@ -173,12 +176,12 @@ impl Process {
         with(|kernel| kernel.end_process(self, Ending::Killed));
     }
 
-    /// Kills it after this many further turns of its threads, wherever they then wait.
+    /// Kills the process after this many further turns of its threads, wherever they then wait.
     pub fn kill_after_turns(self, turns: u64) {
         with(|kernel| kernel.process(self).turns_left = Some(turns));
     }
 
-    /// Waits for its end, or for the timeout.
+    /// Waits for the end of the process. Returns `None` if the timeout comes first.
     pub fn wait(self, timeout: Duration) -> Option<Ending> {
         if self.ending().is_none() {
             wait(Some(Event::ProcessEnd(self)), Some(timeout));
@@ -200,7 +203,8 @@ impl Kernel {
         &self.machines[self.processes[process.0].machine.0]
     }
 
-    /// False if the thread is dead, or must wait for its machine.
+    /// Whether a ready thread may run now. False if its process has ended, or if its machine is frozen; then the
+    /// thread becomes ready again later.
     pub(super) fn begin_turn(&mut self, id: ThreadId) -> bool {
         let process = self.threads[id].process;
         if self.machine_of(process).is_frozen {
@@ -219,6 +223,7 @@ impl Kernel {
         self.process(process).ending.is_none()
     }
 
+    /// Ends a process and closes its descriptors. A process that has already ended keeps its first ending.
     pub fn end_process(&mut self, process: Process, ending: Ending) {
         if self.process(process).ending.is_some() {
             return;
@@ -226,7 +231,7 @@ impl Kernel {
         self.process(process).ending = Some(ending);
         self.wake(Event::ProcessEnd(process), usize::MAX);
 
-        // A dead waiter would use up the wake-up of a later owner of its address or descriptor.
+        // A dead thread that kept waiting would consume a wake-up meant for a later user of its address or descriptor.
         self.waiting.retain(|(_, id)| self.threads[*id].process != process);
         for (descriptor, _) in self.descriptors.extract_if(.., |_, (owner, _)| *owner == process) {
             libc_calls::release(descriptor);

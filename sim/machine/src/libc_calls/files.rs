@@ -1,5 +1,8 @@
-//! Descriptors. Files are real ones, but their times are virtual, and a log's flush takes virtual time. Sockets lead
-//! nowhere, so a runtime's poll only ever waits for its waker or its timeout.
+//! The intercepted calls on descriptors: files, standard streams, epoll and sockets.
+//!
+//! Files are real, but `write` gives them virtual times, and a flush of the log takes virtual time. Sockets connect to
+//! nothing, because `network` replaces QUIC above them. So a runtime's `epoll_wait` only ever waits for its timeout or
+//! for its *waker*, the eventfd to which other threads write to wake the runtime.
 
 use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -13,22 +16,25 @@ use super::fail;
 use super::threads::{read_clock, to_timespec};
 use crate::kernel::{self, Event, Machine, Process, with};
 
-/// Above the numbers of all real descriptors.
+/// The descriptor of the first waker, above the numbers of all real descriptors.
 const FIRST_WAKER: c_int = 1 << 30;
+/// The pause between the attempts of a blocking `flock`.
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
-/// How a log's segment is filled in advance.
+/// The buffer with which a node preallocates a log segment. `pwrite64` recognises such writes.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
+/// What the kernel knows about an open descriptor.
 #[derive(Clone, Copy)]
 pub(crate) enum Descriptor {
     File {
+        /// The file was opened with `O_DSYNC`, as log segments are, so each `pwrite64` counts as a flush.
         is_synchronous: bool,
     },
-    /// An epoll instance, with the token of its waker if that has fired.
+    /// An epoll instance, with the token of its waker if the waker has fired and was not yet reported.
     Poll {
         fired: Option<u64>,
     },
-    /// An eventfd, with its epoll instance and its token there.
+    /// An eventfd, with the epoll instance and the token under which it is registered.
     Waker {
         target: Option<(c_int, u64)>,
     },
@@ -37,14 +43,15 @@ pub(crate) enum Descriptor {
 
 intercept! {
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-        // What they say about the real machine differs from run to run.
+        // `/proc` and `/sys` describe the real machine, and differ from run to run.
         let path = match CStr::from_ptr(path).to_bytes() {
             b"/proc/self/mountinfo" => c"/dev/null".as_ptr(),
             name if name.starts_with(b"/proc/self/fd/") => path,
-name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail(libc::ENOENT),
+            name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail(libc::ENOENT),
             name if is_on_other_machine(name) => return fail(libc::ENOENT),
             _ => path,
         };
+
         let opened = real::open64(path, flags & !(libc::O_DIRECT | libc::O_DSYNC), mode);
         register(opened, Descriptor::File { is_synchronous: flags & libc::O_DSYNC != 0 })
     }
@@ -94,7 +101,7 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
     }
 
     fn pwrite64(descriptor: c_int, bytes: *const u8, len: usize, offset: i64) -> isize {
-        // A hole costs neither time nor memory.
+        // Preallocate by extending the file: unlike written zeros, a hole costs neither time nor memory.
         if std::slice::from_raw_parts(bytes, len) == ZEROS && size_of_file(descriptor) == offset {
             return if libc::ftruncate(descriptor, offset + len as i64) == 0 { len as isize } else { -1 };
         }
@@ -102,7 +109,8 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
             return real::pwrite64(descriptor, bytes, len, offset);
         }
 
-        // The process may die before the bytes have reached the disk, or before it has learnt of that.
+        // Wait on both sides of the write, so that the process can die before the bytes have reached the disk, or
+        // afterwards but before it has learnt of that.
         let half = kernel::jittered(Machine::current().state(|machine| machine.flush_time)) / 2;
         kernel::sleep(half);
         let written = real::pwrite64(descriptor, bytes, len, offset);
@@ -114,6 +122,7 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
 
     fn fdatasync(descriptor: c_int) -> c_int { 0 }
 
+    // A real blocking call would stop the only real thread, and with it the holder of the lock. So this one polls.
     fn flock(descriptor: c_int, operation: c_int) -> c_int {
         loop {
             let result = real::flock(descriptor, operation | libc::LOCK_NB);
@@ -128,7 +137,7 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
 
     fn epoll_create1(flags: c_int) -> c_int { register(real::epoll_create1(flags), Descriptor::Poll { fired: None }) }
 
-    // Not a real descriptor, and never used again: a dead process's waker may still be called.
+    // A waker is not a real descriptor. Its number is never reused, because a dead process's waker may still be called.
     fn eventfd(value: c_uint, flags: c_int) -> c_int {
         static NEXT: AtomicI32 = AtomicI32::new(FIRST_WAKER);
         register(NEXT.fetch_add(1, Ordering::Relaxed), Descriptor::Waker { target: None })
@@ -152,7 +161,7 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
         1
     }
 
-    // Enough for `setup` to find its port free. Nothing can leave the simulation.
+    // These stubs suffice for `setup` to find that its port is free. Nothing can leave the simulation.
     fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int {
         register(real::socket(libc::AF_UNIX, kind, 0), Descriptor::Other)
     }
@@ -170,12 +179,13 @@ name if name.starts_with(b"/proc/") || name.starts_with(b"/sys/") => return fail
     }
 }
 
-/// Closes the file of a process that has ended, which frees its locks. The number stays taken: whoever drops the last
-/// waker of that process's runtime closes the runtime's descriptors.
+/// Closes the file of a process that has ended, which frees its locks. The descriptor's number stays taken, because it
+/// may be closed again: whoever drops the last waker of that process's runtime closes the runtime's descriptors.
 pub(crate) fn release(descriptor: c_int) {
     unsafe { libc::dup2(libc::STDIN_FILENO, descriptor) };
 }
 
+/// Whether the path lies in a sibling of the calling machine's directory, which is another machine's disk.
 fn is_on_other_machine(path: &[u8]) -> bool {
     let path = Path::new(OsStr::from_bytes(path));
     Machine::current().state(|own| {
@@ -183,6 +193,7 @@ fn is_on_other_machine(path: &[u8]) -> bool {
     })
 }
 
+/// Records a new descriptor as the calling process's, and returns it. A negative result of a call is only passed on.
 fn register(descriptor: c_int, kind: Descriptor) -> c_int {
     if descriptor >= 0 {
         with(|kernel| kernel.descriptors.insert(descriptor, (kernel.caller(), kind)));
@@ -206,6 +217,7 @@ fn size_of_file(descriptor: c_int) -> i64 {
     }
 }
 
+/// Appends to the calling process's recorded standard output or standard error.
 fn capture(descriptor: c_int, bytes: &[u8]) {
     with(|kernel| {
         let output = &mut kernel.process(kernel.caller()).output;

@@ -1,4 +1,4 @@
-//! Threads, processes, futexes, clocks and random numbers.
+//! The intercepted calls on threads, processes, futexes, clocks and random numbers.
 
 use std::time::Duration;
 
@@ -11,15 +11,21 @@ use crate::kernel::{self, Ending, Event, Process, with};
 const UPTIME: Duration = Duration::from_secs(1_000_000);
 /// The wall clock at the start, in seconds since 1970.
 const START_UNIX_S: u64 = 1_800_000_000;
-/// What reading a clock takes, so that a loop which watches one ends.
+/// The virtual time that reading a clock takes, so that a loop which spins on a clock ends.
 const CLOCK_READ: Duration = Duration::from_nanos(20);
+/// The virtual time that `sched_yield` takes.
 const YIELD: Duration = Duration::from_micros(5);
 
 pub(crate) type Destructor = Box<dyn FnOnce()>;
 type ThreadMain = extern "C" fn(*mut c_void) -> *mut c_void;
 
 intercept! {
-    fn pthread_create(id: *mut pthread_t, attributes: *const libc::pthread_attr_t, main: ThreadMain, argument: *mut c_void) -> c_int {
+    fn pthread_create(
+        id: *mut pthread_t,
+        attributes: *const libc::pthread_attr_t,
+        main: ThreadMain,
+        argument: *mut c_void,
+    ) -> c_int {
         *id = with(|kernel| kernel.spawn(kernel.caller(), move || _ = main(argument))) as pthread_t;
         0
     }
@@ -33,12 +39,18 @@ intercept! {
 
     fn pthread_detach(id: pthread_t) -> c_int { 0 }
 
-    // It would describe the stack of the real thread that has ended, and only if another has taken that one's id.
+    // The real function would describe the stack of the real thread that gave the coroutine its storage and has ended.
+    // It would succeed only if another thread has since taken the ended thread's id.
     fn pthread_getattr_np(id: pthread_t, attributes: *mut libc::pthread_attr_t) -> c_int { libc::ESRCH }
 
     fn pthread_setname_np(id: pthread_t, name: *const libc::c_char) -> c_int { 0 }
 
-    fn __cxa_thread_atexit_impl(destroy: extern "C" fn(*mut c_void), object: *mut c_void, library: *mut c_void) -> c_int {
+    // Registers the destructor of a thread-local variable.
+    fn __cxa_thread_atexit_impl(
+        destroy: extern "C" fn(*mut c_void),
+        object: *mut c_void,
+        library: *mut c_void,
+    ) -> c_int {
         with(|kernel| kernel.threads[kernel.current].destructors.push(Box::new(move || destroy(object))));
         0
     }
@@ -48,7 +60,7 @@ intercept! {
         0
     }
 
-    // One processor, so that a seed runs alike on every machine.
+    // Report one processor, so that a seed runs alike on every real machine.
     fn sched_getaffinity(process: libc::pid_t, len: usize, set: *mut libc::cpu_set_t) -> c_int {
         set.cast::<u8>().write_bytes(0, len);
         libc::CPU_SET(0, &mut *set);
@@ -57,7 +69,7 @@ intercept! {
 
     fn getpid() -> libc::pid_t { Process::current().id() }
 
-    // A handler would keep Ctrl-C from ending the simulator.
+    // Only the default action may be set: a handler would keep Ctrl-C from ending the simulator.
     fn sigaction(signal: c_int, new: *const libc::sigaction, old: *mut libc::sigaction) -> c_int {
         let is_default = new.as_ref().is_some_and(|new| new.sa_sigaction == libc::SIG_DFL);
         real::sigaction(signal, if is_default { new } else { std::ptr::null() }, old)
@@ -65,7 +77,8 @@ intercept! {
 
     fn exit(code: c_int) -> () { end_caller(code as u8) }
 
-    // Rust lets one thread call `exit`, and pauses all later ones, so their codes are lost.
+    // Rust lets only one thread of the real process call `exit`, and sends all later callers to `pause`. So this too
+    // ends a simulated process, but its exit code is lost.
     fn pause() -> c_int { end_caller(1) }
 
     fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
@@ -100,6 +113,7 @@ intercept! {
 
 unsafe fn futex(word: *const u32, operation: c_int, value: u32, timeout: *const timespec) -> c_int {
     let event = Event::Futex(word.addr());
+    // The timeout of `FUTEX_WAIT` is relative, and that of `FUTEX_WAIT_BITSET` is absolute.
     let origin = match operation & !libc::FUTEX_PRIVATE_FLAG {
         libc::FUTEX_WAKE => return with(|kernel| kernel.wake(event, value as usize)) as c_int,
         libc::FUTEX_WAIT => Duration::ZERO,
@@ -114,12 +128,14 @@ unsafe fn futex(word: *const u32, operation: c_int, value: u32, timeout: *const 
     if kernel::wait(Some(event), timeout) { 0 } else { fail(libc::ETIMEDOUT) }
 }
 
+/// Ends the calling thread's process. The thread then waits forever.
 fn end_caller(code: u8) -> ! {
     with(|kernel| kernel.end_process(kernel.caller(), Ending::Exited(code)));
     kernel::wait(None, None);
     unreachable!("a thread of an ended process has run")
 }
 
+/// The time that the caller's machine sees. Only the wall clock has the machine's error. Advances virtual time.
 pub(super) fn read_clock(clock: clockid_t) -> Duration {
     with(|kernel| {
         kernel.now += CLOCK_READ;

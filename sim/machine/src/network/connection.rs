@@ -1,4 +1,9 @@
-//! A connection and its streams.
+//! A simulated QUIC connection and its streams.
+//!
+//! Both ends live in one structure, and no packets are built. A write queues its data with an arrival time, and a timer
+//! of the kernel then moves them to the reader, or tries again later if the route is down. Each end also sends
+//! keep-alive probes. An end learns of a dead peer by its idle timeout, or by a reset if a new process listens at the
+//! peer's address. There is no flow control, so a write never waits.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -18,7 +23,7 @@ use parking_lot::Mutex;
 use super::{RETRANSMISSION, Route, route, socket};
 use crate::kernel::{self, Process};
 
-/// Who is at one end.
+/// The process at one end of a connection, with its address and its certificates.
 #[derive(Debug)]
 pub struct Party {
     pub process: Process,
@@ -26,7 +31,7 @@ pub struct Party {
     pub chain: Chain,
 }
 
-/// Its arrays are indexed by [`Side`].
+/// The state that both sides share. The arrays are indexed by [`Side`].
 #[derive(Debug)]
 struct Connection {
     parties: [Party; 2],
@@ -34,12 +39,16 @@ struct Connection {
     tuning: Tuning,
 }
 
+/// One side's mutable state.
 #[derive(Debug, Default)]
 struct End {
+    /// Why the connection has ended for this side. The first reason stays.
     closed: Option<ConnectionError>,
+    /// When the last packet or acknowledgement arrived. The idle timeout counts from then.
     last_heard: Duration,
     stats: ConnectionStats,
-    /// The pipes of the streams that the peer has opened, by [`Dir`]: the outgoing one, and the incoming one.
+    /// The streams that the peer has opened and this side has not yet accepted, indexed by [`Dir`]. Each has its
+    /// outgoing pipe, then its incoming pipe.
     unaccepted: [VecDeque<[SharedPipe; 2]>; 2],
     /// The tasks that wait for a stream, for a reader to stop, or for the connection's end.
     waiters: Vec<Waker>,
@@ -50,12 +59,16 @@ type SharedPipe = Arc<Mutex<Pipe>>;
 /// One direction of a stream. In its queues, `None` is the stream's end.
 #[derive(Debug, Default)]
 struct Pipe {
-    /// Each with its earliest arrival. A timer is set whenever this is not empty.
+    /// The undelivered chunks, each with its earliest arrival. While there are any and the sender lives, a timer is
+    /// set to deliver them.
     in_flight: VecDeque<(Duration, Option<Bytes>)>,
+    /// The chunks that are delivered and not yet read.
     arrived: VecDeque<Option<Bytes>>,
-    /// The other direction, until the first arrival makes the stream known to the peer.
+    /// The stream's kind and its opposite pipe, until the first arrival makes the stream known to the peer.
     unannounced: Option<(Dir, SharedPipe)>,
+    /// The stream is unidirectional. Such streams count as bulk data, which a congested line holds back.
     is_bulk: bool,
+    /// The writer has learnt that the reader was dropped, so further writes fail.
     is_stopped: bool,
     reader: Option<Waker>,
 }
@@ -71,6 +84,7 @@ struct Half {
 #[derive(Debug)]
 pub struct Handle(Half);
 
+/// Connects two parties, the client first, and returns their handles in the same order.
 pub fn establish(parties: [Party; 2], tuning: &Tuning) -> [Arc<Handle>; 2] {
     let connection = Arc::new(Connection { parties, ends: Default::default(), tuning: tuning.clone() });
     [Side::Client, Side::Server].map(|side| {
@@ -82,6 +96,7 @@ pub fn establish(parties: [Party; 2], tuning: &Tuning) -> [Arc<Handle>; 2] {
 }
 
 impl End {
+    /// Records the arrival of a packet, which restarts the idle timeout.
     fn hear(&mut self) {
         self.last_heard = kernel::now();
         self.stats.udp_rx.datagrams += 1;
@@ -96,11 +111,12 @@ impl End {
         self.waiters.drain(..).for_each(Waker::wake);
     }
 
+    /// Ready once the connection has ended. Until then, registers the task in `waiters`.
     fn poll_closed(&mut self, context: &Context<'_>) -> Poll<ConnectionError> {
         if let Some(reason) = &self.closed {
             return Poll::Ready(reason.clone());
         }
-        // `will_wake` also compares addresses of tables, which differ between builds.
+        // Not `will_wake`: it also compares the addresses of vtables, which differ between builds.
         if self.waiters.iter().all(|waker| waker.data() != context.waker().data()) {
             self.waiters.push(context.waker().clone());
         }
@@ -121,7 +137,7 @@ impl Half {
         Half { connection: self.connection.clone(), side: !self.side }
     }
 
-    /// The way to the peer.
+    /// The route from this side to the peer.
     fn route(&self) -> Route {
         route(self.party().process, self.peer().party().process)
     }
@@ -130,7 +146,7 @@ impl Half {
         self.party().process.ending().is_none() && self.end().lock().closed.is_none()
     }
 
-    /// Probes the peer for as long as this side lives.
+    /// Probes the peer periodically for as long as this side lives, and closes this side after the idle timeout.
     fn keep_alive(self) {
         kernel::call_at(kernel::now() + self.connection.tuning.keep_alive, move || {
             if !self.is_live() {
@@ -144,16 +160,16 @@ impl Half {
         });
     }
 
-    /// One packet and its acknowledgement. Returns whether the packet has arrived.
+    /// Simulates one packet and its acknowledgement, without delay. Returns whether the packet has arrived.
     fn transmit(&self) -> bool {
         let peer = self.peer();
         if !peer.is_live() {
-            // Whoever has that address now knows nothing of the connection, and says so.
+            // A live process at the peer's address knows nothing of the connection, and answers with a reset.
             let own = self.party().process;
             let other = socket::process_at(peer.party().address).unwrap_or(peer.party().process);
             if route(own, other).is_open && route(other, own).is_open {
                 let reason = peer.end().lock().closed.clone();
-                // A peer that has closed it has sent its reason, which must come first.
+                // A peer that has closed the connection has sent its reason, which must arrive before the reset.
                 let delay = if reason == Some(ConnectionError::LocallyClosed) {
                     3 * RETRANSMISSION
                 } else {
@@ -175,10 +191,12 @@ impl Half {
         true
     }
 
+    /// Queues a chunk, or with `None` the end of the stream.
     fn send(&self, shared: &SharedPipe, data: Option<Bytes>) {
         let arrival = kernel::now() + kernel::jittered(self.route().line.delay);
         let mut pipe = shared.lock();
         pipe.in_flight.push_back((arrival, data));
+        // Behind earlier chunks no timer is needed: their delivery sets the next one.
         if pipe.in_flight.len() == 1 {
             self.deliver_at(arrival, shared);
         }
@@ -190,12 +208,14 @@ impl Half {
         kernel::call_at(time, move || half.deliver(&shared));
     }
 
+    /// Moves the chunks that are due to the reader, or schedules a retransmission if they cannot arrive.
     fn deliver(&self, shared: &SharedPipe) {
         let now = kernel::now();
         let route = self.route();
         let mut pipe = shared.lock();
         let is_stalled = route.is_stalled || (pipe.is_bulk && route.line.is_bulk_stalled);
-        // What is on the wire outlives its sender, but nobody sends it again.
+
+        // Data on the wire still arrive after their sender has died or closed, but are not retransmitted.
         let is_overdue = pipe.in_flight.front().is_some_and(|(arrival, _)| now >= *arrival + RETRANSMISSION);
         if is_overdue && !self.is_live() {
             return;
@@ -228,7 +248,8 @@ impl Half {
         }
     }
 
-    /// Sends one packet, which arrives after all data that are on the wire, or is lost.
+    /// Sends a control packet, which applies `effect` to the peer's end, or is lost if the route is down. Its delay
+    /// exceeds any jitter, so it arrives after all data that are on the wire.
     fn signal(&self, effect: impl FnOnce(&mut End) + 'static) {
         let half = self.clone();
         kernel::call_at(kernel::now() + self.route().line.delay * 3 / 2, move || {
@@ -314,6 +335,7 @@ impl Drop for Handle {
     }
 }
 
+/// The sending end of a pipe. Dropping it ends the stream.
 struct Writer {
     handle: Arc<Handle>,
     pipe: SharedPipe,
@@ -347,6 +369,7 @@ impl Drop for Writer {
     }
 }
 
+/// The receiving end of a pipe. Dropping it tells the writer to stop.
 #[derive(Debug)]
 struct Reader {
     handle: Arc<Handle>,

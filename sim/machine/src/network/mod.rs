@@ -1,7 +1,7 @@
-//! Lines between regions, and connections that behave on them as QUIC's do.
+//! The simulated network: lines between regions, and connections that behave on them as QUIC's do.
 //!
-//! A stream loses and reorders nothing. What cannot arrive is sent again, until its connection has been silent for the
-//! idle timeout. A process that dies says nothing, and all that it had not delivered is gone.
+//! A stream loses and reorders nothing. Data that cannot arrive are retransmitted, until their connection has been
+//! silent for the idle timeout. A process that dies does not tell its peers, and retransmits nothing.
 
 mod connection;
 mod socket;
@@ -17,6 +17,7 @@ use crate::kernel::{self, Process};
 /// The pause before a lost packet is sent again.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
+/// The lines, by the regions of sender and receiver. Each is created at its first use.
 static LINES: Mutex<BTreeMap<(usize, usize), Line>> = Mutex::new(BTreeMap::new());
 
 /// One direction between two regions, or the network inside one.
@@ -26,7 +27,7 @@ pub struct Line {
     pub delay: Duration,
     /// Nothing passes.
     pub is_cut: bool,
-    /// Bulk data between nodes wait, as on a line that is full. Votes and requests pass.
+    /// Bulk data between nodes wait, as on a congested line. Votes and requests pass.
     pub is_bulk_stalled: bool,
     /// Requests to buckets wait.
     pub are_buckets_stalled: bool,
@@ -38,12 +39,12 @@ pub fn line<T>(from: usize, to: usize, work: impl FnOnce(&mut Line) -> T) -> T {
     work(LINES.lock().entry((from, to)).or_insert(Line { delay, ..Line::default() }))
 }
 
-/// The way from one process to another, at this moment.
+/// The state of the path from one process to another, at this moment.
 struct Route {
     line: Line,
     /// A packet would arrive and be acknowledged.
     is_open: bool,
-    /// The receiver gets no data of streams.
+    /// The receiver gets no stream data, although its connections stay alive.
     is_stalled: bool,
 }
 

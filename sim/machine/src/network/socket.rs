@@ -1,4 +1,6 @@
-//! Addresses and handshakes.
+//! Simulated QUIC endpoints: binding to an address, and the handshake that establishes a connection.
+//!
+//! Nothing is encrypted, but each side verifies the other's certificates.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,18 +19,21 @@ use crate::kernel::{self, Machine, Process};
 
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-/// The last socket at each address.
+/// The socket that was bound last at each address. It may be closed, or belong to a dead process.
 static BOUND: Mutex<BTreeMap<SocketAddr, Weak<Port>>> = Mutex::new(BTreeMap::new());
 
+/// The state of a bound socket.
 #[derive(Debug)]
 struct Port {
     process: Process,
     address: SocketAddr,
     identity: Mutex<Identity>,
     tuning: Tuning,
-    /// `None` unless it accepts connections.
+    /// Queues incoming connections. `None` if the socket accepts none, or is closed.
     backlog: Mutex<Option<mpsc::UnboundedSender<Arc<dyn Session>>>>,
+    /// The receiving end of `backlog`.
     accepted: tokio::sync::Mutex<mpsc::UnboundedReceiver<Arc<dyn Session>>>,
+    /// This side's connections, dialled or accepted, which close with the socket.
     connections: Mutex<Vec<Weak<Handle>>>,
 }
 
@@ -79,7 +84,8 @@ impl Port {
         }
     }
 
-    /// Signatures are slow to verify, and no run lasts until a certificate expires, so a machine verifies each once.
+    /// Whether this side accepts the peer's certificates. Signatures are slow to verify, and no run lasts until a
+    /// certificate expires, so each machine remembers the chains that have passed.
     fn trusts(&self, peer: &Port) -> bool {
         static VERIFIED: Mutex<Vec<(Machine, net::Fingerprint, Chain)>> = Mutex::new(Vec::new());
 
@@ -95,6 +101,7 @@ impl Port {
         passes
     }
 
+    /// Retries until a listener is reachable in both directions, with no timeout. The handshake takes one round trip.
     async fn connect(self: Arc<Port>, address: SocketAddr) -> Result<Arc<dyn Session>, ConnectionError> {
         let is_reached =
             |peer: &Arc<Port>| route(self.process, peer.process).is_open && route(peer.process, self.process).is_open;
@@ -104,6 +111,7 @@ impl Port {
                 None => sleep(2 * RETRANSMISSION).await,
             }
         };
+
         sleep(kernel::jittered(2 * route(self.process, peer.process).line.delay)).await;
         if !self.trusts(&peer) || !peer.trusts(&self) {
             let reason = "the cryptographic handshake failed: invalid peer certificate".into();
