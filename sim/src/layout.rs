@@ -1,7 +1,11 @@
-//! The shipped planner, among servers that join, flap and die, regions that are cut off, and planners that were deposed.
+//! Simulates the shipped planner, which decides on the members of each group in a cluster of `setup`.
+//!
+//! A run has two phases. In the first, servers join, flap and die, regions are cut off, deposed planners keep planning,
+//! and steps arrive late. No step may reduce a group's fault tolerance, or leave it too few or too many voters.
+//! In the second phase no new faults occur, and each group must converge to the intended layout.
 //!
 //! A group is only its membership here, with the primary's rules for changing it. The clusters of [`run`](crate::run)
-//! cover the consensus below that.
+//! cover the consensus below that. Time is counted in the planner's rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,23 +16,28 @@ use sim_engine::EventQueue;
 
 use crate::rng::Rnd;
 
-/// Time is counted in the planner's rounds.
-const PATIENCE: u64 = 30;
+/// A planner counts a server as lost once it has been silent for this many rounds.
+const PATIENCE_ROUNDS: u64 = 30;
+/// The length of a round, for `Readers`, which counts in milliseconds.
 const ROUND_MS: u64 = 5000;
+/// A region's replica is idle after this many rounds without a read.
 const IDLE_ROUNDS: u64 = 40;
-const STORMY_ROUNDS: u64 = 400;
+const FAULTY_ROUNDS: u64 = 400;
 const CALM_ROUNDS: u64 = 300;
 
 struct Machine {
     region: u16,
+    /// The round from which the server is up. `u64::MAX` if it is dead for good.
     down_until: u64,
+    /// An operator has locked the server out.
     is_removed: bool,
 }
 
-struct State {
+struct GroupState {
     members: Membership,
-    /// The round in which each replica has caught up.
+    /// The servers that host a replica, each with the round from which the replica has caught up.
     replicas: BTreeMap<ReplicaId, u64>,
+    /// The regions of `place set --survive`, over which the voters must be spread. Empty for other groups.
     survives: Vec<u16>,
 }
 
@@ -36,16 +45,16 @@ struct World {
     rnd: Rnd,
     now: u64,
     machines: BTreeMap<ReplicaId, Machine>,
-    /// For each region.
+    /// For each region, the round until which it is cut off from the others.
     cut_until: Vec<u64>,
-    groups: BTreeMap<GroupId, State>,
-    /// Each with its region. All but the last were deposed, and do not know it.
+    groups: BTreeMap<GroupId, GroupState>,
+    /// Each planner's region, and its memory of servers and reads. All but the last were deposed, and do not know it.
     planners: Vec<(u16, Watch, Readers)>,
     /// The regions with `follow = "auto"`. The others follow everything.
     selective: BTreeSet<u16>,
     /// The groups that each region is reading.
     reading: BTreeSet<(GroupId, u16)>,
-    /// Steps on their way, each with the version that it was planned for.
+    /// The steps in transit to the primaries, each with the membership version that it was planned for.
     sent: EventQueue<(GroupId, u64, Step)>,
     checks_versions: bool,
 }
@@ -73,12 +82,12 @@ pub fn run(seed: u64, checks_versions: bool) -> Result<(), String> {
     world.join(0);
     world.found(GroupId::GLOBAL, &[ReplicaId(0)], Vec::new());
 
-    for _ in 0..STORMY_ROUNDS {
+    for _ in 0..FAULTY_ROUNDS {
         world.disturb();
-        world.round(2 * PATIENCE)?;
+        world.round(2 * PATIENCE_ROUNDS)?;
     }
 
-    // Enough spares for all that have died, and to outnumber them.
+    // Give each region enough new servers to replace its dead ones and to outnumber them.
     for region in 0..regions as u16 {
         let dead = world.machines.values().filter(|machine| machine.region == region && machine.down_until == u64::MAX);
         (0..3 + dead.count()).for_each(|_| world.join(region));
@@ -92,6 +101,7 @@ fn planner(region: u16) -> (u16, Watch, Readers) {
 }
 
 impl World {
+    /// Adds a server. Founds the region's group if it has none, and a group that spans regions 0 to 2 once it can.
     fn join(&mut self, region: u16) {
         let id = ReplicaId(self.machines.len() as u32);
         self.machines.insert(id, Machine { region, down_until: self.now, is_removed: false });
@@ -104,15 +114,20 @@ impl World {
         }
     }
 
+    /// Creates a group, unless it exists.
     fn found(&mut self, id: GroupId, voters: &[ReplicaId], survives: Vec<u16>) {
         let replicas = voters.iter().map(|voter| (*voter, 0)).collect();
-        self.groups.entry(id).or_insert(State { members: Membership::genesis(voters), replicas, survives });
+        self.groups.entry(id).or_insert(GroupState { members: Membership::genesis(voters), replicas, survives });
     }
 
+    /// Draws at most one event: a join, a fault, a change of planners, or a change of what a region reads.
     fn disturb(&mut self) {
         let region = self.rnd.index(self.cut_until.len());
         let victim = ReplicaId(self.rnd.index(self.machines.len()) as u32);
-        let until = self.now + if self.rnd.chance(700) { self.rnd.range(1, 4) } else { self.rnd.below(3 * PATIENCE) };
+        let until =
+            self.now + if self.rnd.chance(700) { self.rnd.range(1, 4) } else { self.rnd.below(3 * PATIENCE_ROUNDS) };
+
+        // A server dies for good only if every group keeps a quorum, without which no planner could repair it.
         let is_left = |id: ReplicaId| id != victim && self.machines[&id].down_until < u64::MAX;
         let may_die = self.groups.values().all(|group| has_quorum(&group.members, is_left));
 
@@ -143,6 +158,7 @@ impl World {
             && (from == to || [from, to].iter().all(|region| self.cut_until[usize::from(*region)] <= self.now))
     }
 
+    /// Lets each planner plan, and executes the steps that arrive. A step is delayed by up to `delay_max` rounds.
     fn round(&mut self, delay_max: u64) -> Result<(), String> {
         self.now += 1;
         for planner in 0..self.planners.len() {
@@ -158,6 +174,7 @@ impl World {
             let before = self.groups[&id].members.voters().count();
             self.execute(id, version, step);
             let after = self.groups[&id].members.voters().count();
+            // A group has four voters while one is being replaced, and never more.
             if after < before.min(2) || after > 4 {
                 return Err(format!("round {}: {step:?} leaves group {id} with {after} voters", self.now));
             }
@@ -165,18 +182,19 @@ impl World {
         Ok(())
     }
 
+    /// What one planner sees from its region in this round. Also updates its memory.
     fn observe(&mut self, planner: usize) -> View {
         let from = self.planners[planner].0;
         let following = (0..self.cut_until.len() as u16).filter(|region| !self.selective.contains(region)).collect();
         let mut view = View { following, selective: self.selective.clone(), ..View::default() };
         for (id, machine) in &self.machines {
             let answers = self.reaches(from, *id);
-            let seen = self.planners[planner].1.observe(*id, answers, self.now, PATIENCE);
+            let seen = self.planners[planner].1.observe(*id, answers, self.now, PATIENCE_ROUNDS);
             let presence = if machine.is_removed { Presence::Removed } else { seen };
             view.servers.insert(*id, Server { region: machine.region, presence, may_host: true, may_vote: true });
         }
 
-        for (id, State { members, replicas, survives }) in &self.groups {
+        for (id, GroupState { members, replicas, survives }) in &self.groups {
             let report =
                 |ready: u64| Replica { applied: if ready <= self.now { 9000 } else { 1 }, version: members.version };
             let replicas =
@@ -198,11 +216,12 @@ impl World {
         view
     }
 
-    /// `None` if the step is refused.
+    /// Applies a step by the primary's rules. `version` is the membership that the step was planned for. Returns `None`
+    /// if the step is refused, or if no region reaches a quorum.
     fn execute(&mut self, id: GroupId, version: u64, step: Step) -> Option<()> {
         let members = self.groups[&id].members.clone();
-        let leads = |region: &u16| has_quorum(&members, |voter| self.reaches(*region, voter));
-        let primary = members.voters().map(|voter| self.machines[&voter.replica].region).find(leads)?;
+        let can_lead = |region: &u16| has_quorum(&members, |voter| self.reaches(*region, voter));
+        let primary = members.voters().map(|voter| self.machines[&voter.replica].region).find(can_lead)?;
         let heard = BTreeSet::from_iter(self.machines.keys().copied().filter(|server| self.reaches(primary, *server)));
 
         let group = self.groups.get_mut(&id)?;
@@ -228,25 +247,28 @@ impl World {
         Some(())
     }
 
+    /// Checks that the layout has converged. Each group has three voters: in three regions if it must survive the loss
+    /// of one, and otherwise in one. It has members in the regions that need it, and in further regions only to reach
+    /// three. All members are up, and the planner has no step left.
     fn check_end(&mut self) -> Result<(), String> {
-        let left = plan(&self.observe(0));
+        let steps_left = plan(&self.observe(0));
         let regions = self.cut_until.len();
-        for (id, State { members, survives, .. }) in &self.groups {
-            let homes = BTreeSet::from_iter(members.voters().map(|voter| self.machines[&voter.replica].region));
-            let readers =
+        for (id, GroupState { members, survives, .. }) in &self.groups {
+            let voter_regions = BTreeSet::from_iter(members.voters().map(|voter| self.machines[&voter.replica].region));
+            let member_regions =
                 BTreeSet::from_iter(members.members.iter().map(|member| self.machines[&member.replica].region));
             let is_spread = !survives.is_empty() || (*id == GroupId::GLOBAL && regions >= 3);
 
             let is_needed = |region: &u16| {
                 *id == GroupId::GLOBAL
-                    || homes.contains(region)
+                    || voter_regions.contains(region)
                     || !self.selective.contains(region)
                     || self.reading.contains(&(*id, *region))
             };
             let needed = BTreeSet::from_iter((0..regions as u16).filter(is_needed));
-            let found = (members.voters().count(), homes.len(), readers.len(), left.get(id));
+            let found = (members.voters().count(), voter_regions.len(), member_regions.len(), steps_left.get(id));
             if found != (3, if is_spread { 3 } else { 1 }, needed.len().max(regions.min(3)), None)
-                || !needed.is_subset(&readers)
+                || !needed.is_subset(&member_regions)
                 || !members.members.iter().all(|member| self.is_up(member.replica))
             {
                 return Err(format!("group {id} ends with {found:?} and {members:?}"));
@@ -260,12 +282,16 @@ fn has_quorum(members: &Membership, is_there: impl Fn(ReplicaId) -> bool) -> boo
     members.voters().filter(|voter| is_there(voter.replica)).count() >= members.quorum_size()
 }
 
-/// By what the planner has seen, a step must keep each loss survivable that was, and must not give up on a server early.
+/// Checks a step against the planner's own view. The step must not give up on a server early. And if the group could
+/// survive the loss of a server or of a region before the step, it must still survive that loss afterwards.
 fn check_step(view: &View, id: GroupId, step: Step) -> Result<(), String> {
     let group = &view.groups[&id];
     let Step::Change(change) = step else { return Ok(()) };
     let next = group.members.changed(change).map_err(|refused| refused.to_string())?;
     let voters = group.members.voters().count();
+
+    // A server that is not lost may be removed only while there are four voters, or if it is spare: an idle
+    // learner without which the group still has live members in three regions.
     let live = next.members.iter().filter(|member| group.replicas.contains_key(&member.replica));
     let is_spare = view.demand.get(&(id, view.servers[&change.replica()].region)) == Some(&Demand::Idle)
         && next.voters().count() == voters

@@ -1,7 +1,8 @@
-//! A region stays dead while work goes on in the others, and a failover follows only much later.
+//! The scenario of a long outage: a region stays dead while work goes on in the others, and a failover follows only
+//! much later.
 //!
-//! The cluster is the one of `globalfs init`: each region has groups of its own, which the other regions follow with
-//! learners. Before its death the region's lines may be so thin that those trail by seconds.
+//! The cluster has the layout of `globalfs init`: each region has its own groups, which the other regions follow with
+//! learners. Before the region dies, its outgoing links may be so congested that those learners lag by seconds.
 
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{Limits, MemberChange, Message, Timing};
@@ -12,20 +13,21 @@ use crate::world::World;
 
 const REGIONS: usize = 3;
 
-/// Long enough for several calls in a row to run into [`crate::checks::availability`].
+/// The time from the region's death to the failover. It is long enough for several calls in a row to run into
+/// [`crate::checks::availability`].
 const DEAD_MS: u64 = 16_000;
 
-/// The lines become thin so long before the region dies.
-const THIN_MS: u64 = 5_000;
+/// The region's outgoing links become congested this long before it dies.
+const CONGESTED_MS: u64 = 5_000;
 
-/// The region that a [`Disaster`] takes.
+/// The details of a [`Disaster`] that destroys one whole region.
 #[derive(Clone, Copy, Debug)]
 pub struct Outage {
-    /// The region.
+    /// The region that dies.
     pub region: usize,
-    /// By how much the log entries that leave it are late when it dies.
+    /// The delay of log entries that leave the region, at the time of its death.
     pub lag_ms: u64,
-    /// The far learners of its first group hear nothing at all for the last seconds.
+    /// The remote learners of the region's first group receive nothing from it for the last `CONGESTED_MS`.
     pub are_learners_cut: bool,
     /// When the operator begins the failover.
     pub failover_at_ms: u64,
@@ -39,6 +41,7 @@ impl Options {
         let per_region = *rnd.pick(&[1, 1, 3]);
         let nodes_in = |region: usize| (1..=per_region).map(move |at| ReplicaId((region * 10 + at) as u32));
 
+        // Group 0 is `global`, group `r + 1` belongs to region `r`, and one region may have a second group.
         let global = (0..REGIONS).filter_map(|region| nodes_in(region).next()).collect();
         let second_group = rnd.chance(300).then(|| rnd.index(REGIONS));
         let regional = (0..REGIONS).chain(second_group).map(|region| nodes_in(region).collect());
@@ -103,8 +106,9 @@ impl World {
         self.options.faults.disaster.as_ref().map(|disaster| disaster.at_ms * MS)
     }
 
-    /// How long a message queues for a thin line, or `None` if its region dies first. As on real links, only log
-    /// entries queue, and all other messages overtake them.
+    /// How many nanoseconds a message queues for a congested link, or `None` if it is lost: its region dies first, or
+    /// it goes to a learner that is cut off. As on real links, only log entries queue, and other messages overtake
+    /// them.
     pub(crate) fn queueing_delay(
         &self,
         from: (GroupId, ReplicaId),
@@ -115,14 +119,15 @@ impl World {
         let is_inside = |id| self.options.nodes.get(&id) == Some(&outage.region);
         let is_leaving = self.now < at && is_inside(from.1) && !is_inside(to.1);
         let is_to_learner = from.0 == to.0 && usize::from(from.0.0) == outage.region + 1;
-        if is_leaving && is_to_learner && outage.are_learners_cut && self.now + THIN_MS * MS > at {
+        if is_leaving && is_to_learner && outage.are_learners_cut && self.now + CONGESTED_MS * MS > at {
             return None;
         }
         if !is_leaving || !message.is_bulk() {
             return Some(0);
         }
 
-        let delay = (self.now + THIN_MS * MS).saturating_sub(at) / THIN_MS * outage.lag_ms;
+        // The delay grows linearly from 0 to `lag_ms` over the last `CONGESTED_MS` before the disaster.
+        let delay = (self.now + CONGESTED_MS * MS).saturating_sub(at) / CONGESTED_MS * outage.lag_ms;
         (self.now + delay < at).then_some(delay)
     }
 }

@@ -1,5 +1,8 @@
-//! While a region is dead, a call ends in time unless it needs one of that region's groups, or something that a command
-//! with such a group is about to change. Waiting behind a call that does is no excuse.
+//! Checks that a dead region stops only the calls that depend on it.
+//!
+//! A group is *dead* if all its initial members are in that region. An unfinished command with a dead destination is
+//! *stuck*, and keeps its keys in the live groups too. A call may wait without limit only if it needs a dead group, or
+//! conflicts with a stuck command. Every other call must end in time, even if it is queued behind a call that may wait.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +16,8 @@ use crate::options::MS;
 use crate::task_queue::Ask;
 use crate::world::World;
 
-/// Simulated clients notice a dead node only by a timeout of up to 3 s, and may try two of them around an election.
+/// How long a call may take, counted from the region's death at the earliest. Simulated clients notice a dead node only
+/// by a timeout of up to 3 s, and may try two nodes around an election.
 const PATIENCE_MS: u64 = 9_000;
 
 /// Checks the calls that are in progress.
@@ -40,23 +44,26 @@ pub fn check(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether the call needs a dead group, or conflicts with a stuck command.
 fn may_wait(world: &World, dead: &BTreeSet<GroupId>, ask: &Ask) -> bool {
     let waits_in = |group: GroupId, conflicts: &dyn Fn(Key, Mode) -> bool| {
         dead.contains(&group) || stuck_keys(world, dead, group).into_iter().any(|(key, mode)| conflicts(key, mode))
     };
 
     match ask {
-        // History stands still with any group.
+        // Reads of history may wait: history stops advancing while any group is down.
         Ask::Read { op, .. } if op.past().is_some() || op.closed_moment().is_some() => true,
         Ask::Read { group, op, .. } => {
             let keys = [op.keys(), op.keys_if_missing(*group)].concat();
             let is_listing = matches!(op, ReadOp::ReadDir { .. } | ReadOp::Sorted { .. });
+            // A stuck change of a directory's entries (`Add`) may block a listing, but no other read.
             waits_in(*group, &|key, mode| {
                 keys.contains(&key) && (mode == Mode::Write || is_listing && mode == Mode::Add)
             })
         }
         Ask::Update(op) => op.destinations().iter().any(|destination| {
             waits_in(destination.group, &|key, stuck| {
+                // An update that only relies on a directory (`Read`) must overtake stuck changes of its entries.
                 let conflicts = |own: Mode| own.conflicts(stuck) && (own, stuck) != (Mode::Read, Mode::Add);
                 destination.footprint.iter().any(|&(touched, own)| touched == key && conflicts(own))
             })
@@ -67,7 +74,7 @@ fn may_wait(world: &World, dead: &BTreeSet<GroupId>, ask: &Ask) -> bool {
 
 /// The keys in `group` of its unfinished commands that have a dead destination.
 fn stuck_keys(world: &World, dead: &BTreeSet<GroupId>, group: GroupId) -> Vec<(Key, Mode)> {
-    // Not the primary's state: there is none during a hand-over.
+    // Use the most advanced replica's state, because there is no primary during a hand-over.
     let states =
         world.nodes.values().filter_map(|node| Some(node.replicas.get(&group)?.live.as_ref()?.ordering().order()));
     let newest = states.max_by_key(|order| order.applied());

@@ -1,14 +1,16 @@
-//! Path walks as the kernel does them: it checks each directory's permissions before it looks a name up there.
+//! Path walks as the Linux kernel does them: it reads each directory's attributes, to check permissions, before it
+//! looks a name up there.
 
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::{FileKind, NodeRef};
 
 use super::{Application, ROOT};
 
+/// A walk looks up at most this many names.
 const DEPTH_MAX: u64 = 3;
 
 impl Application {
-    /// Follows a random path from the root for as long as it exists, and returns its last directory.
+    /// Looks up random names from the root, descends into those that are directories, and returns the last directory.
     pub(super) async fn walk(&self) -> NodeRef {
         let mut dir = ROOT;
         let mut depth = self.below(DEPTH_MAX + 1);
