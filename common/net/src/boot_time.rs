@@ -1,4 +1,5 @@
-//! The clock for leases, which run on at the peers while this machine is suspended.
+//! The clock for leases. A lease keeps running out at the peers while this machine is suspended, so its clock must
+//! count that time too.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Connects to a node by its host name, of whose addresses only some may work (RFC 8305).
+//! Connects to a node by its host name. Only some of the name's addresses may work, so the attempts start one after the
+//! other with a short delay, and the first to succeed wins ("Happy Eyeballs", RFC 8305).
 
 use std::{collections::VecDeque, io, net::SocketAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! A machine's own key, which it draws itself and keeps through all its certificates.
+//! A machine's own key pair. The machine generates it, and keeps it when its certificate is renewed.
 
 use std::path::Path;
 
@@ -9,19 +9,20 @@ use webpki::EndEntityCert;
 
 use crate::{Result, Serial, pki};
 
-/// The length of an uncompressed point of P-256, with which such a key ends.
+/// The length of an uncompressed point of P-256. The encoding of a public key ends with that point.
 const POINT_BYTES: usize = 65;
-/// The most that X.509 allows.
+/// The longest serial number that X.509 allows.
 const SERIAL_BYTES: usize = 20;
 
-/// So that no such signature can pass for one of TLS, or the reverse.
+/// The prefix of the message that a `Succession` signs, so that its signature cannot pass for one of TLS, or the
+/// reverse.
 const SUCCESSION_CONTEXT: &[u8] = b"GlobalFS: this key is replaced by ";
 
 /// A private key.
 pub struct PrivateKey(KeyPair);
 
 impl PrivateKey {
-    /// Draws a new one.
+    /// Generates a random key.
     pub fn generate() -> Result<PrivateKey> {
         pki::new_key().map(PrivateKey)
     }
@@ -31,12 +32,12 @@ impl PrivateKey {
         KeyPair::from_pem(&pki::read_text(path)?).map(PrivateKey).map_err(|error| pki::bad(path, error.to_string()))
     }
 
-    /// The text of such a file.
+    /// The key as the text of a PEM file.
     pub fn pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// The part that others may know.
+    /// The public half of the key.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.subject_public_key_info())
     }
@@ -50,12 +51,12 @@ pub struct Succession {
 }
 
 impl Succession {
-    /// Signs it.
+    /// Signs, with `old`, the statement that `new` replaces it.
     pub fn sign(old: &PrivateKey, new: &PublicKey) -> Result<Succession> {
         Ok(Succession { old: old.public(), signature: old.0.sign(&[SUCCESSION_CONTEXT, &new.0].concat())? })
     }
 
-    /// The id of the old key, if that has named this successor.
+    /// The id of the old key, if the signature is valid and names `new` as the successor.
     pub fn verify(&self, new: &PublicKey) -> Option<Serial> {
         let message = [SUCCESSION_CONTEXT, &new.0].concat();
         webpki::ring::ECDSA_P256_SHA256.verify_signature(self.old.der_bytes(), &message, &self.signature).ok()?;
@@ -73,10 +74,10 @@ impl PublicKey {
         Ok(PublicKey(parsed.subject_public_key_info().to_vec()))
     }
 
-    /// Its hash. That is the serial number of each certificate that is issued for it, so one revocation ends them all.
+    /// The key's hash. It is the serial number of every certificate for this key, so one revocation ends them all.
     pub fn id(&self) -> Serial {
         let mut hash = *blake3::hash(&self.0).as_bytes();
-        // Positive, and of full length.
+        // The top bits 01 make the serial number positive, and of full length.
         hash[0] = hash[0] & 0x3f | 0x40;
         Serial::of_bytes(&hash[..SERIAL_BYTES])
     }

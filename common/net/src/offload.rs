@@ -1,7 +1,9 @@
-//! Keeps segmentation offload from hiding that the MTU has fallen.
+//! Keeps UDP segmentation offload (GSO) from hiding that the MTU has fallen.
 //!
-//! The kernel refuses a whole batch of datagrams if the first exceeds the MTU, and quinn ignores that error. The batch's
-//! short last datagram is lost too, so quinn does not blame the size, and repeats the same batch for ever.
+//! With offload, quinn passes a batch of datagrams to the kernel in one call. The kernel refuses the whole batch if the
+//! first datagram exceeds the MTU, and quinn ignores that error. The batch's short last datagram is lost too, so quinn
+//! does not blame the size, and repeats the same batch for ever. A refused batch is therefore sent again as single
+//! datagrams: the short one arrives, and quinn sees that only long ones are lost.
 
 use std::{
     io::{self, IoSliceMut},
@@ -21,7 +23,7 @@ use rustix::io::Errno;
 #[derive(Debug)]
 pub(crate) struct SplittingSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    /// The same socket, whose errors can be seen.
+    /// A second handle of the socket in `inner`. Sending through it shows the errors that `inner` ignores.
     raw: UdpSocket,
     state: UdpSocketState,
 }
@@ -39,7 +41,8 @@ impl AsyncUdpSocket for SplittingSocket {
         let Some(segment_size) = transmit.segment_size else { return self.inner.try_send(transmit) };
         let Err(error) = self.state.try_send((&self.raw).into(), transmit) else { return Ok(()) };
 
-        // quinn handles the rest: it waits for a full buffer, and ends the offload on the EINVAL of older kernels.
+        // quinn handles all other errors: it waits while the buffer is full, and ends the offload on the `EINVAL` of
+        // older kernels.
         if Errno::from_io_error(&error) != Some(Errno::MSGSIZE) {
             return self.inner.try_send(transmit);
         }

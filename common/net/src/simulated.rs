@@ -1,4 +1,4 @@
-//! The seam at which a simulator takes the place of UDP, QUIC and TLS. The `globalfs` program never uses it.
+//! The interface through which a simulator replaces UDP, QUIC and TLS. The `globalfs` program never uses it.
 //!
 //! Everything above a connection's byte streams stays as it is: names, revocations and the roster, channels, frames and
 //! links. The traits mirror the types of `quinn`, and their methods mean the same.
@@ -28,7 +28,7 @@ pub type Stream = (Box<dyn Writer>, Box<dyn Reader>);
 
 pub(crate) static NETWORK: OnceLock<Bind> = OnceLock::new();
 
-/// From now on no endpoint opens a real socket. Later calls change nothing.
+/// Makes all later endpoints get their sockets from `bind`, and none open a real one. Later calls change nothing.
 pub fn install(bind: Bind) {
     NETWORK.get_or_init(|| bind);
 }
@@ -77,7 +77,7 @@ pub trait Session: Debug + Send + Sync {
     fn close(&self, code: VarInt, reason: &[u8]);
     /// Why the connection has ended, if it has.
     fn close_reason(&self) -> Option<ConnectionError>;
-    /// Waits for its end.
+    /// Waits until the connection has ended.
     fn closed(&self) -> Pending<ConnectionError>;
 }
 

@@ -1,5 +1,7 @@
 //! A connection's byte streams: QUIC's, or a [simulator's](crate::simulated). These are enums and not traits, so that
 //! QUIC pays for no indirect call and no boxed future.
+//!
+//! A *lane* is a one-way stream of low priority, which carries bulk data without delaying the two-way streams.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -31,6 +33,7 @@ impl Transport {
         }
     }
 
+    /// The protocol version that the handshake has negotiated by ALPN. A simulated connection has the newest.
     pub(crate) fn dialect(&self) -> u16 {
         let Transport::Quic(quic) = self else { return tls::NEWEST_DIALECT };
         let handshake = quic.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
@@ -109,7 +112,7 @@ impl Transport {
         }
     }
 
-    /// Opens a one-way stream that yields to the others.
+    /// Opens a lane. Over QUIC, this waits until the peer allows one.
     pub(crate) async fn open_lane(self) -> Result<SendStream, WriteError> {
         match self {
             Transport::Quic(quic) => {
@@ -121,6 +124,7 @@ impl Transport {
         }
     }
 
+    /// Lets the peer have `count` lanes open at once.
     pub(crate) fn allow_lanes(&self, count: u32) {
         if let Transport::Quic(quic) = self {
             quic.set_max_concurrent_uni_streams(count.into());
@@ -168,6 +172,7 @@ impl SendStream {
         }
     }
 
+    /// Ends the stream. A simulated stream is finished by being dropped.
     pub(crate) fn finish(self) {
         if let SendStream::Quic(mut stream) = self {
             let _ = stream.finish();

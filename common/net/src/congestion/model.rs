@@ -1,15 +1,21 @@
-//! Senders that share a bottleneck, in virtual time.
+//! A network model for the tests of congestion control: senders that share one bottleneck, in virtual time.
+//!
+//! The bottleneck has a drop-tail queue, jitter and random loss. A sender is either ours (Cubic with a `Floor` under
+//! its window) or TCP (Cubic alone).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Floor;
 
+/// The size of every packet, in bytes.
 pub(super) const PACKET: u64 = 1400;
+/// Virtual time advances in steps of this length.
 const STEP: Duration = Duration::from_micros(500);
+/// The longest that the receiver delays an acknowledgement.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 
-/// RFC 8312, in packets. quinn's needs a type that only quinn can make.
+/// Cubic as in RFC 8312, with its window in packets. quinn's implementation needs a type that only quinn can make.
 struct Cubic {
     window: f64,
     /// The time of the last reduction, and the window to return to.
@@ -45,8 +51,9 @@ struct Packet {
     is_lost: bool,
 }
 
+/// One sender, with its packets in flight.
 pub(super) struct Flow {
-    /// TCP has none.
+    /// `None` for a TCP sender.
     pub(super) floor: Option<Floor>,
     /// Mbit/s that the application writes.
     pub(super) offered: f64,
@@ -55,8 +62,9 @@ pub(super) struct Flow {
     cubic: Cubic,
     flight: VecDeque<Packet>,
     rtt: Duration,
-    /// In packets.
+    /// The packets that the application has written, or that were lost, and that wait to be sent.
     unsent: f64,
+    /// The packets that pacing allows now.
     pacing_credit: f64,
 }
 
@@ -71,7 +79,8 @@ impl Flow {
         self.unsent / packets_per_second(self.offered)
     }
 
-    /// The peer acknowledges in batches, but at once after a gap.
+    /// How many of the oldest packets in flight are acknowledged or found lost by `now`. The peer acknowledges in
+    /// batches, but at once after a gap.
     fn acknowledged_by(&self, now: Instant) -> usize {
         let due = || self.flight.iter().take_while(|packet| packet.due <= now);
         let has_gap = due().skip_while(|packet| !packet.is_lost).any(|packet| !packet.is_lost);
@@ -117,16 +126,20 @@ fn packets_per_second(mbit: f64) -> f64 {
     mbit * 1e6 / 8.0 / PACKET as f64
 }
 
+/// The bottleneck, and the flows that share it.
 pub(super) struct Line {
     pub(super) mbit: f64,
     pub(super) rtt_ms: u64,
+    /// The queue drops a packet that would wait longer than this.
     pub(super) queue_ms: u64,
     pub(super) jitter_ms: u64,
+    /// Random loss, apart from what the queue drops.
     pub(super) loss_percent: f64,
     pub(super) flows: Vec<Flow>,
     pub(super) now: Instant,
+    /// When the line will have sent all that is queued.
     free_at: Instant,
-    dice: u64,
+    random_counter: u64,
 }
 
 #[derive(Debug)]
@@ -150,7 +163,7 @@ impl Line {
             flows: Vec::new(),
             now,
             free_at: now,
-            dice: 0,
+            random_counter: 0,
         };
         line.add_ours();
         line
@@ -186,8 +199,8 @@ impl Line {
     }
 
     fn random(&mut self) -> f64 {
-        self.dice += 1;
-        crate::mix(self.dice) as f64 / u64::MAX as f64
+        self.random_counter += 1;
+        crate::mix(self.random_counter) as f64 / u64::MAX as f64
     }
 
     pub(super) fn run(&mut self, seconds: u64) -> Usage {
@@ -200,6 +213,7 @@ impl Line {
 
         while self.now < end {
             self.now += STEP;
+            // A random flow goes first, so that none always gets the queue's last room.
             let first = (self.random() * count as f64) as usize;
             for flow in (first..count).chain(0..first) {
                 self.flows[flow].receive(self.now);
@@ -216,7 +230,7 @@ impl Line {
         Usage { shares, dropped: dropped / sent }
     }
 
-    /// False if the queue drops the packet.
+    /// Sends one packet of `flow`, which occupies the line for `slot`. Returns false if the queue drops the packet.
     fn carry(&mut self, flow: usize, slot: Duration) -> bool {
         let has_room = self.queued() <= Duration::from_millis(self.queue_ms);
         if has_room {

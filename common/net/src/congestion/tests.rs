@@ -1,9 +1,12 @@
+//! Tests of the floor under Cubic's window, mostly on the simulated bottleneck of `model.rs`.
+
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
 use super::model::{Line, PACKET};
 
+/// A line of 100 Mbit/s and a round trip of 140 ms, with one of our senders.
 fn lossy(queue_ms: u64, loss_percent: f64) -> Line {
     let mut line = Line::new(100.0, 140, queue_ms);
     line.loss_percent = loss_percent;

@@ -1,5 +1,8 @@
 //! Decides which incoming connections are served. Handshakes, clients and tenants each have a limit, so that none of
 //! them can keep nodes from connecting.
+//!
+//! `accept_connections` applies the limits that need no identity, before the handshake. `serve` applies those of the
+//! peer's role, which only its certificate tells. A *tenant* is a client with limited rights.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +15,8 @@ use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket};
 use crate::transport::Transport;
 use crate::{Error, Role};
 
-/// Takes new connections as fast as the limits allow.
+/// Takes new connections as fast as the limits allow. `overflow` is a number of clients, and the runtime that serves
+/// further connections while at least that many are connected or in a handshake.
 pub(super) async fn accept_connections(
     shared: Arc<EndpointInner>,
     overflow: Option<(usize, Handle)>,
@@ -40,12 +44,13 @@ pub(super) async fn accept_connections(
             _ = ended.changed() => return,
         };
         let Some(incoming) = incoming else { return };
-        let busy = shared.handshakes.load(Ordering::Relaxed);
-        let crowded = shared.connections.load(Ordering::Relaxed) + busy >= limits.connections_max;
-        // Forged addresses may use up half of the allowance. From then on addresses are validated with a stateless
-        // Retry.
-        let strained = busy >= limits.handshakes_max / 4 || rate.is_half_used();
-        if busy >= limits.handshakes_max || crowded {
+
+        let handshakes = shared.handshakes.load(Ordering::Relaxed);
+        let crowded = shared.connections.load(Ordering::Relaxed) + handshakes >= limits.connections_max;
+        // Forged source addresses may use up half of the handshake rate. From then on, or with a quarter of the
+        // concurrent handshakes in use, addresses are validated with a stateless Retry.
+        let strained = handshakes >= limits.handshakes_max / 4 || rate.is_half_used();
+        if handshakes >= limits.handshakes_max || crowded {
             tracing::debug!(
                 address = %incoming.remote_address(),
                 "connection refused: too many connections or handshakes"
@@ -54,10 +59,10 @@ pub(super) async fn accept_connections(
         } else if strained && incoming.may_retry() && !incoming.remote_address_validated() {
             let _ = incoming.retry();
         } else if let Some(permit) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
-            // Counted here: many may come before the first task runs.
+            // Counted here and not in the task, because many connections may arrive before the first task runs.
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
             let clients = shared.client_connections.load(Ordering::Relaxed);
-            let other = overflow.as_ref().filter(|(after, _)| clients + busy >= *after);
+            let other = overflow.as_ref().filter(|(after, _)| clients + handshakes >= *after);
             let runtime = other.map_or_else(Handle::current, |(_, other)| other.clone());
             runtime.spawn(shake_hands(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
         } else {
@@ -86,7 +91,7 @@ impl Drop for CountGuard<'_> {
     }
 }
 
-/// One accepted connection, from handshake to end.
+/// Runs the handshake of an admitted connection, and then serves the connection until it ends.
 async fn shake_hands(
     shared: Arc<EndpointInner>,
     incoming: quinn::Incoming,
@@ -95,6 +100,7 @@ async fn shake_hands(
     ended: watch::Receiver<()>,
 ) {
     let address = incoming.remote_address();
+    // Takes over the count that `accept_connections` has added.
     let handshake = CountGuard(&shared.handshakes);
     let connected = async { incoming.accept()?.await };
     let transport = match tokio::time::timeout(shared.limits.handshake_timeout, connected).await {
@@ -121,18 +127,21 @@ async fn serve(
             return transport.close(REFUSED, problem.as_bytes());
         }
     };
+
     let _counted = CountGuard::new(&shared.connections);
     let tenant = matches!(peer.role, Role::Tenant | Role::Joiner).then(|| Arc::from(peer.name.as_str()));
     if tenant.as_ref().is_some_and(|name| !count_tenant(&shared, name)) {
         tracing::debug!(%address, %peer, "connection refused: tenants have too many");
         return transport.close(BUSY, b"too many connections of tenants");
     }
+
     let is_client = peer.role != Role::Node;
     let _client = is_client.then(|| CountGuard::new(&shared.client_connections));
     if is_client && shared.client_connections.load(Ordering::Relaxed) > shared.limits.client_connections_max {
         tracing::warn!(%address, %peer, "connection refused: too many clients; unmount those that are not needed");
         return transport.close(BUSY, b"too many clients");
     }
+
     let connection = shared.connection(transport, peer);
     tokio::select! {
         error = accept_channels(&connection, &accepted) => {
@@ -152,7 +161,8 @@ async fn serve(
     }
 }
 
-/// Counts a connection while `name` lives. One tenant gets half of the clients' connections, and all three quarters.
+/// Counts a tenant's connection for as long as the `Arc` of `name` lives. Returns false if there is no room: one tenant
+/// may have half of the clients' connections, and all tenants together three quarters.
 fn count_tenant(shared: &EndpointInner, name: &Arc<str>) -> bool {
     let mut all = shared.tenants.lock();
     let max = shared.limits.client_connections_max;

@@ -1,4 +1,7 @@
-//! The node's side: accepts tunnels from the cluster's machines, and gives strangers one handshake's time and memory.
+//! The node's side of the tunnels, which carry QUIC's datagrams over TLS and TCP.
+//!
+//! Anyone can reach the TCP port, so a peer without a valid certificate gets only the time and memory of one handshake.
+//! QUIC tells its peers apart by their UDP addresses, so each accepted tunnel gets a made-up address, its *alias*.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,18 +20,19 @@ use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::canonical;
 use crate::{Limits, Role, pki, tls};
 
-/// QUIC knows a tunnel by its peer's host, to which its limits apply, and one of these ports, which no client's UDP
-/// socket gets. A node may listen on that of HTTPS.
+/// The ports of aliases. No client's UDP socket gets one of these, so an alias does not collide with a client's real
+/// address. An alias keeps the peer's IP address, because QUIC's limits per host apply to that.
 const PORTS: Range<u16> = 1..1024;
+/// Not used for aliases, because a node may listen on this port, and then also sends from it.
 const HTTPS_PORT: u16 = 443;
 const BACKLOG: u32 = 1024;
-/// The pause while the process has no descriptor left.
+/// The pause after a failed `accept`, as when the process has no file descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 struct Listener {
     shared: Arc<Shared>,
     limits: Limits,
-    /// Each kind of peer has its own places, so that none crowds out a more trusted one.
+    /// One permit per open tunnel. Each kind of peer has its own limit, so that none crowds out a more trusted kind.
     for_nodes: Semaphore,
     for_clients: Semaphore,
     for_others: Semaphore,
@@ -80,6 +84,7 @@ impl Listener {
         }
     }
 
+    /// Runs the TLS handshake, and then the tunnel until it ends.
     async fn serve(&self, stream: TcpStream, address: SocketAddr, permit: HandshakePermit) -> io::Result<()> {
         pipe::tune(&stream)?;
         let acceptor = tls::tunnel_acceptor(&self.shared.identity.read()).map_err(io::Error::other)?;
@@ -87,15 +92,16 @@ impl Listener {
 
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let is_denied = self.shared.identity.read().denylist.check(chain, quinn::Side::Server).is_err();
-        let places = match chain.first().and_then(|first| pki::verified_name(first).ok()).map(|(peer, _)| peer.role) {
-            // It keeps its permit, and has the time to learn the reason from QUIC.
+        let slots = match chain.first().and_then(|first| pki::verified_name(first).ok()).map(|(peer, _)| peer.role) {
+            // A denied peer gets a tunnel just long enough to learn the reason from QUIC. It takes no slot, and keeps
+            // its handshake permit.
             _ if is_denied => return timeout(self.limits.handshake_timeout, self.carry(stream, address)).await?,
             Some(Role::Node) => &self.for_nodes,
             Some(Role::Client) => &self.for_clients,
             _ => &self.for_others,
         };
 
-        let _place = places.try_acquire().map_err(io::Error::other)?;
+        let _slot = slots.try_acquire().map_err(io::Error::other)?;
         drop(permit);
         self.carry(stream, address).await
     }
@@ -107,13 +113,14 @@ impl Listener {
     }
 }
 
-/// A tunnel's entry among the accepted ones.
+/// The address under which QUIC knows an accepted tunnel. Dropping it removes the tunnel from `Shared::accepted`.
 struct Alias<'a> {
     shared: &'a Shared,
     address: SocketAddr,
 }
 
 impl Alias<'_> {
+    /// Registers a tunnel under a free alias of the peer's host; `None` if all are taken.
     fn take(shared: &Shared, peer: SocketAddr, outbox: Arc<Outbox>) -> Option<Alias<'_>> {
         let mut accepted = shared.accepted.write();
         let ports = PORTS.cycle().skip(usize::from(peer.port()) % PORTS.len()).take(PORTS.len());

@@ -1,7 +1,10 @@
 //! Carries QUIC's datagrams over TLS and TCP where UDP is blocked.
 //!
-//! The tunnel lies below QUIC, so identities, streams and timeouts work as ever. The dialling side keeps a node's address
-//! and changes only the way there. To the node that looks like a NAT's new port, which a connection survives.
+//! The tunnel lies below QUIC, which sees one UDP socket, so identities, streams and timeouts work unchanged. The
+//! dialling side keeps using the node's address, and only switches between UDP and a tunnel (`route.rs`). The node
+//! (`listener.rs`) sees that switch as a change of the peer's port, as behind a NAT, which a QUIC connection survives.
+//!
+//! Each tunnel has an *outbox* for the datagrams to send. All tunnels deliver what they receive to one *inbox*.
 
 mod listener;
 mod pipe;
@@ -27,7 +30,7 @@ pub(crate) use self::route::Route;
 use crate::socket::canonical;
 use crate::{Identity, PeerName};
 
-/// Datagrams of all tunnels that QUIC has not taken yet. Beyond that TCP holds the senders back.
+/// The inbox holds this many datagrams. While it is full, TCP's flow control holds the senders back.
 const INBOX_LEN: usize = 256;
 
 /// A UDP socket that reaches some of its peers through tunnels.
@@ -36,9 +39,9 @@ pub(crate) struct TunnelSocket {
     udp: Arc<dyn AsyncUdpSocket>,
     shared: Arc<Shared>,
     inbox: Mutex<mpsc::Receiver<Datagram>>,
-    /// Alternates, so that neither source starves the other.
+    /// Whether UDP is polled before the inbox. It alternates, so that neither source starves the other.
     is_udp_first: AtomicBool,
-    /// The nodes that this side has dialled.
+    /// The routes to the nodes that this side has dialled, by their canonical addresses.
     routes: RwLock<HashMap<SocketAddr, Arc<Route>>>,
 }
 
@@ -50,6 +53,7 @@ struct Shared {
     /// The tunnels that peers have opened, by the addresses under which QUIC knows them.
     accepted: RwLock<HashMap<SocketAddr, Arc<Outbox>>>,
     is_ipv6: bool,
+    /// The backoff after refusals by the HTTP proxy.
     logins: proxy::Logins,
     runtime: Handle,
 }
@@ -86,11 +90,11 @@ impl TunnelSocket {
         }))
     }
 
-    /// The way to a node that this side dials.
+    /// The route to a node that this side dials. It is created on first use.
     pub(crate) fn route(&self, address: SocketAddr, node: &PeerName) -> Arc<Route> {
         let new = || Route::new(self.shared.clone(), &self.udp, address, node.clone());
         let route = self.routes.write().entry(canonical(address)).or_insert_with(new).clone();
-        // A server's successor may have its address.
+        // The name is updated, because a node that replaces another may have the same address.
         route.node.lock().clone_from(node);
         route
     }
@@ -104,10 +108,12 @@ impl TunnelSocket {
         names
     }
 
+    /// Uses another identity for the handshakes of later tunnels.
     pub(crate) fn renew(&self, identity: &Identity) {
         self.shared.identity.write().clone_from(identity);
     }
 
+    /// Receives by UDP, and tells the senders' routes that UDP works.
     fn poll_udp(
         &self,
         cx: &mut Context,
@@ -122,6 +128,7 @@ impl TunnelSocket {
         Poll::Ready(Ok(count))
     }
 
+    /// Receives from the inbox. A datagram that is too long for its buffer is dropped.
     fn poll_tunnels(
         &self,
         cx: &mut Context,

@@ -1,4 +1,4 @@
-//! Datagrams on a stream, each behind its length in two bytes.
+//! Moves datagrams over the byte stream of a tunnel. Each is preceded by its length, in two big-endian bytes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,11 +11,12 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-/// What waits for one stream. More is dropped, from which QUIC learns the stream's rate.
+/// The most bytes that wait in one outbox. Further datagrams are dropped, and from those losses QUIC learns the
+/// stream's rate.
 const OUTBOX_BYTES_MAX: usize = 512 << 10;
-/// The same in the kernel, whose default would hide seconds of delay.
+/// The most unsent bytes in the kernel's socket buffer. The kernel's default would hide seconds of delay.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// A live connection sends something every second.
+/// A tunnel ends after this long without a received datagram. A live connection sends something every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A received datagram with its sender.
@@ -29,6 +30,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    /// Queues datagrams, and drops those for which there is no room.
     pub(super) fn push<'a>(&self, datagrams: impl Iterator<Item = &'a [u8]>) {
         let mut frames = self.frames.lock();
         for datagram in datagrams {
@@ -54,6 +56,7 @@ impl Outbox {
     }
 }
 
+/// Sets the socket options that keep a tunnel's delay low.
 pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     // Some sandboxes lack this option, which only shortens a queue.
     let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
@@ -76,7 +79,7 @@ pub(super) async fn run(
     };
 
     tokio::select! {
-        // The last datagram of a closed connection still goes out.
+        // The writer is polled first, so that the last datagram of a closed connection still goes out.
         biased;
         ended = outbox.write_to(writer) => ended,
         ended = reading => ended,

@@ -1,4 +1,4 @@
-//! Opens a TCP connection through the HTTP proxy that the environment names.
+//! Opens a tunnel's TCP connection through the HTTP proxy that the environment names, with a `CONNECT` request.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,28 +11,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
+/// The longest backoff after the proxy has refused the credentials.
 const LOGIN_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Short, because the node may be back at any time.
+/// The longest backoff after any other failure to reach a node. It is short, because the node may be back at any time.
 const NODE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The proxy for a node, by `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
 pub(super) fn find(node: SocketAddr) -> Option<Intercept> {
     let proxy = Matcher::from_env().intercept(&format!("https://{node}").parse().ok()?);
 
-    // The library applies `*` only to host names.
+    // `Matcher` applies a `*` in `NO_PROXY` only to host names, and `node` is an IP address.
     let exempt = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")).unwrap_or_default();
     proxy.filter(|_| !node.ip().is_loopback() && exempt.split(',').all(|entry| entry.trim() != "*"))
 }
 
-/// Its URL for messages. The library leaves the tail of a password with `@` in it.
+/// The proxy's URL without credentials, for messages. `Matcher` leaves the end of a password that contains `@` in the
+/// URL.
 pub(super) fn shown(proxy: &Intercept) -> String {
     let uri = proxy.uri();
     let server = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
     format!("{}://{}/", uri.scheme_str().unwrap_or_default(), server.unwrap_or_default())
 }
 
-/// A proxy may lock an account after many wrong passwords, so a refused login is repeated ever more rarely. So is
-/// the request for a node that the proxy does not reach.
+/// Backs off after a proxy's refusals, because a proxy may lock an account after many wrong passwords. A refused login
+/// pauses the requests for all nodes; any other failure pauses only those for its node.
 #[derive(Debug, Default)]
 pub(super) struct Logins(Mutex<HashMap<Subject, Refusals>>);
 
@@ -43,10 +45,12 @@ enum Subject {
     Node(SocketAddr),
 }
 
+/// An unbroken series of refusals of one subject.
 #[derive(Debug)]
 struct Refusals {
     first: Instant,
     retry_at: Instant,
+    /// The text of the last error, which callers get until `retry_at`.
     answer: String,
 }
 
@@ -68,6 +72,7 @@ impl Logins {
                 _ => (Subject::Node(node), of_node, NODE_PAUSE_MAX),
             };
             let first = earlier.map_or_else(Instant::now, |refusals| refusals.first);
+            // The pause is as long as the series has lasted, so it doubles with each attempt.
             let retry_at = Instant::now() + first.elapsed().min(pause_max);
             all.insert(subject, Refusals { first, retry_at, answer: error.to_string() });
         }

@@ -1,4 +1,9 @@
-//! The dialling side: opens a tunnel when UDP goes unanswered, and leaves it when UDP works again.
+//! The dialling side of the tunnels: chooses between UDP and a tunnel over TCP for each address of a node.
+//!
+//! When UDP goes unanswered, the route sends a *probe* by UDP and opens a tunnel. It uses the tunnel only if UDP is
+//! still silent by then. It keeps probing, and closes the tunnel when UDP works again. A probe is a packet of an
+//! unknown QUIC version, which a server answers without keeping state. Any datagram from the node by UDP counts as an
+//! *answer*.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,32 +24,38 @@ use super::{Shared, proxy};
 use crate::socket::canonical;
 use crate::{PeerName, tls};
 
-/// UDP's head start at a new connection.
+/// A tunnel is tried once a handshake has had no answer for this long.
 const HEAD_START: Duration = Duration::from_millis(300);
-/// UDP is suspect after this long and so many datagrams without an answer. The last few may need none.
+/// A tunnel is also tried once datagrams have had no answer for this long, if they are more than `UNANSWERED_MAX`.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// This many unanswered datagrams are normal, because the last few of an exchange may need no answer.
 const UNANSWERED_MAX: u32 = 3;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The least time between the starts of two attempts to open a tunnel.
 const REDIAL_PAUSE: Duration = Duration::from_millis(500);
-/// How often a tunnel tries UDP, and how many answers in a row end it.
+/// The time between probes while a tunnel is in use.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The tunnel is closed after this many answered probes in a row.
 const PROBES_NEEDED: u32 = 3;
 /// A long header with a reserved version, and connection ids of one byte. Every QUIC server answers with its versions.
 const PROBE_HEADER: [u8; 9] = [0xc0, 0x1a, 0x1a, 0x1a, 0x1a, 1, 0, 1, 0];
+/// A QUIC server may ignore a shorter first packet.
 const PROBE_BYTES: usize = 1200;
 
-/// The way to one address of a node.
+/// How datagrams reach one address of a node: by UDP, or through a tunnel.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(super) node: Mutex<PeerName>,
     address: SocketAddr,
     shared: Arc<Shared>,
     udp: Weak<dyn AsyncUdpSocket>,
+    /// The outbox of the tunnel in use; `None` while datagrams go by UDP.
     tunnel: watch::Sender<Option<Arc<Outbox>>>,
     /// Counts the node's datagrams that have come by UDP.
     answers: AtomicU64,
-    /// The time of the first datagram since the last answer, and their number.
+    /// The datagrams sent by UDP since the last answer: the time of the first, and their number.
     unanswered: Mutex<Option<(Instant, u32)>>,
+    /// Whether the task that opens and runs a tunnel exists. There is at most one.
     has_task: AtomicBool,
     /// Why the last tunnel could not be opened.
     failure: Mutex<Option<String>>,
@@ -70,10 +81,11 @@ impl Route {
         })
     }
 
-    /// Runs a handshake, and begins it anew whenever the way changes: only an established connection can migrate.
+    /// Runs a handshake, and restarts it whenever the route switches between UDP and a tunnel: only an established
+    /// connection can migrate.
     pub(crate) async fn handshake<F: Future>(self: &Arc<Self>, begin: impl Fn() -> F) -> F::Output {
         self.failure.lock().take();
-        let mut way = self.tunnel.subscribe();
+        let mut switches = self.tunnel.subscribe();
         loop {
             let before = self.answers();
             let watch_silence = async {
@@ -87,13 +99,13 @@ impl Route {
 
             tokio::select! {
                 ended = begin() => return ended,
-                _ = way.changed() => {}
+                _ = switches.changed() => {}
                 never = watch_silence => return never,
             }
         }
     }
 
-    /// Why TCP did not work either, as the end of a message.
+    /// Why the tunnel could not be opened, as a suffix for an error message. Empty if no attempt has failed.
     pub(crate) fn failure(&self) -> String {
         self.failure.lock().iter().map(|failure| format!("; by TCP: {failure}")).collect()
     }
@@ -102,7 +114,8 @@ impl Route {
         self.tunnel.borrow().is_some()
     }
 
-    /// The tunnel for a datagram. Without one, counts it as sent by UDP.
+    /// The tunnel through which to send a datagram. If there is none, counts the datagram as sent by UDP, and tries to
+    /// open a tunnel if UDP has been silent for too long.
     pub(super) fn tunnel_for_sending(self: &Arc<Self>) -> Option<Arc<Outbox>> {
         if let Some(tunnel) = &*self.tunnel.borrow() {
             return Some(tunnel.clone());
@@ -126,6 +139,7 @@ impl Route {
         self.answers.load(Ordering::Relaxed)
     }
 
+    /// Starts the task that tries a tunnel, unless it runs already.
     fn suspect_udp(self: &Arc<Self>) {
         if self.has_task.swap(true, Ordering::Relaxed) {
             return;
@@ -141,7 +155,7 @@ impl Route {
         });
     }
 
-    /// Returns when the tunnel has ended, or has proved needless.
+    /// Opens a tunnel and runs it. Returns when the tunnel has ended, or has proved needless.
     async fn try_tunnel(&self) -> io::Result<()> {
         let before = self.probe();
         let stream = timeout(DIAL_TIMEOUT, self.dial()).await.map_err(|_| io::Error::other("no answer"))??;
@@ -164,7 +178,8 @@ impl Route {
         Ok(())
     }
 
-    /// Tries the proxy beside the direct way, because it may be meant only for buckets.
+    /// Connects by TCP and TLS. A direct connection races with one through the proxy, because the proxy may be meant
+    /// only for buckets.
     async fn dial(&self) -> io::Result<TlsStream<TcpStream>> {
         let address = canonical(self.address);
         let direct = || async { self.secure(TcpStream::connect(address).await?).await };
@@ -180,6 +195,7 @@ impl Route {
             },
         };
 
+        // The proxy's failure has cancelled a direct attempt that might still have succeeded.
         timeout(DIAL_TIMEOUT / 2, direct()).await.ok().and_then(Result::ok).ok_or(error)
     }
 
@@ -190,6 +206,7 @@ impl Route {
         connector.connect(name, stream).await
     }
 
+    /// Returns when UDP works again.
     async fn await_udp(&self) {
         let mut streak = 0;
         while streak < PROBES_NEEDED {
@@ -199,7 +216,7 @@ impl Route {
         }
     }
 
-    /// Returns the number of answers so far.
+    /// Sends a probe. Returns the number of answers before it, for the caller to compare with a later count.
     fn probe(&self) -> u64 {
         let before = self.answers();
         let mut contents = [0; PROBE_BYTES];
