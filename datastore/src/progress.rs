@@ -1,8 +1,11 @@
 //! Timeouts whose clock stands still while bytes move, so that a slow line is not taken for a dead one.
 //!
-//! The code that sees the bytes [`credit`]s their time to every [`timeout`] and [`Progress`] around it in its task.
-//! Other tasks [follow](Progress::follow) a `Progress`. The clock stops but never restarts: a server that takes each
-//! body and then fails still uses up the deadline.
+//! The code that sees bytes move calls [`credit`] with the time that they took. That time is added to every [`timeout`]
+//! and [`Progress`] that encloses the call in the same task, and postpones those timeouts. A task that waits for
+//! another task's transfers gets their credit if it [follows](Progress::follow) their `Progress`.
+//!
+//! A timeout's clock stops, but is never reset: a server that takes each body and then fails still uses up the
+//! deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +16,11 @@ use tokio::time::error::Elapsed;
 
 /// How often progress is looked for. Shorter transfers get no credit.
 pub const INTERVAL: Duration = Duration::from_millis(250);
-/// A trickle below 1 kB/s is a fault. That is half of what each of 64 transfers gets of 1 Mbit/s.
+/// A slower transfer, below 1 kB/s, counts as stalled. That rate is half of what each of 64 transfers gets of 1 Mbit/s.
 const TIME_PER_BYTE_MAX: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
+    /// Every `Progress` whose `record` encloses the running code.
     static RECORDING: Vec<Progress>;
 }
 
@@ -27,6 +31,7 @@ pub struct Progress(Arc<Mutex<Credited>>);
 #[derive(Debug, Default)]
 struct Credited {
     time: Duration,
+    /// The end of the last credited span. No time before it is credited again.
     until: Option<Instant>,
 }
 
@@ -41,6 +46,7 @@ impl Progress {
         self.0.lock().until.is_some_and(|until| until.elapsed() < time)
     }
 
+    /// Credits the time from `since` until now.
     pub(crate) fn add(&self, since: Instant) {
         let mut credited = self.0.lock();
         let now = Instant::now();
@@ -70,7 +76,8 @@ pub fn credit(since: Instant) {
     let _ = RECORDING.try_with(|recording| recording.iter().for_each(|progress| progress.add(since)));
 }
 
-/// Runs `work`, and credits the time up to each rise of `counter`.
+/// Runs `work`, and polls `counter` every `INTERVAL`. Each rise credits the time since the previous one, or since the
+/// start.
 pub(crate) fn watch<C: Ord, F: Future>(counter: impl Fn() -> C, work: F) -> impl Future<Output = F::Output> {
     let mut work = Box::pin(work);
     async move {
@@ -91,12 +98,12 @@ pub(crate) fn watch<C: Ord, F: Future>(counter: impl Fn() -> C, work: F) -> impl
     }
 }
 
-/// As tokio's, but the time that `work` credits does not count.
+/// As tokio's `timeout`, but the time that `work` credits does not count.
 pub fn timeout<F: Future>(limit: Duration, work: F) -> impl Future<Output = Result<F::Output, Elapsed>> {
     timeout_at(Instant::now() + limit, work)
 }
 
-/// As tokio's, but the time that `work` credits postpones the deadline.
+/// As tokio's `timeout_at`, but the time that `work` credits postpones the deadline.
 pub fn timeout_at<F: Future>(deadline: Instant, work: F) -> impl Future<Output = Result<F::Output, Elapsed>> {
     let work = Box::pin(work);
     async move {
@@ -112,10 +119,12 @@ pub fn timeout_at<F: Future>(deadline: Instant, work: F) -> impl Future<Output =
     }
 }
 
-/// Credits the time of a download, from its first bytes on.
+/// Credits the time of a download, from its first bytes on, in spans of at least `INTERVAL` in which enough arrives.
 #[derive(Debug, Default)]
 pub struct Meter {
+    /// The start of the current span.
     since: Option<Instant>,
+    /// The bytes that have arrived in the current span.
     bytes: u32,
 }
 
@@ -141,7 +150,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Receives so many bytes a second for a minute, and then hangs.
+    /// Receives `bytes` each second for a minute, and then hangs.
     async fn download(bytes: usize) {
         let mut meter = Meter::default();
         for _ in 0..=60 {

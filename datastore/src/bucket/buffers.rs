@@ -1,5 +1,7 @@
-//! Buffers for downloads and for reads of the disk cache. Those of full blobs are reused, because the kernel takes longer to provide new pages than a
-//! socket to fill them.
+//! Buffers for downloads and for reads of the disk cache.
+//!
+//! The kernel takes longer to provide new pages than a socket takes to fill them. The buffers of full-sized blobs are
+//! therefore reused, through a small pool that the whole process shares.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -8,17 +10,19 @@ use crate::block::has_blocks;
 use crate::cache::PAGE_BYTES;
 use crate::{BLOB_LEN_BYTES_MAX, FULL_BLOB_BYTES};
 
+/// The capacity of every reusable buffer: the longest blob, and room to align it to a page.
 const FULL_CAPACITY: usize = BLOB_LEN_BYTES_MAX as usize + PAGE_BYTES;
-/// Readers free buffers about as fast as downloads need them.
+/// The pool keeps this many buffers. Few are enough, because readers free them about as fast as downloads need them.
 const SPARES_MAX: usize = 2;
 
-/// Never waited for: in a forked child, its holder may not exist.
+/// The pool. Its lock is only ever tried: in a forked child, the thread that holds it may not exist.
 static SPARES: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
-/// A long one begins on a page, for the disk cache's direct writes.
+/// A byte buffer. A long one begins at a page boundary, as the disk cache's direct I/O requires.
 #[derive(Default)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
+    /// The length of the padding in `bytes` that aligns the contents.
     start: usize,
 }
 
@@ -27,7 +31,7 @@ impl Buffer {
         Buffer::allocate(len, 0)
     }
 
-    /// One to be overwritten. A reused one has its old bytes, which saves clearing it.
+    /// A buffer of `len` bytes, for the caller to overwrite. A reused one has its old bytes, which saves clearing it.
     pub(crate) fn of_len(len: usize) -> Buffer {
         Buffer::allocate(len, len)
     }

@@ -1,8 +1,11 @@
-//! Two restores at once would both take a bucket, because not every store can replace a stamp conditionally.
+//! Decides which of several concurrent restores from a backup gets a bucket.
 //!
-//! Each restore therefore first claims its number, by an object that only one can create. Claims stay, so that the
-//! repetition of an interrupted restore takes the next number. The highest claim wins, so a restore that was only
-//! slow must not replace the stamp of a later one.
+//! A restore takes a bucket over by replacing its *stamp*, the object that names the bucket's owner. Not every store
+//! can replace an object conditionally, so two restores at once could both believe that they own the bucket.
+//!
+//! Each restore therefore first *claims* a number, by creating the object `globalfs-restores/NUMBER`, which only one of
+//! them can create. Claims are never deleted, so the repetition of an interrupted restore takes the next number. The
+//! highest claim wins: a restore that was only slow must not replace the stamp of a later one.
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -23,12 +26,12 @@ impl Bucket {
         Ok(claims.iter().filter_map(|(name, _)| name.rsplit('/').next()?.parse().ok()).max().unwrap_or(0))
     }
 
-    /// Returns false if another `claimant` has that number.
+    /// Claims `number` for `claimant`. Returns false if another claimant has that number.
     pub async fn claim_restore(&self, number: u64, claimant: &str) -> Result<bool> {
         let name = format!("{FOLDER}/{number}");
         let content = Bytes::from(claimant.to_owned());
         let create = async || match self.put_new(&Path::from(name.as_str()), content.clone()).await {
-            // It may be from an attempt whose reply was lost.
+            // The object may be from an own attempt whose reply was lost. Its content, read below, decides.
             Err(failure) if failure.kind == FailureKind::Exists => Ok(()),
             result => result,
         };
@@ -37,8 +40,8 @@ impl Bucket {
         Ok(self.get_named(&name).await? == Some(content))
     }
 
-    /// Gives the bucket to the cluster of restore `number`. The new epoch keeps the previous one from deleting. Returns
-    /// false, and leaves the stamp, if a later restore has claimed the bucket.
+    /// Gives the bucket to `successor`, the cluster of restore `number`, and writes `epoch`, which keeps the previous
+    /// cluster from deleting. Returns false, and leaves the stamp, if a later restore has claimed the bucket.
     pub async fn hand_over(&self, successor: &Owner, epoch: u64, number: u64) -> Result<bool> {
         let path = Path::from(STAMP);
         let seen = self.check_step("read from it", async || Ok(self.store.head(&path).await?)).await.ok();
@@ -48,7 +51,8 @@ impl Bucket {
             return Ok(false);
         }
 
-        // The condition fails if a restore that has claimed the bucket since has stamped it too.
+        // The write is conditional on the stamp seen above, so it fails if a restore that has claimed the bucket since
+        // the check has stamped it too.
         let mode = seen.map_or(PutMode::Create, |seen| {
             PutMode::Update(UpdateVersion { e_tag: seen.e_tag, version: seen.version })
         });
@@ -63,7 +67,8 @@ impl Bucket {
             return Ok(false);
         }
 
-        // An earlier restore has come between, or the store supports no such condition.
+        // No later claim exists, so either an earlier restore has changed the stamp, or the store has no conditional
+        // writes. In both cases the stamp is overwritten.
         self.check_step("write to it", async || self.put_over(&path, encoded()?).await).await?;
         Ok(true)
     }

@@ -1,5 +1,5 @@
-//! An HTTP client like that of `object_store`, which also reports the [progress] of uploads, and whose timeout spares a
-//! transfer that moves.
+//! The HTTP client for buckets. It is like that of `object_store`, except on slow lines: it reports the [progress] of
+//! uploads, and its timeout does not end a transfer whose bytes still move.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use tower::util::MapResponseLayer;
 use super::send_queues::SendQueues;
 use crate::progress;
 
-/// Obeys only the options that this crate sets. Proxies and authorities come from the environment.
+/// Builds a client. It obeys only those `options` that this crate sets. Proxies and certificate authorities come from
+/// the environment.
 pub(super) fn connect(options: &ClientOptions) -> object_store::Result<HttpClient> {
     let option = |key| options.get_config_value(&key);
     let duration = |key| humantime::parse_duration(&option(key)?).ok();
@@ -48,6 +49,7 @@ pub(super) fn connect(options: &ClientOptions) -> object_store::Result<HttpClien
     Ok(HttpClient::new(Client { inner, queues, timeout: duration(ClientConfigKey::Timeout) }))
 }
 
+/// Tells `queues` the addresses of a new connection, so that its send queue can be found.
 fn register<C: Connection>(queues: &SendQueues, connection: C) -> C {
     let mut extras = http::Extensions::new();
     connection.connected().get_extras(&mut extras);
@@ -92,6 +94,7 @@ impl HttpService for Client {
     }
 }
 
+/// Applies `timeout` to each frame of a response's body, and not to the whole download.
 fn with_stall_timeout(body: HttpResponseBody, timeout: Duration) -> HttpResponseBody {
     let frames = futures::stream::try_unfold(body, move |mut body| async move {
         let frame = tokio::time::timeout(timeout, body.frame()).await.map_err(timed_out)?;

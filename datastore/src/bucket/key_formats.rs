@@ -1,12 +1,17 @@
-//! People save keys with any editor, or download them from a console. Each such file becomes `key = value` lines in UTF-8,
-//! or is refused: none is guessed at.
+//! Decodes a file with a bucket's access keys.
+//!
+//! People save such files with any editor, or download them from a cloud's console. So UTF-16, byte order marks, all
+//! line endings and Amazon's CSV format are accepted, and become plain lines in UTF-8. An ambiguous file is refused,
+//! never guessed at.
 
-/// The columns of Amazon's CSV file, and their settings.
+/// The column titles of Amazon's CSV file, each with the name of the setting that it becomes.
 const COLUMNS: [(&str, &str); 2] =
     [("access key id", "aws_access_key_id"), ("secret access key", "aws_secret_access_key")];
 
-/// The error is a cause that quotes nothing of the file.
+/// The file's text, with a CSV file turned into `key = value` lines. The error quotes nothing of the file, which holds
+/// secrets.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
+    // UTF-16 is recognised by its byte order mark, or by the zero byte of a first character in ASCII.
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => from_utf16(bytes, u16::from_le_bytes),
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => from_utf16(bytes, u16::from_be_bytes),
@@ -23,17 +28,17 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok).collect()
 }
 
-/// `None` if the text lacks that file's header.
+/// Turns Amazon's CSV file into `key = value` lines. `None` if the text lacks that file's header.
 fn from_csv(text: &str) -> Option<Result<String, &'static str>> {
     let lines = text.lines().filter(|line| !line.trim().is_empty());
     let mut rows =
         lines.map(|line| Vec::from_iter(line.split([',', ';', '\t']).map(|cell| cell.trim().trim_matches('"'))));
     let header = rows.next()?;
-    let place = |(title, key)| Some((header.iter().position(|cell| cell.eq_ignore_ascii_case(title))?, key));
-    let places = COLUMNS.into_iter().map(place).collect::<Option<Vec<_>>>()?;
+    let column = |(title, key)| Some((header.iter().position(|cell| cell.eq_ignore_ascii_case(title))?, key));
+    let columns = COLUMNS.into_iter().map(column).collect::<Option<Vec<_>>>()?;
 
     let row = rows.next().filter(|row| row.len() == header.len() && rows.next().is_none());
-    let lines = row.map(|row| places.iter().map(|(at, key)| [key, " = ", row[*at], "\n"].concat()).collect());
+    let lines = row.map(|row| columns.iter().map(|(at, key)| [key, " = ", row[*at], "\n"].concat()).collect());
     Some(lines.ok_or("a CSV file must have exactly one row of keys, with one value for each column"))
 }
 

@@ -1,5 +1,7 @@
-//! A user's file of keys may have other profiles, other services' secrets, and old keys in comments. Only the lines that
-//! one bucket needs are passed to other machines.
+//! Extracts the access keys of one bucket from a user's credentials file.
+//!
+//! That file may also have other profiles, other services' secrets, and old keys in comments. Only the lines that the
+//! bucket needs are passed to other machines.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -17,16 +19,17 @@ use crate::{BucketConfig, Result};
 pub struct BucketKeys {
     /// A credentials file that every release can read.
     pub text: String,
-    /// The file has `allow_http = true`.
+    /// Whether the user's file has `allow_http = true`. That setting is left out of `text`.
     pub allows_http: bool,
-    /// What the store knows them by.
+    /// The value that tells these keys from others: the access key id for S3, and the secret itself for Google and
+    /// Azure.
     identity: Option<String>,
-    /// The lines that say where an S3 bucket is, by their settings.
+    /// For S3, the lines that give the endpoint and the region, each with its setting.
     location: Vec<(S3Key, String)>,
 }
 
 impl BucketKeys {
-    /// Takes them from a file's contents. Its path is only for messages.
+    /// Takes the keys for `bucket` from `bytes`, the contents of `file`. The path is only for messages.
     pub fn extract(bucket: &BucketConfig, file: &Path, bytes: &[u8]) -> Result<BucketKeys> {
         if bucket.is_folder() {
             return Ok(BucketKeys::default());
@@ -66,6 +69,7 @@ impl BucketKeys {
         Ok(BucketKeys { location, ..BucketKeys::of::<S3Key>(bucket, pairs, identity) })
     }
 
+    /// Keeps the last line of each setting that `K`, the store's type of configuration keys, knows.
     fn of<K: FromStr>(bucket: &BucketConfig, pairs: Pairs<'_>, identity: Option<String>) -> BucketKeys {
         let text = bucket.profile.as_ref().map(|profile| format!("[{profile}]\n")).unwrap_or_default();
         let mut keys = BucketKeys { text, identity, ..BucketKeys::default() };
@@ -81,13 +85,15 @@ impl BucketKeys {
         keys
     }
 
-    /// Keeps the endpoint and region of the keys that these replace. Without an endpoint they would go to Amazon.
+    /// Adds the endpoint and region of `old`, the keys that these replace, where these have none. Without an endpoint,
+    /// requests would go to Amazon.
     pub fn inherit_location(&mut self, old: &BucketKeys) {
         let lacking = old.location.iter().filter(|(key, _)| self.location.iter().all(|(own, _)| own != key));
         self.text.extend(lacking.map(|(_, line)| line.as_str()));
     }
 
-    /// Equal for keys that the store can only delete together. It is far too short to give a generated secret away.
+    /// A checksum of the keys' identity: it is equal for keys that the store can only delete together. It is far too
+    /// short to give a generated secret away.
     #[must_use]
     pub fn checksum(&self) -> Option<u32> {
         self.identity.as_ref().map(|identity| crc32c::crc32c(identity.as_bytes()))

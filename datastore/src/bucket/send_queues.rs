@@ -1,5 +1,9 @@
-//! Whether uploads move. The kernel accepts megabytes at once, which a slow line then takes half a minute to carry, so
-//! only the sockets' send queues tell. The HTTP client hides its sockets, but `/proc` lists them.
+//! Detects whether uploads make progress, so that their timeouts can tell a slow line from a dead one.
+//!
+//! Writes to a socket do not show that: the kernel accepts megabytes at once, which a slow line then takes half a
+//! minute to carry. Only the socket's *send queue*, its unacknowledged bytes, shows it. The HTTP client hides its
+//! sockets, so the queues are read from `/proc`. Which connection carries which upload is unknown, so an upload counts
+//! as moving while any queue changes that may be its own.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,21 +15,24 @@ use tokio::time::Instant;
 
 use crate::progress;
 
-/// Reading the kernel's tables takes milliseconds, so it is done only for uploads of this age, and only so often.
+/// Reading the kernel's tables takes milliseconds, so it is done only for uploads that are at least this old, and at
+/// most once in this time.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// An upload's queue is seen within this time, even on a new connection. A queue that appears later is another's.
+/// An upload's queue appears within this time, even on a new connection. A later queue belongs to another upload.
 const START_MAX: Duration = Duration::from_secs(8);
 const TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
+/// The code of that TCP state in the tables.
 const ESTABLISHED: &str = "01";
 
-/// The connections of one HTTP client, by their local ports.
+/// The send queues of one HTTP client's connections.
 #[derive(Debug, Default)]
 pub(super) struct SendQueues(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
+    /// The remote address of each connection that the client has opened, by local port.
     peers: HashMap<u16, SocketAddr>,
-    /// Those that were not empty in the last sample.
+    /// The queues that were not empty in the last sample, by local port.
     queues: HashMap<u16, Queue>,
     sampled: Option<Instant>,
 }
@@ -33,7 +40,9 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 struct Queue {
     bytes: u32,
+    /// The time of the first of the consecutive samples in which the queue was not empty.
     appeared: Instant,
+    /// The time of the last sample in which `bytes` had changed.
     moved: Option<Instant>,
 }
 
@@ -48,6 +57,8 @@ impl SendQueues {
         progress::watch(move || self.last_move(began), upload)
     }
 
+    /// The last change since `began` of a queue that may belong to the upload which began then. Starts a new sample in
+    /// the background if one is due.
     fn last_move(self: &Arc<Self>, began: Instant) -> Option<Instant> {
         if began.elapsed() < SAMPLE_INTERVAL {
             return None;

@@ -1,4 +1,4 @@
-//! The seam at which a simulator takes the place of all clouds. The `globalfs` program never uses it.
+//! The interface through which a simulator replaces all object stores. The `globalfs` program never uses it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,7 +9,7 @@ pub type OpenBucket = fn(&str) -> Arc<dyn ObjectStore>;
 
 pub(super) static CLOUDS: OnceLock<OpenBucket> = OnceLock::new();
 
-/// From now on no bucket is reached by HTTP. Later calls change nothing.
+/// Makes `open` supply the clients of buckets from now on, so that none is reached by HTTP. Later calls change nothing.
 pub fn simulate_clouds(open: OpenBucket) {
     CLOUDS.get_or_init(|| open);
 }

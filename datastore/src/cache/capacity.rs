@@ -1,8 +1,8 @@
-//! A cache without a configured size follows its disk. It may take half of it, but other programs need room too, and
-//! may fill the disk at any time.
+//! The capacity of a disk cache that has no configured size.
 //!
-//! Before each write, such a cache therefore limits itself to what leaves a fifth of the disk free. That is more than
-//! the share at which a Kubernetes node begins to evict pods.
+//! Such a cache may take half of its disk, but other programs need room too, and may fill the disk at any time. Before
+//! each write, the cache therefore limits itself to what leaves a fifth of the disk free. That is more than the free
+//! share at which a Kubernetes node begins to evict pods.
 
 use rustix::fs::StatVfs;
 
@@ -28,12 +28,12 @@ impl From<StatVfs> for Disk {
 }
 
 impl Disk {
-    /// The most that a cache ever takes of it.
+    /// The most that a cache ever takes of this disk.
     pub(super) fn cache_bytes_max(self) -> u64 {
         self.total_bytes / 2
     }
 
-    /// The present capacity of a cache that holds so many bytes.
+    /// The present capacity, in bytes, of a cache that holds `cached_bytes` on this disk.
     pub(super) fn capacity(self, cached_bytes: u64) -> u64 {
         let room = self.free_bytes.saturating_add(cached_bytes);
         let above_reserve = room.saturating_sub(self.total_bytes / FREE_SHARE);

@@ -1,31 +1,38 @@
-//! Decides what leaves a full disk cache. Does no I/O, and reads no clock.
+//! The eviction policy of the disk cache. It does no I/O, and reads no clock.
 //!
 //! Under LRU, a loop over a data set that is a little larger than the cache evicts each blob just before its next use,
-//! and one scan evicts everything. So the policy remembers what it has evicted:
+//! and one scan evicts everything. So the policy remembers what it has evicted (*ghosts*), and sorts each *part* (a
+//! blob, or a block of one) that arrives at a full cache into one of three LRU queues:
 //!
-//! | an arriving part | takes the place of |
-//! | --- | --- |
-//! | is unknown | parts that were read in one pass only, or not for an hour |
-//! | returns, and the oldest parts have been idle since its last use: a new data set | the oldest parts |
-//! | returns otherwise: a loop | other parts of this kind |
+//! | the arriving part | its queue | it evicts |
+//! | --- | --- | --- |
+//! | is no ghost | probation | parts that were read in one pass only, or not for an hour |
+//! | is a ghost, used more recently than the oldest parts: a new data set | protected | the oldest parts |
+//! | is any other ghost: a loop | overflow | other parts of the overflow queue |
+//!
+//! So the share of a loop that fits stays cached, and only the rest passes through the overflow queue. A *pass* is a
+//! reading of a part from its start. A second pass moves a part from probation to the protected queue.
 
 use std::time::Duration;
 
 use super::lru::Lru;
 use crate::block::PartId;
 
-/// Arriving parts may always fill the cache divided by this, so that they last until they are read.
+/// Arriving parts may always fill the cache's size divided by this, so that they last until they are read.
 const TRANSIT_SHARE: u64 = 16;
-/// A part that was not read for so long is no longer protected from scans.
+/// A part that was not read for this long is no longer protected from scans.
 const IDLE_MAX: Duration = Duration::from_secs(3600);
-/// Evicted parts that are remembered, for each cached one and in all. Each costs about 100 bytes.
+/// At most this many ghosts are kept for each cached part.
 const GHOSTS_PER_PART: usize = 4;
+/// At most this many ghosts are kept in all. Each costs about 100 bytes.
 const GHOSTS_MAX: usize = 100_000;
 
 /// One of the policy's queues, each in the order of use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Queue {
+    /// New parts that have not had a second pass.
     Probation,
+    /// Parts that have had a second pass, belong to a new data set, or were warmed up at a user's request.
     Protected,
     /// The parts of a loop for which there is no room.
     Overflow,
@@ -33,9 +40,11 @@ pub(super) enum Queue {
 
 const QUEUES: [Queue; 3] = [Queue::Probation, Queue::Protected, Queue::Overflow];
 
+/// A cached part.
 #[derive(Clone, Copy, Debug)]
 struct Resident {
     bytes: u32,
+    /// The passes since the part entered its queue.
     passes: u8,
     /// The [`Policy::tick`] and the time of its last use.
     tick: u64,
@@ -45,12 +54,14 @@ struct Resident {
 #[derive(Debug)]
 pub(super) struct Policy {
     queues: [Lru<PartId, Resident>; 3],
+    /// The size of each queue. Like `queues`, it is indexed by `Queue`.
     bytes: [u64; 3],
     /// Evicted parts, with the tick of their last use.
     ghosts: Lru<PartId, u64>,
-    /// Counts arrivals and passes.
+    /// The logical clock: it counts arrivals and passes.
     tick: u64,
-    /// The last tick at which a part was read that was nearly as old as the oldest.
+    /// The last tick at which a part was read that was at least three quarters as old as the oldest. Such a read shows
+    /// that the old parts are still in use, as in a loop.
     old_read_tick: u64,
 }
 
@@ -76,7 +87,7 @@ impl Policy {
         self.queues[queue as usize].insert(id, Resident { bytes, passes: 0, tick: self.tick, used_at: now });
     }
 
-    /// Notes a read. A pass over a blob takes many, of which only one `is_at_start`.
+    /// Notes a read. A pass over a part may take many reads, of which only the first has `is_at_start`.
     pub(super) fn read(&mut self, id: &PartId, is_at_start: bool, now: Duration) {
         let Some(queue) = self.queue_of(id) else { return };
         let oldest_age = self.tick - self.oldest_tick();
@@ -102,11 +113,13 @@ impl Policy {
         }
     }
 
-    /// Takes out the part that is to make room for one of this queue. `total_bytes` includes parts that are being
-    /// written, and so are in no queue yet.
+    /// Removes and returns the part that is to make room for a part of the queue `arriving`. `total_bytes` includes
+    /// parts that are being written, and so are in no queue yet.
     pub(super) fn evict_for(&mut self, arriving: Queue, total_bytes: u64, now: Duration) -> Option<PartId> {
         let [probation, protected, _] = self.bytes;
         let transit = total_bytes / TRANSIT_SHARE;
+        // Overflow parts replace each other once they have their transit share, and so do the unprotected parts
+        // together. Until then they take room from the other queues.
         let sources: &[Queue] = match arriving {
             Queue::Protected => &QUEUES,
             Queue::Overflow if total_bytes >= probation + protected + transit => &[Queue::Overflow],
@@ -126,7 +139,8 @@ impl Policy {
         Some(id)
     }
 
-    /// Leaves a loop's part out if others that are being written have taken its queue's share.
+    /// Whether to leave an arriving part uncached: it is for the overflow queue, and parts that are being written have
+    /// taken the whole transit share. A refused part stays a ghost.
     pub(super) fn refuses(&mut self, id: &PartId, queue: Queue, total_bytes: u64) -> bool {
         let in_queues: u64 = self.bytes.iter().sum();
         let is_refused = queue == Queue::Overflow && total_bytes >= in_queues + total_bytes / TRANSIT_SHARE;
@@ -142,6 +156,7 @@ impl Policy {
             && (self.bytes[Queue::Protected as usize] <= capacity / 2 || self.is_idle(Queue::Protected, now))
     }
 
+    /// Whether the queue is empty, or its oldest part has not been used for `IDLE_MAX`.
     fn is_idle(&self, queue: Queue, now: Duration) -> bool {
         self.queues[queue as usize].oldest().is_none_or(|(_, oldest)| now.saturating_sub(oldest.used_at) >= IDLE_MAX)
     }
@@ -150,11 +165,13 @@ impl Policy {
         QUEUES.into_iter().find(|queue| self.queues[*queue as usize].peek(id).is_some())
     }
 
+    /// The least recently used part of these queues, with the tick of that use.
     fn oldest(&self, queues: &[Queue]) -> Option<(PartId, u64)> {
         let heads = queues.iter().filter_map(|queue| self.queues[*queue as usize].oldest());
         heads.map(|(id, resident)| (*id, resident.tick)).min_by_key(|(_, tick)| *tick)
     }
 
+    /// The tick of the least recently used part outside the overflow queue.
     fn oldest_tick(&self) -> u64 {
         self.oldest(&[Queue::Probation, Queue::Protected]).map_or(0, |(_, tick)| tick)
     }

@@ -1,7 +1,7 @@
-//! A cache's disk can hang without any error, while the bucket is sound.
+//! Puts a timeout on reads of the disk cache, because its disk can hang without any error while the bucket still works.
 //!
-//! A read that is overdue counts as a miss. Until it has ended, the disk gets no further work, which would only hold more
-//! threads.
+//! An overdue read counts as a miss. Until that read has ended, the disk gets no further work, which would only block
+//! more threads.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::Cache;
 use crate::{BlobRef, Part};
 
-/// Far more than a busy disk needs, and far less than a call's deadline.
+/// A read is overdue after this long: far more than a busy disk needs, and far less than a call's deadline.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cache {
@@ -28,7 +28,7 @@ impl Cache {
         self.in_time(move |cache| cache.read(part, range)).await
     }
 
-    /// The same for [`Cache::read_direct`].
+    /// As [`Cache::read_direct`], on another thread and for a limited time.
     pub(crate) async fn read_direct_in_time(&self, blob: BlobRef) -> Option<Bytes> {
         self.in_time(move |cache| cache.read_direct(&blob)).await
     }
@@ -37,7 +37,7 @@ impl Cache {
         let cache = self.clone();
         let mut reading = spawn_blocking(move || read(&cache));
         if let Ok(read) = timeout(READ_TIMEOUT, &mut reading).await {
-            // A runtime that shuts down has no threads for it any more; the fetch will say so.
+            // A runtime that shuts down cancels the read. That counts as a miss, and the fetch that follows reports it.
             return read.ok().flatten();
         }
 
@@ -46,6 +46,7 @@ impl Cache {
             let folder = shared.config.folder.display();
             tracing::warn!(%folder, "the disk cache does not answer, so reads go to the bucket; check its disk");
         }
+        // A blocking read cannot be cancelled, so a task waits for its end.
         tokio::spawn(async move {
             let _too_late = reading.await;
             shared.overdue_reads.fetch_sub(1, Ordering::Relaxed);

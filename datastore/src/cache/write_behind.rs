@@ -1,4 +1,8 @@
 //! Writes fetched blobs to the disk cache while their readers go on.
+//!
+//! A pending write holds its data in memory, so a slow or hanging disk must not collect writes without bound. Their
+//! bytes are limited, and a write that gets no room in time is skipped. Only a warmup, which a user has asked for,
+//! waits without limit.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,50 +14,53 @@ use tokio::time::timeout;
 use super::{Cache, Purpose};
 use crate::Part;
 
-/// A write that cannot begin within this time is left out: it holds memory that the next fetch needs.
-const TURN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Beyond so many direct writes at once the disk is slower than the network, and the kernel's pages take the burst.
+/// A write that cannot begin within this time is skipped: it holds memory that the next fetch needs.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// At most this many writes bypass the page cache at once. More mean that the disk is slower than the network, so
+/// further writes go through the page cache, which absorbs the burst.
 const DIRECT_WRITES_MAX: usize = 8;
 
 pub(crate) struct WriteBehind {
-    /// Bounds the bytes that a hanging disk can hold.
-    turns: Semaphore,
+    /// One permit per byte that is being written. This bounds the memory that a hanging disk can hold.
+    byte_permits: Semaphore,
     bytes_max: usize,
-    direct_turns: Semaphore,
-    /// The last write got no turn, so the next one does not wait.
+    /// One permit per direct write.
+    direct_permits: Semaphore,
+    /// Whether the last write was skipped. If so, the next one does not wait for permits.
     is_lagging: AtomicBool,
     skipped_writes: AtomicU64,
 }
 
 impl WriteBehind {
     pub(crate) fn new(bytes_max: usize) -> WriteBehind {
-        let direct_turns = Semaphore::new(DIRECT_WRITES_MAX);
+        let direct_permits = Semaphore::new(DIRECT_WRITES_MAX);
         WriteBehind {
-            turns: Semaphore::new(bytes_max),
+            byte_permits: Semaphore::new(bytes_max),
             bytes_max,
-            direct_turns,
+            direct_permits,
             is_lagging: false.into(),
             skipped_writes: 0.into(),
         }
     }
 
-    /// Returns the parts that the disk has not taken.
+    /// Writes `parts` to the cache. Returns those that the disk has not taken.
     pub(crate) async fn write(&self, cache: &Cache, parts: Vec<(Part, Bytes)>, purpose: Purpose) -> Vec<(Part, Bytes)> {
         let bytes: usize = parts.iter().map(|(_, data)| data.len()).sum();
-        let patience = match purpose {
+        let wait_max = match purpose {
             Purpose::Warmup => Duration::MAX,
             _ if self.is_lagging.load(Ordering::Relaxed) => Duration::ZERO,
-            _ => TURN_TIMEOUT,
+            _ => PERMIT_TIMEOUT,
         };
-        let turn = timeout(patience, self.turns.acquire_many(bytes.min(self.bytes_max) as u32)).await;
-        self.is_lagging.store(turn.is_err(), Ordering::Relaxed);
-        let Ok(_turn) = turn else {
+        let permit = timeout(wait_max, self.byte_permits.acquire_many(bytes.min(self.bytes_max) as u32)).await;
+        self.is_lagging.store(permit.is_err(), Ordering::Relaxed);
+        let Ok(_permit) = permit else {
             self.note_skipped();
             return parts;
         };
 
-        let direct_turn = (purpose == Purpose::Later).then(|| self.direct_turns.try_acquire());
-        let purpose = if matches!(direct_turn, Some(Err(_))) { Purpose::Soon } else { purpose };
+        // `Later` asks for a direct write, and `Soon` for one through the page cache.
+        let direct_permit = (purpose == Purpose::Later).then(|| self.direct_permits.try_acquire());
+        let purpose = if matches!(direct_permit, Some(Err(_))) { Purpose::Soon } else { purpose };
         let cache = cache.clone();
         let mut refused = parts.clone();
         let insert = move || {
@@ -78,6 +85,6 @@ impl WriteBehind {
     /// Makes the disk seem to hang.
     #[cfg(test)]
     pub(crate) fn block(&self) {
-        self.turns.forget_permits(self.bytes_max);
+        self.byte_permits.forget_permits(self.bytes_max);
     }
 }

@@ -1,8 +1,12 @@
-//! A shuffled epoch reveals thousands of blobs within its first second, far more than memory or the bucket's requests can
-//! take at once. A prefetch that was refused then would never be repeated.
+//! A queue of blobs to prefetch into the disk cache.
 //!
-//! So [free](BlobStore::is_free) guesses wait in a queue, and a few tasks move them to the disk cache. The queue is dropped
-//! when nothing is read any more, or when unread bytes fill half of the cache.
+//! A program that reads a data set in random order, as in a shuffled training epoch, makes thousands of blobs worth
+//! prefetching within its first second. That is far more than memory or the limit on requests to the bucket allow at
+//! once, and a prefetch that was refused then would never be repeated.
+//!
+//! So speculative prefetches (*guesses*) wait in this queue if they are [free](BlobStore::is_free), which means that
+//! they come from within the region and the cache has room. A few tasks, the *loaders*, move them to the disk cache.
+//! The queue is dropped when nothing is read any more, or when unread bytes fill half of the cache.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::{BlobRef, BlobStore};
 
-/// Queued blobs, at about 40 bytes each.
+/// At most this many blobs are queued, at about 40 bytes each. Further ones are ignored.
 const BLOBS_MAX: usize = 65_536;
 /// The program is taken to have ended after this long without a read or a new guess.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -21,7 +25,7 @@ pub(crate) struct Backlog {
     /// The oldest first.
     blobs: VecDeque<BlobRef>,
     last_queued_at: Option<Instant>,
-    /// The running tasks. There is at least one while a blob is queued.
+    /// The number of running loaders. There is at least one while a blob is queued.
     loaders: usize,
 }
 
@@ -34,7 +38,7 @@ impl Backlog {
 impl BlobStore {
     /// [Loads](BlobStore::load) a blob after those that were queued before it.
     pub fn load_later(&self, blob: &BlobRef) {
-        // Fewer than would make the store busy, which stops the read-ahead of streams.
+        // Too few loaders to make the store count as busy, which would stop the read-ahead of sequential readers.
         let loaders_max = (self.shared.limits.requests_max * 5 / 8).max(1);
 
         let mut backlog = self.shared.backlog.lock();
@@ -60,7 +64,7 @@ impl BlobStore {
         }
     }
 
-    /// A loader that gets `None` is no longer counted, and must end.
+    /// Takes the next blob to load. A loader that gets `None` is no longer counted, and must end.
     fn next_of_backlog(&self) -> Option<BlobRef> {
         let last_read_at = self.shared.usage.lock().last_read_at;
         let unread_bytes = self.shared.usage.lock().recent_unread_bytes();

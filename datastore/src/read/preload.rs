@@ -1,9 +1,11 @@
-//! A sequential reader of a cached file would take each piece from the disk by itself: a change of threads, a new
-//! buffer and a wait for every request, and the kernel would hold the bytes twice, for the cache's file and for the
-//! reader's.
+//! Read-ahead from the disk cache into memory.
 //!
-//! The blobs ahead of such a reader are therefore read whole into reused buffers, past the kernel's pages, and verified
-//! once. The reader then finds them in memory, like fetched ones.
+//! Without it, a sequential reader of a cached file would take each piece from the disk separately. Every request would
+//! cost a change of threads, a new buffer and a wait. The page cache would also hold the bytes twice: for the cache's
+//! file and for the reader's.
+//!
+//! The blobs ahead of such a reader are therefore *preloaded*: read whole into reused buffers, with direct I/O, and
+//! verified once. The reader then finds them in memory, like blobs that were fetched from a bucket.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore};
 
-/// A shorter blob takes few reads anyway.
+/// A shorter blob is not preloaded, because it takes few reads anyway.
 const LEN_BYTES_MIN: u32 = 1 << 20;
 
 /// The blobs that are being read from the disk cache. Each receiver wakes when its read has ended, however it ends.
@@ -37,6 +39,7 @@ impl BlobStore {
         shared.preloads.lock().insert(*blob, ended.shared());
         let preload = Preload { shared: shared.clone(), blob: *blob, _ending: ending };
         tokio::spawn(async move {
+            // The task owns the whole guard, so the blob counts as preloading until the task ends.
             let preload = preload;
             if let Some(data) = cache.read_direct_in_time(preload.blob).await {
                 preload.shared.keep_in_memory((&preload.blob).into(), data, true);
@@ -68,6 +71,7 @@ impl StoreInner {
 struct Preload {
     shared: Arc<StoreInner>,
     blob: BlobRef,
+    /// Nothing is sent: dropping the sender wakes the readers.
     _ending: oneshot::Sender<()>,
 }
 

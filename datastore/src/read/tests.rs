@@ -1,3 +1,5 @@
+//! Tests of reads across regions: the limit on speculative fetches, a hanging cache disk, and the choice of bucket.
+
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -35,7 +37,7 @@ impl Regions {
     }
 }
 
-/// The blobs that came from each bucket.
+/// How many blobs the store has fetched from each region's bucket.
 fn fetched(store: &BlobStore) -> Vec<u64> {
     store.status().iter().map(|bucket| bucket.traffic.read_bytes / u64::from(LEN)).collect()
 }
@@ -71,7 +73,7 @@ async fn reader_does_not_wait_for_a_hanging_disk() {
     for (at, blob) in regions.blobs.iter().enumerate() {
         let halves = [store.get(blob, 0..LEN / 2).await.unwrap(), store.get(blob, LEN / 2..LEN).await.unwrap()];
         assert!(blob.matches(&halves.concat()));
-        // Once, when the waiting writes have filled the budget of the fetches.
+        // The reader waits only once, when the pending disk writes have used up the fetches' memory budget.
         assert!(began.elapsed().as_millis() <= if at < 60 { 0 } else { 700 }, "blob {at}: {:?}", began.elapsed());
     }
     assert_eq!(fetched(&store), [200, 0, 0]);
