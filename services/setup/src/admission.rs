@@ -1,4 +1,11 @@
-//! What a token's holder asks for, and the one change of the topology that spends the token and admits the machine.
+//! The messages of a join, and the rules by which the cluster admits a machine. This file does no I/O.
+//!
+//! A join must not spend a token without listing the machine, or the reverse. So `admit` does both in one change of the
+//! topology, and also adds the machine's node and region if they are new.
+//!
+//! A server first runs `admit` on a copy of the topology, and sends the result to the joining machine (the *applicant*)
+//! as an *offer*. When the applicant accepts, the server runs `admit` again, and commits only if the result is the
+//! same.
 
 use cluster::config::home::{Enrolment, Secret};
 use cluster::config::roster::{Chore, Kind, MACHINES_MAX, Machine, Token, short};
@@ -12,28 +19,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::{checks, files};
 
-/// The machine that wants to join.
+/// What the applicant says about itself.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Application {
+    /// The applicant's new key, which the roster will list.
     pub key: PublicKey,
     /// What a client would like to be called.
     pub name: String,
     pub region: String,
-    /// A server's address, and the one that it binds.
+    /// A server's public address, and the address that it binds. `None` for a client.
     pub addresses: Option<[String; 2]>,
     /// The bucket of a new region, and its keys.
     pub bucket: Option<(BucketConfig, Option<Secret>)>,
+    /// If the applicant adds the second writable region, file contents are to be copied between the two.
     pub wants_copies: bool,
-    /// It takes the place of the server that had its address, if there is one.
+    /// The applicant takes the place of the server that had its address, if there is one.
     #[serde(default)]
     pub is_replacement: bool,
-    /// Signed by the identity that a client has had so far.
+    /// For a client that has joined before: its old key's signature of the new key. The old entry leaves the roster.
     #[serde(default)]
     pub succession: Option<Succession>,
-    /// False for older releases, which would expire while they run.
+    /// False for older releases, which send no heartbeats and would therefore expire while they run.
     #[serde(default)]
     pub sends_heartbeats: bool,
-    /// It has joined with this token before, as a fleet's machine does again at each boot.
+    /// The applicant has joined with this token before, as a machine of an autoscaling fleet does again at each boot.
     #[serde(default)]
     pub reuses_token: bool,
 }
@@ -43,39 +52,44 @@ pub struct Application {
 pub enum Stage {
     /// Asks for an [`Offer`].
     Apply,
-    /// Has the server connect to the applicant.
+    /// Has the server connect to the applicant, to prove that its address is reachable.
     CallBack(Admission),
-    /// The reply is false if another machine has taken that name or number meanwhile.
+    /// Commits the admission. The reply is false if another machine has taken the offered name or number meanwhile.
     Accept(Admission),
 }
 
-/// What the machine would become.
+/// What the applicant becomes if it is admitted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Admission {
+    /// The applicant's entry in the roster, and its region.
     pub own: Enrolment,
+    /// The number of a server's node. `None` for a client.
     pub node_number: Option<u32>,
-    /// The number of its region, if that is new.
+    /// The number of the applicant's region, if that is new.
     pub new_region: Option<usize>,
-    /// The regions between which copies begin.
+    /// The two regions between which copies of file contents begin, or empty.
     pub copies: Vec<String>,
 }
 
-/// All that the machine needs for its checks. Its certificates open nothing until it has accepted.
+/// All that the applicant needs for its checks. The certificates in it open nothing until the applicant has accepted.
 #[derive(Serialize, Deserialize)]
 pub struct Offer {
     pub admission: Admission,
-    /// As it would be afterwards.
+    /// The topology as it would be after the admission.
     pub topology: Topology,
+    /// The sections of `cluster.toml` that all machines share.
     pub settings: String,
+    /// The applicant's certificates, and the buckets' keys.
     pub files: Files,
-    /// The nodes that answer the server.
+    /// The names of the nodes that answer the offering server.
     pub live: Vec<String>,
-    /// What a new region would have copied where.
+    /// For a new region: sentences on what would be copied where, for the user to confirm.
     pub consequences: Vec<String>,
+    /// The offering server's Unix time, against which the applicant checks its clock.
     pub time_ms: u64,
 }
 
-/// The token with this key, if it is open.
+/// The token whose key has this id. Fails if it is unknown, revoked, spent or expired.
 pub fn open_token<'a>(topology: &'a mut Topology, id: &str, now_s: u64) -> Result<&'a mut Token> {
     let refuse = |why: String| Failure::new(ErrorKind::NotPermitted, why);
     let token = topology.roster.as_mut().and_then(|roster| roster.tokens.get_mut(id));
@@ -84,7 +98,8 @@ pub fn open_token<'a>(topology: &'a mut Topology, id: &str, now_s: u64) -> Resul
     token.refusal(now_s).map_or(Ok(token), |why| Err(refuse(why)))
 }
 
-/// After a failure the topology must be discarded.
+/// Spends one use of the token, and adds the applicant to `topology`. After a failure the topology is partly changed,
+/// and must be discarded.
 pub fn admit(topology: &mut Topology, token_id: &str, application: &Application, now_s: u64) -> Result<Admission> {
     let token = open_token(topology, token_id, now_s)?;
     token.uses_left -= 1;
@@ -100,6 +115,8 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     {
         return Err(conflict("this machine's key has joined before: run the command again".into()));
     }
+
+    // Only the second writable region starts copies by default.
     let new_region = enter_region(topology, &token, application)?;
     let writable = topology.regions.iter().filter(|entry| is_in_use(entry) && entry.access == Access::Write);
     let pair = Some(Vec::from_iter(writable.map(|entry| entry.name.clone()))).filter(|names| names.len() == 2);
@@ -108,6 +125,8 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     let name = match (token.kind, &application.addresses) {
         (Kind::Server, Some(addresses)) => add_server(topology, &token, application, addresses)?,
         (Kind::Client, None) => {
+            // Only a signature of the old key removes the old entry. A name alone would let any holder of a token evict
+            // a client.
             let old = application.succession.as_ref().and_then(|succession| succession.verify(&application.key));
             if let (Some(old), Some(roster)) = (old.map(|id| id.to_string()), &mut topology.roster) {
                 if application.reuses_token && topology.revoked.contains(&old) {
@@ -136,12 +155,14 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
         region: Some(region.clone()),
         absence_max_s: token.absence_max_s,
     };
+
     let roster = topology.roster.get_or_insert_default();
     if token.kind == Kind::Client && roster.machines.len() >= MACHINES_MAX {
         return Err(conflict(format!(
             "a cluster can have {MACHINES_MAX} machines: remove those that are gone with `globalfs identity revoke`, and see `globalfs token client --expire-after`"
         )));
     }
+
     roster.machines.insert(key, machine.clone());
     roster.chores.extend((!copies.is_empty()).then(|| Chore::Copy(copies.clone())));
     topology.prune_roster();
@@ -156,7 +177,8 @@ fn is_in_use(region: &RegionEntry) -> bool {
     !region.removed && !region.closing && region.lost.is_none()
 }
 
-/// Returns the region's number if it is new.
+/// Checks that the applicant may join the region that it names, and adds that region if it is new. Returns the number
+/// of a new region.
 fn enter_region(
     topology: &mut Topology,
     token: &Token,
@@ -210,7 +232,8 @@ fn enter_region(
     }
 }
 
-/// The server that the applicant would lock out. Any server may remove another, so this needs no special token.
+/// The server that the applicant would replace and lock out: the one that the token names or, with `--replace`, the one
+/// at the applicant's address. Any server may remove another, so the latter needs no special token.
 pub fn predecessor(topology: &Topology, token: &Token, application: &Application) -> Option<String> {
     token.replaces.clone().or_else(|| {
         let [address, _] = application.addresses.as_ref().filter(|_| application.is_replacement)?;
@@ -219,6 +242,7 @@ pub fn predecessor(topology: &Topology, token: &Token, application: &Application
     })
 }
 
+/// Adds the applicant's node, marks its predecessor as removed, and returns the new node's name.
 fn add_server(
     topology: &mut Topology,
     token: &Token,
@@ -230,6 +254,8 @@ fn add_server(
         .iter()
         .try_for_each(|address| config::check_address(address))
         .map_err(|why| Failure::new(ErrorKind::InvalidInput, why))?;
+
+    // A region's first server leaves a chore, which gives the region a group of its own.
     if topology.nodes.iter().all(|node| node.region != region) {
         topology.roster.get_or_insert_default().chores.push(Chore::Open(region.into()));
     }

@@ -1,4 +1,14 @@
-//! Drives the [planner](maintenance_core::layout) and the chores, on the server that leads `global`.
+//! Keeps the *layout* in order: which servers vote in each group, and which are learners.
+//!
+//! Servers join, fail and leave without an operator who would move replicas. So each server runs an autopilot, and the
+//! autopilot of the server that leads the group `global` works in rounds:
+//!
+//! 1. It asks all nodes for their replicas, and builds a `View` of the cluster.
+//! 2. The [planner](maintenance_core::layout), which does no I/O, chooses the next step for each group.
+//! 3. It takes these steps, and then runs the due *chores*: work that commands have recorded in the roster.
+//!
+//! No plan is stored, so a new leader just starts with its own observations. A change of members names the version of
+//! the membership that it rests on, so a deposed leader changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,14 +36,17 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::demand::DemandPoll;
 use crate::{DEADLINE, as_operator, chores, expiry, new_address, recovery};
 
-/// The pause after a round that has changed something, that waits for something, and that has found nothing to do.
+/// The pause after a round that has changed something.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause after a round that waits for something or has failed, and while this server does not lead.
 const WAITING_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a round that has found nothing to do.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
+/// A node that does not report its replicas within this time counts as silent in this round.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A longer chore goes on in the next round, so that it holds up no repair.
+/// A chore that takes longer is interrupted and goes on in the next round, so that it holds up no repair.
 const CHORE_TIMEOUT: Duration = Duration::from_secs(300);
-/// A command stops waiting for a planner that has been failing or absent for so long.
+/// A command stops waiting for a planner that has been failing or absent for this long.
 const STALL_MAX: Duration = Duration::from_secs(90);
 
 /// One server's part in the layout.
@@ -42,22 +55,26 @@ pub struct Autopilot {
     pub present: watch::Receiver<Cluster>,
     /// Whether the server leads the global group.
     pub leads: watch::Receiver<bool>,
-    /// The last round.
+    /// The result of the last round. `None` while the server does not lead.
     pub report: watch::Sender<Option<LayoutReport>>,
 }
 
 /// What a server keeps for as long as it leads.
 #[derive(Default)]
 struct Term {
+    /// The history of which servers have answered.
     watch: Watch,
+    /// Which groups the regions read.
     demand: DemandPoll,
+    /// How many log entries are executed per second, as the measure of load.
     rates: Rates,
-    /// A client without sessions, and the addresses of the nodes that it knows.
+    /// A client without sessions that polls the nodes, and the addresses with which it was created.
     observer: Option<(Client, Vec<(ReplicaId, String)>)>,
 }
 
 impl Term {
-    async fn ask(&mut self, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
+    /// Asks all nodes for their replicas. Creates a new observer if the nodes or their addresses have changed.
+    async fn poll_nodes(&mut self, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
         let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| (node.id, node.address.clone())));
         if self.observer.as_ref().is_none_or(|(_, known)| *known != nodes) {
             let client = ClientOptions::tool(cluster, None, DEADLINE).and_then(|options| connect(cluster, &options));
@@ -72,7 +89,8 @@ impl Term {
 }
 
 impl Autopilot {
-    /// Works until the process ends. Also keeps the server's recovery file up to date.
+    /// Works until the process ends. Besides the layout, this keeps the server's recovery file up to date, removes
+    /// expired clients, and makes a new address of the server known.
     pub async fn run(self) {
         let expiring = expiry::run(self.present.clone(), self.leads.clone());
         let announcing = new_address::announce(self.present.clone());
@@ -118,8 +136,9 @@ impl Autopilot {
         }
     }
 
-    /// Returns the pause before the next.
+    /// Runs one round, and returns the pause before the next. `now` is the time since the autopilot started.
     async fn round(&self, cluster: &Cluster, term: &mut Term, now: Duration) -> Duration {
+        // A new or restored cluster has no roster yet: its first server writes one.
         let Some(roster) = &cluster.roster else {
             let begun =
                 as_operator(cluster, async |client| chores::begin(client, &Cluster::load(&cluster.file)?).await).await;
@@ -130,12 +149,13 @@ impl Autopilot {
             return WAITING_PAUSE;
         };
 
-        let answers = term.ask(cluster).await;
+        let answers = term.poll_nodes(cluster).await;
         let mut view = observe(cluster, roster, &answers, &mut term.watch, now);
         term.rates.complete(&mut view, now.as_millis() as u64);
         if let Some((client, _)) = &term.observer {
             term.demand.complete(&mut view, client, cluster, now).await;
         }
+
         let steps = plan(&view);
         let due = Vec::from_iter(roster.all_chores().filter(|chore| chores::is_due(chore, cluster, &view)));
         self.report.send_modify(|report| {
@@ -160,19 +180,20 @@ impl Autopilot {
             }
             let operator = Operator { cluster, client, timeout: CHORE_TIMEOUT, progress: &Progress::default() };
             let mut results =
-                join_all(steps.iter().map(|(id, step)| take(&operator, *id, &view.groups[id], *step))).await;
+                join_all(steps.iter().map(|(id, step)| take_step(&operator, *id, &view.groups[id], *step))).await;
             for chore in &due {
                 let done = timeout(CHORE_TIMEOUT, chores::run(&operator, chore, &view)).await.unwrap_or(Ok(()));
                 results.push(
                     done.map_err(|failure| Failure::new(failure.kind, format!("{chore}: {}", failure.message()))),
                 );
-                // The next one needs the topology that this one has made.
+                // The next chore needs the topology that this one has made, so it waits for the next round.
                 if results.last().is_some_and(Result::is_ok) {
                     break;
                 }
             }
             results.into_iter().collect::<Result>().map(|()| BUSY_PAUSE)
         };
+
         let is_calm = steps.is_empty() && view.servers.values().all(|server| server.presence != Presence::Silent);
         let done = if is_idle {
             Ok(if is_calm { IDLE_PAUSE } else { WAITING_PAUSE })
@@ -191,7 +212,8 @@ impl Autopilot {
     }
 }
 
-/// What the nodes that answer know of the groups. Those of a lost region keep what they have for its return.
+/// Each answering node's `Directory`: what it knows of the groups. Nodes of a lost region are not asked, so that they
+/// keep their replicas for the region's return.
 pub(crate) async fn directories(client: &Client, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
     let nodes = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(config::Region::is_in_use));
     let ask =
@@ -199,6 +221,7 @@ pub(crate) async fn directories(client: &Client, cluster: &Cluster) -> BTreeMap<
     join_all(nodes.map(ask)).await.into_iter().flatten().collect()
 }
 
+/// Builds the planner's view from the topology and the nodes' answers. A group that no node reports is left out.
 fn observe(
     cluster: &Cluster,
     roster: &Roster,
@@ -236,6 +259,8 @@ fn observe(
                 .iter()
                 .filter_map(|(node, known)| Some((*node, known.groups.iter().find(|one| one.group == group.id)?))),
         );
+
+        // Replicas may lag, so the membership with the highest version counts.
         let Some(members) = reports.iter().map(|(_, report)| &report.members).max_by_key(|members| members.version)
         else {
             continue;
@@ -253,7 +278,10 @@ fn observe(
     view
 }
 
-/// An operator's command announces itself before it changes members, so this comes after the look at them.
+/// False if an operator's command is running (other than one on data), or if `cluster` has an outdated topology.
+///
+/// A command enters itself in the registry before it changes members. So this check must come after the members were
+/// observed: then it finds any running command whose changes the view shows.
 async fn may_act(client: &Client, cluster: &Cluster) -> Result<bool> {
     let registry = client.registry().await.map_err(client_failure)?;
     if registry.commands().any(|command| is_running(command) && command.kind != CommandKind::Data) {
@@ -262,7 +290,13 @@ async fn may_act(client: &Client, cluster: &Cluster) -> Result<bool> {
     Ok(topology::fetch(client).await?.version == cluster.topology_version)
 }
 
-async fn take(operator: &Operator<'_>, id: GroupId, Group { members, replicas, .. }: &Group, step: Step) -> Result {
+/// Carries out the planner's step for one group.
+async fn take_step(
+    operator: &Operator<'_>,
+    id: GroupId,
+    Group { members, replicas, .. }: &Group,
+    step: Step,
+) -> Result {
     let what = describe(operator.cluster, id, step);
     let operate =
         async |node, operation| match operator.client.operate(node, operation).await.map_err(client_failure)? {
@@ -300,6 +334,7 @@ async fn take(operator: &Operator<'_>, id: GroupId, Group { members, replicas, .
         admin::pending_removal::cancel_removal(operator.client, operator.cluster, &operator.name(replica)).await?;
     }
 
+    // Only the primary can change the members, so try each voter that has answered.
     for voter in members.voters().filter(|voter| replicas.contains_key(&voter.replica)) {
         match operate(voter.replica, Operation::ChangeFrom { group: id, version: members.version, change }).await {
             Ok(Ok(_)) => {
@@ -314,6 +349,7 @@ async fn take(operator: &Operator<'_>, id: GroupId, Group { members, replicas, .
     Err(Failure::new(ErrorKind::Unavailable, format!("{what}: the group has no primary, or its members are changing")))
 }
 
+/// A step as a sentence for the operator.
 fn describe(cluster: &Cluster, group: GroupId, step: Step) -> String {
     let (node, what) = match step {
         Step::Host(node) => (node, "gets a replica of"),
@@ -334,6 +370,8 @@ pub async fn await_layout(file: &Cluster, progress: &Progress) -> Result<Cluster
     recovery::update(&cluster).await.map(|()| cluster)
 }
 
+/// Polls the leader's report for `await_layout`, and shows each new step. Gives up after `STALL_MAX` in which the
+/// planner has not seen this server or has only reported problems.
 async fn watch_planner(client: &Client, file: &Cluster, progress: &Progress) -> Result<Cluster> {
     let name = file.own_name().to_owned();
     let mut cluster = file.clone();

@@ -1,6 +1,8 @@
-//! A bucket that works in the operator's shell may fail in a service, and a pipe with keys can be read only once.
+//! A *candidate* is a bucket with its keys that the user has named, and that the cluster has not committed to yet.
 //!
-//! So the user's input becomes one value. That value is tried wherever it will be used, and that value is committed.
+//! A bucket that works in the operator's shell may fail in a service, so it must be tried in several places. But the
+//! keys may come from a pipe, which can be read only once. So the user's input is read into one value. That value is
+//! tried wherever it will be used, and the same value is committed.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,8 +19,9 @@ use crate::{checks, files};
 
 /// A bucket and its keys, before they are committed.
 pub(crate) struct Candidate {
-    /// It names a copy of the keys in this process's memory, so an interruption leaves none behind.
+    /// Its `credentials_file` is a copy of the keys in this process's memory, so an interruption leaves none behind.
     pub config: BucketConfig,
+    /// The text of the keys, and the memory file that must stay open for as long as `config` names it.
     keys: Option<(String, File)>,
 }
 
@@ -30,6 +33,7 @@ impl Candidate {
         Candidate::new(BucketWithKeys { bucket, keys: keys.map(|keys| keys.text) })
     }
 
+    /// A known bucket with other keys.
     pub fn with_keys(bucket: &BucketConfig, keys: &BucketKeys) -> Result<Candidate> {
         Candidate::new(BucketWithKeys { bucket: bucket.clone(), keys: Some(keys.text.clone()) })
     }
@@ -43,7 +47,8 @@ impl Candidate {
         Ok(Candidate { config: BucketConfig { credentials_file, ..bucket }, keys: Some((text, file)) })
     }
 
-    /// For another process, which must find a directory and not create one of its own.
+    /// The candidate as it is sent to another process. If the bucket is a directory, that process must find it, and not
+    /// create one of its own.
     pub fn for_service(&self) -> BucketWithKeys {
         let bucket = BucketConfig { create: false, credentials_file: None, ..self.config.clone() };
         BucketWithKeys { bucket, keys: self.keys.as_ref().map(|(text, _)| text.clone()) }
@@ -56,7 +61,8 @@ impl Candidate {
         (BucketConfig { credentials_file, ..self.config.clone() }, keys)
     }
 
-    /// Tries each kind of request that a server makes. With an `owner`, the bucket must have its stamp.
+    /// Tries each kind of request that a server makes. With an `owner`, the bucket must also have that owner's stamp,
+    /// the object that says which cluster and region the bucket belongs to.
     pub async fn check(&self, owner: Option<&Owner>) -> Result {
         let bucket = Bucket::configure(&self.config).or_kind(ErrorKind::Config)?;
         if let Some(owner) = owner
@@ -71,7 +77,7 @@ impl Candidate {
     }
 }
 
-/// What a bucket needs of a file.
+/// Reads a file of keys, and keeps only the part that this bucket needs.
 pub(crate) fn read_keys(bucket: &BucketConfig, file: &Path) -> Result<BucketKeys> {
     BucketKeys::extract(bucket, file, &files::read_input(file)?).or_kind(ErrorKind::Config)
 }

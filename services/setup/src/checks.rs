@@ -1,4 +1,8 @@
-//! What the user says about a new machine, and the checks that come before any change.
+//! The options that describe a new machine, and the checks of its address, clock and bucket that come before any
+//! change.
+//!
+//! A bucket must belong to only one region of one cluster. Its *stamp*, the object `globalfs-bucket`, names that owner.
+//! A *founder* is the first server of a cluster or region, which writes the stamp.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -15,11 +19,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::since_epoch;
 
+/// A server's default port.
 const PORT: u16 = 4400;
-/// How much longer than this founder another may need to stamp the bucket.
+/// How much longer than this founder a concurrent one may need to stamp the same bucket.
 const RIVAL_MARGIN: Duration = Duration::from_secs(1);
 
-/// Runs the unit of the node with this name, which is to use this bucket, until it is ready or has failed.
+/// Runs the systemd unit of the node with this name, which is to use this bucket, until it is ready or has failed.
 pub type RunUnit = fn(&str, &BucketConfig) -> Result;
 
 /// The options that `setup` and `join` share.
@@ -27,7 +32,7 @@ pub type RunUnit = fn(&str, &BucketConfig) -> Result;
 pub struct Site {
     /// The machine's directory, absolute.
     pub home: Home,
-    /// Its region.
+    /// The machine's region.
     pub region: Option<String>,
     /// The bucket of a new region: a URL, a directory, or a table as in `cluster.toml`.
     pub bucket: Option<String>,
@@ -42,7 +47,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// The bucket, with its keys where the user has them.
+    /// The bucket of the options, if any. Its `credentials_file` is still the user's file.
     pub(crate) fn bucket(&self) -> Result<Option<BucketConfig>> {
         let Some(text) = &self.bucket else { return Ok(None) };
         let invalid = |problem: &str| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}"));
@@ -62,8 +67,8 @@ impl Site {
         Ok(Some(bucket))
     }
 
-    /// A server's address, and the one that it binds, which must be free. By default the first is this machine's on the
-    /// way to `peer`.
+    /// A server's public address, and the address that it binds, which must be free. By default the public address has
+    /// the IP address from which this machine would send to `peer`.
     pub(crate) fn addresses(&self, peer: SocketAddr) -> Result<[String; 2]> {
         let (address, listen) = self.resolve_address(peer)?;
         let bound = UdpSocket::bind(listen).and_then(|_| TcpListener::bind(listen));
@@ -73,7 +78,7 @@ impl Site {
         Ok([address, listen.to_string()])
     }
 
-    /// The same for a server that may be running.
+    /// Like `addresses`, but does not check that the port is free, because the server may be running.
     pub(crate) fn resolve_address(&self, peer: SocketAddr) -> Result<(String, SocketAddr)> {
         let port = self.listen.map_or(PORT, |listen| listen.port());
         let address = match &self.address {
@@ -94,9 +99,10 @@ impl Site {
             ));
         }
 
+        // Only a literal loopback address is bound as it is. A host name that resolves to one does not count, because
         // Debian resolves a machine's own name to a loopback address.
-        let is_private = address.parse::<SocketAddr>().is_ok_and(|literal| literal.ip().is_loopback());
-        let listen = self.listen.unwrap_or(if is_private {
+        let is_loopback = address.parse::<SocketAddr>().is_ok_and(|literal| literal.ip().is_loopback());
+        let listen = self.listen.unwrap_or(if is_loopback {
             resolved
         } else {
             SocketAddr::new(any_ip(resolved), resolved.port())
@@ -104,13 +110,15 @@ impl Site {
         Ok((address, listen))
     }
 
-    /// Fails if the options contradict what the machine is already.
+    /// For a repeated command: fails if the options contradict the machine's existing region, bucket or address.
     pub(crate) fn check_repetition(&self, cluster: &Cluster) -> Result {
-        // The file has the first address and bucket, and the node has saved the present ones.
+        // `cluster.toml` has the original address and bucket, and the node's saved topology has the present ones. The
+        // options may match either.
         let saved = cluster.node(cluster.own_name()).map(|node| Topology::load(&node.data)).unwrap_or_default();
         self.compare(cluster).or_else(|_| self.compare(&cluster.clone().with_topology(&saved)))
     }
 
+    /// Fails if an option differs from what `cluster` says about this machine.
     fn compare(&self, cluster: &Cluster) -> Result {
         let Some(own) = &cluster.enrolment else { return Ok(()) };
         let name = &own.machine.name;
@@ -141,24 +149,26 @@ impl Site {
     }
 }
 
-/// `given` may lack the port.
+/// Whether the option `given`, which may lack the port, names `address`.
 pub(crate) fn is_same_address(given: &str, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     [address, host, host.trim_matches(['[', ']'])].contains(&given)
 }
 
+/// The wildcard address of the same family as `like`.
 fn any_ip(like: SocketAddr) -> IpAddr {
     if like.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }
 
-/// Only asks the routing table: nothing is sent.
+/// This machine's IP address on the route to `peer`. Connecting a UDP socket only asks the routing table: nothing is
+/// sent.
 fn own_ip(peer: SocketAddr) -> Result<IpAddr> {
     let route =
         UdpSocket::bind((any_ip(peer), 0)).and_then(|socket| socket.connect(peer).and_then(|()| socket.local_addr()));
     Ok(route.or_kind_with(ErrorKind::InvalidInput, || "cannot guess this machine's address; pass --address")?.ip())
 }
 
-/// A region also names its group and its servers.
+/// Checks a region's name. It also names the region's group and, with a number appended, its servers.
 pub(crate) fn check_region(name: &str) -> Result {
     let names = [name, &format!("{name}-9999")].map(net::pki::check_name);
     names.into_iter().collect::<net::Result<()>>().or_kind_with(ErrorKind::InvalidInput, || "--region")?;
@@ -168,6 +178,7 @@ pub(crate) fn check_region(name: &str) -> Result {
     Ok(())
 }
 
+/// Fails if `error`, the difference between this machine's clock and that of `other`, is too large.
 pub(crate) fn check_clock(error: Duration, other: &str) -> Result {
     if error > Duration::from_millis(SKEW_MS_MAX) {
         let problem = format!(
@@ -186,12 +197,13 @@ pub(crate) async fn open_unused(config: &BucketConfig) -> Result<Bucket> {
 
     let has_backup = bucket.has_named(maintenance::backup::names::FOLDER).await.or_kind(ErrorKind::Config)?;
     if has_backup || bucket.has_blobs().await.or_kind(ErrorKind::Config)? {
-        return Err(taken(config));
+        return Err(bucket_taken(config));
     }
     Ok(bucket)
 }
 
-pub(crate) fn taken(bucket: &BucketConfig) -> Failure {
+/// The error for a bucket that belongs to a cluster already.
+pub(crate) fn bucket_taken(bucket: &BucketConfig) -> Failure {
     let problem = format!(
         "the bucket {} belongs to a cluster already. To add this machine to its region, run `globalfs token server` on one of \
          its servers, and `globalfs join` here. If all of them are lost, run `globalfs setup --restore FILE`. A new \
@@ -201,7 +213,8 @@ pub(crate) fn taken(bucket: &BucketConfig) -> Failure {
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// A new secret. Its version exceeds those that a failover or an interruption has hidden.
+/// A new secret. Its version is the time in milliseconds, so that it also exceeds versions that a failover or an
+/// interruption has kept out of the roster.
 pub(crate) fn secret(path: String, bytes: Vec<u8>) -> Secret {
     Secret { path, version: since_epoch().as_millis() as u64, bytes }
 }
@@ -215,15 +228,16 @@ pub(crate) async fn stamp(cluster: &Cluster, region: &str) -> Result {
     let start = Instant::now();
     let checked = bucket.clone().owned_by(owner.clone()).check().await;
 
-    // A store without conditional puts lets a rival that has also found no stamp overwrite this one.
+    // In a store without conditional puts, a concurrent founder that has also found no stamp can overwrite this one. So
+    // wait until its write would have arrived.
     if checked.is_ok() && !region.bucket.is_folder() {
         sleep(start.elapsed() + RIVAL_MARGIN).await;
     }
 
-    // Of two founders only one finds its own.
+    // Read the stamp back: of two founders only one finds its own.
     match bucket.stamp_id(&owner).await {
         Ok(Some(_)) => checked.or_kind(ErrorKind::Config),
-        Err(_) if matches!(bucket.stamp().await, Ok(Some(_))) => Err(taken(&region.bucket)),
+        Err(_) if matches!(bucket.stamp().await, Ok(Some(_))) => Err(bucket_taken(&region.bucket)),
         read => {
             checked.and(read).or_kind(ErrorKind::Config)?;
             Err(Failure::new(

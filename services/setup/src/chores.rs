@@ -1,4 +1,8 @@
-//! The defaults of `setup`, and the welcome of a new or returned region. Each chore can be repeated.
+//! Runs *chores*: work that outlasts the command that asked for it, and is therefore recorded in the roster.
+//!
+//! Chores apply the defaults of `setup`, bring a new or returned region into service, and repair quotas after a
+//! restore. The autopilot runs each one when it is due. A chore leaves the roster only after it has succeeded, so each
+//! must be safe to repeat.
 
 use admin::group::{founding, relocate};
 use admin::operator::Operator;
@@ -14,6 +18,7 @@ use maintenance_core::layout::{Presence, View};
 use metadata::wire::types::InodeId;
 use net::Role;
 
+/// A group moves back to its region once this many servers are ready there, or all if the region has fewer.
 const REDUNDANT_VOTERS: usize = 3;
 
 /// Gives a new or restored cluster its roster, with this server on it.
@@ -43,6 +48,7 @@ pub async fn begin(client: &Client, file: &Cluster) -> Result {
     topology::change(client, file, publish).await.map(drop)
 }
 
+/// The servers of a region that may vote and answer steadily.
 fn ready_in<'a>(cluster: &'a Cluster, view: &View, region: &str) -> Vec<&'a Node> {
     let is_ready = |node: &Node| {
         view.servers.get(&node.id).is_some_and(|server| server.may_vote && server.presence == Presence::Steady)
@@ -50,21 +56,23 @@ fn ready_in<'a>(cluster: &'a Cluster, view: &View, region: &str) -> Vec<&'a Node
     cluster.nodes.iter().filter(|node| node.region == region && is_ready(node)).collect()
 }
 
-/// A region needs a server for its group. After a restore that group exists elsewhere, and must not lose voters.
+/// Whether the servers that a chore needs are ready.
 pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
     match chore {
+        // A new group needs one server. After a restore the region's group exists elsewhere, and must not lose voters
+        // by moving.
         Chore::Open(region) => {
             let planned = cluster.group(region).ok().filter(|group| !view.pinned.contains(&group.id));
             let group = planned.and_then(|group| view.groups.get(&group.id));
             ready_in(cluster, view, region).len() >= group.map_or(1, |group| group.members.voters().count())
         }
-        // The new region's first server stamps its bucket.
+        // Copies must wait for the new region's first server, which stamps its bucket.
         Chore::Copy(regions) => regions.iter().all(|region| !ready_in(cluster, view, region).is_empty()),
         Chore::MoveBack { region, .. } => {
             let may_vote = |node: &&Node| {
                 node.region == *region && view.servers.get(&node.id).is_some_and(|server| server.may_vote)
             };
-            // So that the group does not depend on the first server that is up.
+            // Wait for several servers, so that the group does not depend on the first one that is up.
             ready_in(cluster, view, region).len() >= cluster.nodes.iter().filter(may_vote).count().min(REDUNDANT_VOTERS)
         }
         Chore::Found | Chore::Recount => true,
@@ -100,7 +108,8 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
     roster::note(client, cluster, |roster| roster.finish(chore)).await
 }
 
-/// Does nothing if the region is gone again, or an operator has since deleted, spread or pinned the group.
+/// Moves a group back to its region, which has returned after a failover. Does nothing if the region is gone again, or
+/// if an operator has since deleted the group, spread it over regions, or chosen its members.
 async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &View) -> Result {
     let cluster = operator.cluster;
     match cluster.group(group) {
@@ -115,6 +124,8 @@ async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &Vi
     }
 }
 
+/// Gives a region a group of the same name, and adds it to the root's placement rule. If the group has been founded in
+/// other regions, as after a restore, it is only moved here.
 async fn open(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View) -> Result {
     let Operator { client, cluster, .. } = *operator;
     let file = &Cluster::load(&cluster.file)?;

@@ -1,4 +1,8 @@
-//! Tells the planner which groups the regions with `follow = "auto"` read, and which their promises need.
+//! Tells the planner which groups a region with `follow = "auto"` (a *selective* region) needs a learner of.
+//!
+//! Such a region needs the groups that it reads steadily, and all groups if a promise makes writers wait for it.
+//! Clients report their reads to a node of their region. This file polls the nodes' counters, and reads the promises
+//! from the registry in `global`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,20 +16,23 @@ use maintenance_core::layout::{Demand, Readers, View, awaited_regions};
 use multicast::ids::ReplicaId;
 use tokio::time::timeout;
 
+/// How often the nodes' counters of reads are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(8);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a server remembers of the reads for as long as it leads.
 #[derive(Default)]
 pub(crate) struct DemandPoll {
+    /// The history of reads, from which the demand follows.
     readers: Option<Readers>,
-    /// Each node's counters at the last poll.
+    /// Each node's total reads at the last poll, by group.
     counters: BTreeMap<ReplicaId, BTreeMap<u16, u64>>,
+    /// When the next poll is due, as time since the autopilot started.
     next_poll: Duration,
 }
 
 impl DemandPoll {
-    /// Fills in [`View::demand`]. Without the promises it stays empty, so that no learner is dropped.
+    /// Fills in [`View::demand`]. If the promises cannot be read, it stays empty, so that no learner is dropped.
     pub(crate) async fn complete(&mut self, view: &mut View, client: &Client, cluster: &Cluster, now: Duration) {
         let Some(own) = cluster.node(cluster.own_name()).ok().filter(|_| !view.selective.is_empty()) else {
             *self = DemandPoll::default();
@@ -38,7 +45,9 @@ impl DemandPoll {
             return;
         };
         let awaited = awaited_regions(&registry);
-        // A command may have counted on a replica, and be about to record its promise.
+
+        // No learner is dropped while a command runs: it may have counted on that replica, and be about to record its
+        // promise.
         let may_drop = !registry.commands().any(is_running);
 
         let mut reads = BTreeMap::new();
@@ -71,7 +80,7 @@ impl DemandPoll {
         for (node, status) in operator.statuses().await {
             let Some(before) = self.counters.insert(node, status.group_reads.clone()) else { continue };
             for (group, total) in status.group_reads {
-                // A restart sets the counter back.
+                // A node's restart resets its counter. Then all of the total is new.
                 let new = total.checked_sub(before.get(&group).copied().unwrap_or(0)).unwrap_or(total);
                 let sum = reads.entry((GroupId(group), cluster.region_number(&status.region))).or_default();
                 *sum = sum.saturating_add(new);

@@ -1,8 +1,11 @@
-//! A fleet that scales itself discards its clients without a word, and they would fill the roster.
+//! Takes clients off the roster that have been gone for longer than their token allows.
 //!
-//! A client expires when every server that answers has listened in vain for the time that its token allows. Those must
-//! include half of its region's servers, because a region that is cut off goes on working. Servers count only their own
-//! uptime, so neither a wrong date nor an outage of the cluster expires anybody.
+//! An autoscaling fleet discards its clients without notice, and they would fill the roster. So clients that can expire
+//! send heartbeats, and the server that leads `global` asks all servers how long each client has been silent.
+//!
+//! A client expires when no server that answers has heard from it for the allowed time. The answering servers must
+//! include half of those in the client's region, because a region that is cut off goes on working. Servers count only
+//! their own uptime, so neither a wrong date nor an outage of the cluster expires anybody.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,20 +21,24 @@ use tokio::time::{Instant, sleep};
 
 use crate::as_operator;
 
+/// The pause between two searches for expired clients.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// By the ids of the clients' keys.
+/// How long a server has not heard from each client, by the id of the client's key.
 type Silences = BTreeMap<String, Duration>;
 
-/// When one server has last heard from each client that can expire, or else was first asked about it.
+/// When this server last heard from each client that can expire. For a client that it has never heard from, the time
+/// when it was first asked about that client.
 #[derive(Default)]
 pub(crate) struct LastHeard(BTreeMap<String, Instant>);
 
 impl LastHeard {
+    /// Records a heartbeat of the client whose key has this id.
     pub fn note(&mut self, id: String) {
         self.0.insert(id, Instant::now());
     }
 
+    /// The silence of each client that can expire. Forgets the clients that have left the roster.
     pub fn silences(&mut self, roster: &Roster) -> Silences {
         self.0.retain(|id, _| roster.machines.contains_key(id));
         expiring(roster)
@@ -40,11 +47,12 @@ impl LastHeard {
     }
 }
 
+/// The clients that can expire, with the ids of their keys.
 fn expiring(roster: &Roster) -> impl Iterator<Item = (&String, &Machine)> {
     roster.machines.iter().filter(|(_, machine)| machine.absence_max_s.is_some())
 }
 
-/// One server's answer, if it has given one.
+/// One server's region, and its answer if it has given one.
 struct Report<'a> {
     region: &'a str,
     silences: Option<Silences>,
@@ -54,6 +62,7 @@ fn has_expired(id: &str, client: &Machine, reports: &[Report<'_>]) -> bool {
     let near = reports.iter().filter(|report| client.region.as_deref() == Some(report.region));
     let is_region_heard = 2 * near.clone().filter(|report| report.silences.is_some()).count() >= near.count();
 
+    // The shortest silence counts. A server that does not know the client yet prevents its expiry.
     let answers = reports.iter().filter_map(|report| report.silences.as_ref());
     let silence = answers.map(|silences| silences.get(id).map_or(0, Duration::as_secs)).min();
     is_region_heard && silence.zip(client.absence_max_s).is_some_and(|(silence, max)| silence > max)

@@ -1,4 +1,7 @@
-//! Writes a machine's directory. `cluster.toml` comes last, so a directory that has it is complete.
+//! Writes a machine's directory: its configuration, certificates and secrets.
+//!
+//! A command may be interrupted at any point. So the configuration is first written as a *draft* under another name,
+//! and renamed to `cluster.toml` last. A directory that has `cluster.toml` is therefore complete.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::Read;
@@ -17,15 +20,15 @@ use fs_client::connect::enrolment::Files;
 use net::{ClusterCa, PrivateKey, PublicKey};
 use toml::{Table, Value};
 
-/// Exists until a new server has been seen with its replicas.
+/// A marker file. It exists until the planner has seen a new server and given it its replicas.
 pub const STARTING: &str = "starting";
 /// The name of `cluster.toml` while its directory is not complete.
 pub(crate) const DRAFT: &str = "draft.toml";
-/// The longest file of keys or settings.
+/// The largest size of a file of keys or settings.
 const INPUT_BYTES_MAX: u64 = 16 << 10;
 
-/// Creates the directory, and keeps other commands out of it while the result lives.
-pub(crate) fn claim(home: &Home) -> Result<File> {
+/// Creates the directory, and locks other commands out of it until the returned file is dropped.
+pub(crate) fn lock_directory(home: &Home) -> Result<File> {
     let shown = || home.0.display().to_string();
     DirBuilder::new().recursive(true).mode(0o700).create(&home.0).with_context(shown)?;
     File::open(home.0.join("..")).and_then(|parent| parent.sync_all()).with_context(shown)?;
@@ -36,12 +39,15 @@ pub(crate) fn claim(home: &Home) -> Result<File> {
     Ok(lock)
 }
 
-/// The cluster of a complete directory. Fails if the directory has files that `setup` or `join` could destroy.
+/// The cluster of a complete directory, or `None` if the directory is missing or incomplete. Fails if it has files of
+/// another installation, which `setup` or `join` could destroy.
 pub(crate) fn existing(home: &Home) -> Result<Option<Cluster>> {
     let file = home.0.join(FILE_NAME);
     let cluster = file.exists().then(|| Cluster::load(&file)).transpose()?;
     let has_node =
         || fs::read_dir(&home.0).into_iter().flatten().flatten().any(|entry| entry.path().join("stamp").exists());
+
+    // Keys beside a file `lock` were left by an interrupted `setup` or `join`, and may be replaced.
     let is_foreign = match &cluster {
         Some(cluster) => cluster.enrolment.is_none(),
         None => {
@@ -73,17 +79,18 @@ pub(crate) fn read_input(path: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The parts of a server's file that the topology lacks, and that all machines get.
+/// The sections of a server's `cluster.toml` that the topology lacks, and that all machines get.
 pub(crate) fn settings(cluster: &Cluster) -> Result<String> {
     let mut table: Table = fs::read_to_string(&cluster.file)?.parse()?;
     table.retain(|key, _| ["cluster", "volume", "limits", "timeouts"].contains(&key));
     Ok(toml::to_string(&table)?)
 }
 
+/// The topology's entry for a new region, which is writable and follows the groups that it reads.
 pub(crate) fn new_region(name: &str, bucket: &BucketConfig) -> RegionEntry {
     RegionEntry {
         name: name.into(),
-        // Otherwise a machine that has not mounted the shared disk would write to a local directory.
+        // With `create`, a machine that has not mounted the shared disk would write to a local directory.
         bucket: BucketConfig { create: false, ..bucket.clone() },
         follow: true,
         follow_auto: true,
@@ -96,7 +103,7 @@ pub(crate) fn new_region(name: &str, bucket: &BucketConfig) -> RegionEntry {
     }
 }
 
-/// Adds a node under the first name of its region that nothing has had, and returns that name.
+/// Adds a node under the first unused name of its region, and returns that name. Names of removed nodes count as used.
 pub(crate) fn add_node(topology: &mut Topology, region: &str, address: &str, listen: &str) -> String {
     let names = (1..).map(|number| template::node_name(region, number));
     let name = first_free(topology, names);
@@ -113,7 +120,8 @@ pub(crate) fn add_node(topology: &mut Topology, region: &str, address: &str, lis
     name
 }
 
-/// The first of these names that gives a certificate no rights of another holder.
+/// The first of `names` that no machine, node, region or the operator has. Rights go with the name in a certificate, so
+/// a used name would give the new machine the rights of another holder.
 pub(crate) fn first_free(topology: &Topology, mut names: impl Iterator<Item = String>) -> String {
     let machines = topology.roster.iter().flat_map(|roster| roster.machines.values()).map(|machine| &machine.name);
     let nodes = topology.nodes.iter().map(|node| &node.name).chain(&topology.removed_caches);
@@ -121,7 +129,8 @@ pub(crate) fn first_free(topology: &Topology, mut names: impl Iterator<Item = St
     names.find(|name| !taken.contains(&name) && name != cluster::config::TOOL_CLIENT).unwrap_or_default()
 }
 
-/// Writes the [`DRAFT`]: enough of the topology to find the cluster and its buckets, and nothing that would override it.
+/// Writes the [`DRAFT`], and loads it. It has enough of the topology to find the cluster and its buckets, and nothing
+/// that would override the stored topology.
 pub(crate) fn draft(home: &Home, settings: &str, topology: &Topology) -> Result<Cluster> {
     let quoted = |text: &str| Value::from(text);
     let mut text = format!(
@@ -131,6 +140,7 @@ pub(crate) fn draft(home: &Home, settings: &str, topology: &Topology) -> Result<
         text += &format!("\n[[region]]\nname = {}\nbucket = {}\n", quoted(name), template::inline_table(bucket));
     }
 
+    // The draft names the founding voters of `global`, so it must list their nodes even if they were removed.
     let founders =
         topology.groups.first().map_or_else(|| vec![topology.nodes[0].name.clone()], |global| global.voters.clone());
     for node in topology.nodes.iter().filter(|node| !node.removed || founders.contains(&node.name)) {
@@ -143,13 +153,14 @@ pub(crate) fn draft(home: &Home, settings: &str, topology: &Topology) -> Result<
     Cluster::load(&home.0.join(DRAFT))
 }
 
-/// The certificates for all names of a machine.
+/// Issues a certificate of `key` for each name under which the machine may act.
 pub(crate) fn certify(authority: &ClusterCa, machine: &Machine, key: &PublicKey) -> Result<Files> {
     let certificates = machine.peers().into_iter().map(|peer| Ok((peer.to_string(), authority.certify(&peer, key)?)));
     Ok(Files { certificates: certificates.collect::<Result<_>>()?, secrets: Vec::new() })
 }
 
-/// Gives the draft's machine this identity in place of any other, and returns the draft with it.
+/// Writes the machine's key, certificates, secrets and enrolment into the draft's directory, in place of any earlier
+/// identity. Returns the draft, loaded again.
 pub(crate) fn enrol(draft: &Cluster, own: &Enrolment, key: &PrivateKey, files: &Files) -> Result<Cluster> {
     for entry in fs::read_dir(&draft.tls)?.flatten() {
         if ["node.", "client."].iter().any(|role| entry.file_name().to_string_lossy().starts_with(role)) {

@@ -1,4 +1,7 @@
-//! Writes the directory of a cluster's first server: a new cluster's, or a restored one's.
+//! Writes the directory of a cluster's first server: that of a new cluster, or of one that is restored from its
+//! buckets.
+//!
+//! The server is not started here. At its first start it founds the groups, and its autopilot then writes the roster.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,11 +24,15 @@ use crate::files::{self, STARTING};
 use crate::recovery::Recovery;
 use crate::{recovery_keys, rehearsal};
 
+/// The name of every cluster of `setup`, and of its certificate authority.
 const NAME: &str = "globalfs";
-/// An address for documentation, which lies behind the default route.
-pub(crate) const FAR_AWAY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9);
+/// An address that is reserved for documentation, and so lies behind the default route. It serves to look up this
+/// machine's own address on that route. Nothing is sent to it.
+pub(crate) const VIA_DEFAULT_ROUTE: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9);
 
-/// The cluster, if the command is a repetition.
+/// The existing cluster if the machine is set up already, or `None` if it is not. Fails if the command contradicts that
+/// earlier setup.
 pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Option<Cluster>> {
     let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
     let dir = site.home.0.display();
@@ -49,13 +56,13 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
     checks::check_region(region)?;
     let master_keys = Keyring::generate();
     let settings = settings(tuning, encrypts.then_some(&master_keys))?;
-    let [address, listen] = site.addresses(FAR_AWAY)?;
+    let [address, listen] = site.addresses(VIA_DEFAULT_ROUTE)?;
     let candidate = Candidate::read(bucket)?;
     let clock_error = checks::open_unused(&candidate.config).await?.clock_error().await.or_kind(ErrorKind::Config)?;
     checks::check_clock(clock_error, "the bucket's server")?;
 
     let home = &site.home;
-    let _lock = claim(site)?;
+    let _lock = lock_incomplete(site)?;
     let (bucket, keys) = candidate.shared(bucket_keys(region, 0));
     let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
     let name = files::add_node(&mut topology, region, &address, &listen);
@@ -65,7 +72,7 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
     home.write(MASTER_KEYS, master_keys)?;
     home.install(keys.as_slice())?;
 
-    // An interrupted run may have stamped the bucket with its authority.
+    // An interrupted run may have stamped the bucket with its authority, so an existing authority is kept.
     if identity::authority(&draft).is_err() {
         let authority = ClusterCa::create(NAME)?;
         authority.replace_key(&home.0.join(AUTHORITY_KEY))?;
@@ -83,8 +90,8 @@ pub async fn restore(
     accepts_loss: bool,
     progress: &Progress,
 ) -> Result<(Cluster, Findings)> {
-    let [address, listen] = site.addresses(FAR_AWAY)?;
-    let _lock = claim(site)?;
+    let [address, listen] = site.addresses(VIA_DEFAULT_ROUTE)?;
+    let _lock = lock_incomplete(site)?;
     let _of_an_interrupted_run = fs::remove_file(site.home.0.join(ENROLMENT));
     let draft = recovery.unpack(&site.home, site.region.as_deref(), [&address, &listen])?;
 
@@ -93,7 +100,8 @@ pub async fn restore(
         recovery_keys::require(&draft, known.as_ref()).await?;
     }
 
-    // A bucket that fails here too is lost, which the restore itself judges.
+    // Rehearse only with a bucket that works for this command. One that fails here too is lost, and the restore itself
+    // judges that loss.
     let node = &draft.nodes[0];
     if site.run_unit.is_some()
         && let Ok(region) = known.as_ref().unwrap_or(&draft).region(&node.region)
@@ -108,9 +116,9 @@ pub async fn restore(
     Ok((complete(&Cluster::load(&draft.file)?)?, restored.findings))
 }
 
-/// Another command may have completed the directory during the checks.
-fn claim(site: &Site) -> Result<fs::File> {
-    let lock = files::claim(&site.home)?;
+/// Locks the machine's directory. Fails if another command has completed it during the checks.
+fn lock_incomplete(site: &Site) -> Result<fs::File> {
+    let lock = files::lock_directory(&site.home)?;
     match files::existing(&site.home)? {
         Some(_) => {
             Err(Failure::new(ErrorKind::Conflict, format!("another command has set up {}", site.home.0.display())))
@@ -119,6 +127,7 @@ fn claim(site: &Site) -> Result<fs::File> {
     }
 }
 
+/// The shared sections of a new `cluster.toml`. `encrypting` has the master keys if contents are to be encrypted.
 fn settings(tuning: Option<&Path>, encrypting: Option<&String>) -> Result<String> {
     let Volume { created_unix_s, uid, gid, level, .. } = init::new_volume();
     let mut text = format!(
@@ -140,7 +149,7 @@ fn settings(tuning: Option<&Path>, encrypting: Option<&String>) -> Result<String
     Ok(format!("{text}\n{}", toml::to_string(&table)?))
 }
 
-/// Makes the draft's only node a server that may found its groups, once.
+/// Gives the draft's only node a server's identity, allows it to found its groups once, and completes the directory.
 fn complete(draft: &Cluster) -> Result<Cluster> {
     let home = draft.home();
     let node = &draft.nodes[0];

@@ -1,7 +1,14 @@
-//! Makes this machine a server or a client of a token's cluster.
+//! The joining machine's side of `globalfs join`: makes it a server or a client of a token's cluster.
 //!
-//! The new files wait in a directory of their own until the cluster has accepted the machine. Its certificates are there
-//! before the token is spent, so a repeated command can find out whether that has happened.
+//! 1. The machine connects to a server with the token's key, and gets an *offer*: its name, certificates, configuration
+//!    and the buckets' keys.
+//! 2. It checks its clock, the buckets and the network.
+//! 3. It accepts the offer. The server spends the token, and lists the machine's own key on the roster.
+//! 4. It fetches the remaining secrets with its own key, and installs all files in its directory.
+//!
+//! The command may be interrupted, or lose the reply, after the token is spent. So the new files wait in a *pending*
+//! directory until the cluster has accepted the machine. The certificates are there before the token is spent, so a
+//! repeated command can try them to find out whether that has happened.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -31,18 +38,22 @@ use crate::files::{self, DRAFT, STARTING};
 use crate::token::Invitation;
 use crate::{rehearsal, since_epoch};
 
+/// The name of the pending directory, before the token's id.
 const PENDING: &str = "joining";
-/// In that directory: the cluster may have accepted the machine. It holds whether the region is new.
+/// A file in the pending directory. Once it exists, the cluster may have accepted the machine. It contains `true` if
+/// the region is new, and otherwise `false`.
 const ACCEPTING: &str = "accepting";
 /// Every server that reaches `global` knows of a change of the roster within this time.
 const PROPAGATION: Duration = Duration::from_secs(4);
+/// The pause before asking a server again that does not know the token or the machine yet.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Machines that join at once compete for names, and each round has a winner.
+/// How many offers a machine tries to accept. Machines that join at once compete for names, and each round has a
+/// winner.
 const ROUNDS_MAX: usize = 100;
-/// It leaves room for a suffix.
+/// A client's name is cut to this many characters, which leaves room for a suffix that makes it unique.
 const NAME_LEN_MAX: usize = 50;
 
-/// A join.
+/// The inputs of a join.
 pub struct Plan<'a> {
     /// The machine.
     pub site: &'a Site,
@@ -50,7 +61,7 @@ pub struct Plan<'a> {
     pub token: &'a Invitation,
     /// What a client would like to be called, such as its host name.
     pub name: &'a str,
-    /// A second region starts copies.
+    /// If this machine adds the second writable region, file contents are to be copied between the two.
     pub wants_copies: bool,
     /// A server takes the place of the one that had its address, if there is one.
     pub is_replacement: bool,
@@ -60,7 +71,8 @@ pub struct Plan<'a> {
     pub progress: &'a Progress,
 }
 
-/// The cluster, if the command is a repetition. A client joins anew with another token, or if it is locked out.
+/// The existing cluster if this machine has joined already, or `None` if it must join. A client joins anew if the token
+/// is another one, or if the client is locked out. For a server, another token is an error.
 pub async fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
     let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
     let own = cluster.enrolment.as_ref().map(|own| &own.machine);
@@ -86,7 +98,8 @@ fn has_joined_with(cluster: &Cluster, token: &Invitation) -> bool {
     cluster.enrolment.as_ref().is_some_and(|own| own.machine.token.as_ref() == Some(&token.id))
 }
 
-/// Only the servers know: a clone of this machine may have kept its identity alive. While none answers, it stays valid.
+/// Whether the servers refuse this machine's key. Only they know if it has expired, because a clone of this machine may
+/// have kept the identity alive. While no server answers, the key counts as valid.
 async fn is_locked_out(file: &Cluster) -> bool {
     let known = contacts::with_saved(file);
     let Ok(endpoint) = enrolment::endpoint(&known) else { return true };
@@ -100,7 +113,7 @@ async fn is_locked_out(file: &Cluster) -> bool {
 /// Joins, or finishes an interrupted join, and returns the machine's configuration.
 pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
     let home = &plan.site.home;
-    let _lock = files::claim(home)?;
+    let _lock = files::lock_directory(home)?;
     if let Some(cluster) = repeated(plan.site, Some(plan.token)).await? {
         return Ok(cluster);
     }
@@ -111,7 +124,8 @@ pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
         remove(&pending.0)?;
         fs::create_dir(&pending.0).with_context(|| pending.0.display().to_string())?;
 
-        // Spending the token may close its connection before the reply is out.
+        // Spending the token may close its connection before the reply is out. So a failure counts only if the machine
+        // is not on the roster afterwards.
         let applied = apply(plan, &pending).await;
         listed = fetch_if_listed(&pending).await?;
         if listed.is_none() && !pending.0.join(ACCEPTING).exists() {
@@ -123,7 +137,7 @@ pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
     let draft = listed.ok_or_else(|| {
         Failure::new(ErrorKind::Unavailable, "no server knows this machine yet: run the command again")
     })?;
-    let cluster = move_in(plan, &draft).await?;
+    let cluster = install_pending(plan, &draft).await?;
     remove(&pending.0)?;
     Ok(cluster)
 }
@@ -140,6 +154,7 @@ pub(crate) fn dialler(identity: Identity) -> Result<Endpoint> {
         .or_else(|_| Endpoint::bind(config))?)
 }
 
+/// A socket with the token's identity, which accepts the token's servers only with the keys that the token names.
 fn token_endpoint(token: &Invitation, pending: &Home) -> Result<Endpoint> {
     let parts = [("token.crt", &token.certificate), ("token.key", &token.key), ("tls/ca.crt", &token.authority)];
     parts.iter().try_for_each(|(path, text)| pending.write(path, text))?;
@@ -168,7 +183,10 @@ async fn contact(endpoint: &Endpoint, token: &Invitation, failed: &[String]) -> 
     Ok(select_ok(dials).await.or_kind_with(ErrorKind::Unavailable, || problem)?.0)
 }
 
-/// A server may not know the token yet, or be cut off from the others.
+/// Gets an offer from one of the token's servers, and checks this machine's clock against that server's.
+///
+/// A server that refuses the connection may not know the token yet, so refusals are retried for `PROPAGATION`. A server
+/// that is unavailable may be cut off from the others, so the next one is asked.
 async fn get_offer(endpoint: &Endpoint, token: &Invitation, application: &Application) -> Result<(Connection, Offer)> {
     let until = Instant::now() + PROPAGATION;
     let mut failed = Vec::new();
@@ -177,6 +195,7 @@ async fn get_offer(endpoint: &Endpoint, token: &Invitation, application: &Applic
         let asked = since_epoch();
         let failure = match enrolment::ask::<Offer>(&server, &(Stage::Apply, application)).await {
             Ok(offer) => {
+                // The server read its clock between `asked` and now. Only a time outside that interval shows an error.
                 let theirs = Duration::from_millis(offer.time_ms);
                 checks::check_clock(
                     asked.saturating_sub(theirs).max(theirs.saturating_sub(since_epoch())),
@@ -197,7 +216,7 @@ async fn get_offer(endpoint: &Endpoint, token: &Invitation, application: &Applic
 }
 
 /// A host name as a name for a certificate.
-fn label(host: &str) -> String {
+fn certificate_name(host: &str) -> String {
     let first = host.split('.').next().unwrap_or_default().chars().take(NAME_LEN_MAX);
     let label = String::from_iter(first.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }));
     Some(label.trim_matches('-')).filter(|label| !label.is_empty()).unwrap_or("client").into()
@@ -209,6 +228,8 @@ fn former_key(home: &Home) -> Option<PrivateKey> {
     PrivateKey::load(&cluster.identity_files(Role::Client, cluster.own_name()).1).ok()
 }
 
+/// Gets an offer, writes its files into `pending`, runs the checks, and accepts it. Starts again with a new offer if
+/// another machine has taken the offered name or number.
 async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     let Plan { site, token, .. } = plan;
     let region = site.region.as_ref().unwrap_or(&token.region);
@@ -224,7 +245,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     let key = PrivateKey::generate()?;
     let application = Application {
         key: key.public(),
-        name: label(plan.name),
+        name: certificate_name(plan.name),
         region: region.clone(),
         addresses,
         bucket,
@@ -249,6 +270,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
             check_call_back(&server, &draft, &offer, &application).await?;
             plan.progress.confirm(offer.consequences).await?;
         }
+
         pending.write(ACCEPTING, offer.admission.new_region.is_some().to_string())?;
         if enrolment::ask(&server, &(Stage::Accept(offer.admission), &application)).await? {
             return Ok(());
@@ -257,7 +279,8 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     Err(Failure::new(ErrorKind::Conflict, "too many machines are joining at once: run the command again"))
 }
 
-/// The machine's own bucket must work. Another region's may be down.
+/// Tries all regions' buckets. That of the machine's own region must work, for a server also in its systemd unit.
+/// Another region's may be down, which only causes a warning. `given` is the bucket of the options.
 async fn check_buckets(
     plan: &Plan<'_>,
     draft: &Cluster,
@@ -268,12 +291,13 @@ async fn check_buckets(
     let check = async |region: &cluster::config::Region| {
         let owner = draft.owner_of_bucket(region)?;
         if let Some(Candidate { config: new, .. }) = new.filter(|_| region.name == admission.own.region) {
-            // The region's other servers may be joining with the same options.
+            // A new region's bucket must be unused, or have this region's stamp: the region's other servers may be
+            // joining with the same options.
             let opened = checks::open_unused(new).await;
             return match Bucket::configure(new).or_kind(ErrorKind::Config)?.stamp_id(&owner).await {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => opened.map(drop),
-                Err(_) => opened.and(Err(checks::taken(new))),
+                Err(_) => opened.and(Err(checks::bucket_taken(new))),
             };
         }
 
@@ -304,7 +328,7 @@ async fn check_buckets(
     }
 }
 
-/// A server must reach all nodes that run.
+/// Dials all nodes that run. A server must reach them all, and a client only gets a warning.
 async fn check_network(plan: &Plan<'_>, endpoint: &Endpoint, draft: &Cluster, offer: &Offer) -> Result {
     let live = draft.nodes.iter().filter(|node| offer.live.contains(&node.name));
     let dials = join_all(live.map(|node| endpoint.dial(&node.address, &node.name))).await;
@@ -318,6 +342,7 @@ async fn check_network(plan: &Plan<'_>, endpoint: &Endpoint, draft: &Cluster, of
     Ok(())
 }
 
+/// For a new server: listens at its address, and has the offering server connect to it.
 async fn check_call_back(server: &Connection, draft: &Cluster, offer: &Offer, application: &Application) -> Result {
     let Some([_, listen]) = &application.addresses else { return Ok(()) };
     let identity = draft.identity(Role::Node, &offer.admission.own.machine.name)?;
@@ -326,13 +351,15 @@ async fn check_call_back(server: &Connection, draft: &Cluster, offer: &Offer, ap
     enrolment::ask(server, &(Stage::CallBack(offer.admission.clone()), application)).await
 }
 
-/// If the cluster has accepted the machine: waits until all servers that answer know it, and fetches its secrets.
+/// Finds out whether the cluster has accepted the machine, by using the key in `pending`. If so, waits until all
+/// servers that answer know it, fetches its secrets, and returns its draft configuration. Returns `None` if the machine
+/// is not on the roster, and fails if no server can tell or supply the secrets.
 async fn fetch_if_listed(pending: &Home) -> Result<Option<Cluster>> {
     if !pending.0.join(ACCEPTING).exists() {
         return Ok(None);
     }
     let draft = Cluster::load(&pending.0.join(DRAFT))?.with_topology(&Topology::load(&pending.0));
-    // A run that had lost its name to another machine may have stopped amid its new files.
+    // A run that had lost its name to another machine may have stopped while it wrote the next offer's files.
     let Ok(endpoint) = enrolment::endpoint(&draft) else { return Ok(None) };
 
     let until = Instant::now() + PROPAGATION;
@@ -363,8 +390,9 @@ async fn fetch_if_listed(pending: &Home) -> Result<Option<Cluster>> {
     }
 }
 
-/// Copies the files, so that it can be repeated.
-async fn move_in(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
+/// Installs the pending files in the machine's directory, and completes it. For a server, first stamps a new region's
+/// bucket and prepares the disk. The files are copied and not moved, so that this can be repeated.
+async fn install_pending(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
     let home = &plan.site.home;
     let pending = draft.home();
     if let Ok(node) = draft.node(draft.own_name()) {
@@ -375,7 +403,7 @@ async fn move_in(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
         home.write(STARTING, "")?;
     }
 
-    // These are a client's of before, or a founder's that has lost its bucket to another.
+    // Old files are those of this client's earlier identity, or of a `setup` that lost its bucket to another founder.
     let _absent = fs::remove_file(home.0.join(admin::init::FILE_NAME));
     ["tls", "keys"].iter().try_for_each(|name| remove(&home.0.join(name)))?;
 

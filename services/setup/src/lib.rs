@@ -1,7 +1,16 @@
 //! Clusters that run themselves: `globalfs setup`, `token` and `join`, and the servers' part in them.
 //!
-//! A command only writes its machine's directory and the [roster](cluster::config::roster). The [`Autopilot`] does the
-//! rest, so an interrupted command leaves nothing undone in the cluster.
+//! Adding a machine takes many steps, and a command can be interrupted at any of them. So a command only writes its
+//! machine's directory and the [roster](cluster::config::roster). The [`Autopilot`] on the servers does the rest, and
+//! an interrupted command leaves nothing undone in the cluster.
+//!
+//! - The *topology* is the cluster's description of its regions, nodes and groups. The group `global` stores it.
+//! - The *roster* is the part of the topology that lists the accepted machines and tokens, by the ids of their keys.
+//! - A *server* runs a node and has all of the cluster's keys. A *client* only mounts, and has the buckets' keys.
+//! - A *secret* is a versioned file of keys that machines pass to each other.
+//! - A *chore* is work that the roster records for the servers to do.
+//!
+//! A `Cluster` named `file` is a machine's `cluster.toml` alone, without the topology applied to it.
 
 mod admission;
 mod autopilot;
@@ -48,7 +57,8 @@ async fn as_operator<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> Re
     with_client(cluster, &options, work).await
 }
 
-/// The topology as a quorum has it. Unlike `topology::fetch`, this outwaits a first server that is dead.
+/// The topology as a quorum of `global` has it. Unlike `topology::fetch` alone, this waits long enough if the first
+/// server that it asks is dead.
 async fn agreed_topology(client: &Client) -> Result<Topology> {
     client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
     client.registry().await.map_err(client_failure)?;

@@ -1,8 +1,13 @@
-//! `node set` needs a quorum, and a cluster may have none without the very server whose address has changed.
+//! Changes a server's address while the cluster has no quorum.
 //!
-//! Only then does a repeated `setup` or `join` accept a new address. The server publishes it once it has reached itself
-//! there, so a mistyped one changes nothing in the cluster. It also tells the other servers directly, because they may
-//! get the topology from nobody else.
+//! `globalfs node set` is the usual way, but it needs a quorum, and a cluster may have none without the very server
+//! whose address has changed. Only then does a repeated `setup` or `join` accept a new `--address`:
+//!
+//! 1. The command records the address in the machine's directory, as an *override* of the topology (`learn`).
+//! 2. The server tells the other servers directly, because they may get the topology from nobody else (`announce`).
+//!    They record an override too (`adopt_address`).
+//! 3. The server writes the address into the topology once it has reached itself there, so a mistyped address changes
+//!    nothing in the cluster (`publish`).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,12 +29,14 @@ use tokio::time::sleep;
 use crate::checks::is_same_address;
 use crate::{DEADLINE, Site, agreed_topology, as_operator, files};
 
-/// Has the address that is yet to be published, and the one to bind.
+/// The file with the address that is yet to be published, and the address to bind.
 const PENDING: &str = "new-address.json";
+/// The pause before the servers that have not confirmed the address are told again.
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(5);
 
-/// Handles an `--address` that a server does not know: one that `node set` has given it while it was stopped or, if the
-/// command `may_move` it, a new one.
+/// Handles an `--address` that differs from the one that the server has saved. If `node set` assigned it while the
+/// server was stopped, this saves the newer topology. Otherwise it becomes the server's new address, provided that the
+/// command `may_move` the server and the cluster has no quorum.
 pub fn learn(site: &Site, may_move: bool) -> Result {
     let Some(given) = &site.address else { return Ok(()) };
     let Some(file) = files::existing(&site.home)? else { return Ok(()) };
@@ -46,22 +53,26 @@ pub fn learn(site: &Site, may_move: bool) -> Result {
         newer.save(&node.data)?;
     }
 
-    // The file's own address is that of the first command, which a script may repeat at every start.
+    // The address in `cluster.toml` is not a move: it is that of the first command, which a script may repeat at every
+    // start.
     if !may_move || is_known() || is_same_address(given, &node.address) {
         return Ok(());
     }
+
+    // With a quorum, the address must be changed by `node set`.
     let agreed = process::runtime()?.block_on(as_operator(&known(), agreed_topology));
     if !agreed.is_err_and(|failure| failure.kind == ErrorKind::Unavailable) {
         return Ok(());
     }
 
     Site { address: None, ..site.clone() }.check_repetition(&file)?;
-    let (address, listen) = site.resolve_address(crate::found::FAR_AWAY)?;
+    let (address, listen) = site.resolve_address(crate::found::VIA_DEFAULT_ROUTE)?;
     site.home.write(PENDING, serde_json::to_vec(&(&address, listen))?)?;
     override_topology(&site.home, &node.name, &address)?;
     nodes::write_address(&file, node, &address, Some(&listen.to_string()))
 }
 
+/// Records on this machine that `address` is newer than the topology's address of `node`.
 fn override_topology(home: &Home, node: &str, address: &str) -> Result {
     let mut addresses = home.new_addresses();
     addresses.insert(node.into(), address.into());
@@ -84,7 +95,7 @@ fn end_overrides(cluster: &Cluster) -> Result {
     Ok(())
 }
 
-/// Publishes this server's new address, if it has one.
+/// Writes this server's pending address into the topology. Without one, it drops the overrides that are obsolete.
 pub(crate) async fn publish(cluster: &Cluster) -> Result {
     let home = cluster.home();
     let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else { return end_overrides(cluster) };
@@ -100,6 +111,7 @@ pub(crate) async fn publish(cluster: &Cluster) -> Result {
     Ok(fs::remove_file(home.0.join(PENDING))?)
 }
 
+/// Fails unless the server answers at its address. The reply itself is ignored.
 async fn ping(cluster: &Cluster, server: &Node) -> Result {
     enrolment::call::<serde_json::Value>(&enrolment::endpoint(cluster)?, server, &Request::Holders).await.map(drop)
 }
@@ -113,7 +125,8 @@ fn has_ever_moved(cluster: &Cluster) -> bool {
             .any(|entry| entry.name == own.name && !entry.former_addresses.is_empty())
 }
 
-/// Tells each server this one's address, once after each start. Never returns.
+/// If this server has ever changed its address, tells each server the present one, once after each start. Never
+/// returns.
 pub(crate) async fn announce(present: watch::Receiver<Cluster>) {
     if !has_ever_moved(&present.borrow()) {
         return std::future::pending().await;
@@ -123,7 +136,7 @@ pub(crate) async fn announce(present: watch::Receiver<Cluster>) {
     loop {
         let cluster = present.borrow().clone();
         for server in enrolment::servers(&cluster) {
-            if !told.contains(&server.id) && tell(&cluster, server).await.is_ok() {
+            if !told.contains(&server.id) && send_address(&cluster, server).await.is_ok() {
                 told.insert(server.id);
             }
         }
@@ -131,13 +144,14 @@ pub(crate) async fn announce(present: watch::Receiver<Cluster>) {
     }
 }
 
-async fn tell(cluster: &Cluster, server: &Node) -> Result {
+async fn send_address(cluster: &Cluster, server: &Node) -> Result {
     let address = cluster.node(cluster.own_name())?.address.clone();
     enrolment::call(&enrolment::endpoint(cluster)?, server, &Request::Moved { address }).await
 }
 
-/// Writes another server's address into this one's file, if it answers only there. An operator may have chosen the other.
-pub(crate) async fn follow(cluster: &Cluster, name: &str, address: String) -> Result {
+/// Handles another server's announcement: writes `address` into this server's `cluster.toml`, if the other answers only
+/// there. An address that still works stays, because an operator may have chosen it.
+pub(crate) async fn adopt_address(cluster: &Cluster, name: &str, address: String) -> Result {
     let known = cluster.node(name)?;
     if known.address == address || ping(cluster, known).await.is_ok() {
         return Ok(());

@@ -1,4 +1,11 @@
-//! A server's side of the [enrolment channel](fs_client::connect::enrolment).
+//! A server's side of the [enrolment channel](fs_client::connect::enrolment). It answers two kinds of peers:
+//!
+//! - An *applicant* connects with a token's key. It gets an offer, may have the server connect back to it, and then
+//!   accepts the offer, which spends the token. `admission` has the rules, and `join` is the applicant's side.
+//! - A *member* connects with a key that is on the roster. It fetches secrets and renewed certificates, or sends
+//!   heartbeats. Servers also pass on new secrets and addresses, and have each other try buckets.
+//!
+//! A member's rights follow from the roster's entry for its key, and not from the name in its certificate.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,24 +35,31 @@ use crate::{agreed_topology, as_operator, checks, files, new_address, rotation, 
 
 const REQUESTS_AT_ONCE: usize = 64;
 const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// For a request to arrive, for a group's size, and for this server to learn of a topology.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long to wait for a request to arrive, for a group to report its size, and for this server to learn of a
+/// topology.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers tokens' holders, and the machines on the roster.
 pub struct Reception {
     present: watch::Receiver<Cluster>,
-    /// The secrets that each machine had at its last request.
+    /// By machine name: the versions of the secrets that it had at its last fetch from this server.
     holders: RefCell<BTreeMap<String, Versions>>,
+    /// The heartbeats of the clients that can expire.
     last_heard: RefCell<LastHeard>,
-    /// Changes that ran at once would only make each other start again.
-    turn: Mutex<()>,
+    /// Serialises this server's changes of the topology. They use compare-and-swap, so concurrent ones would only make
+    /// each other start again.
+    topology_lock: Mutex<()>,
 }
 
 impl Reception {
     /// Serves until the node stops.
     pub async fn run(present: watch::Receiver<Cluster>, mut channels: mpsc::Receiver<Incoming>) {
-        let reception =
-            Reception { present, holders: RefCell::default(), last_heard: RefCell::default(), turn: Mutex::default() };
+        let reception = Reception {
+            present,
+            holders: RefCell::default(),
+            last_heard: RefCell::default(),
+            topology_lock: Mutex::default(),
+        };
         stream::poll_fn(|cx| channels.poll_recv(cx))
             .for_each_concurrent(REQUESTS_AT_ONCE, |incoming| reception.serve(incoming))
             .await;
@@ -53,7 +67,8 @@ impl Reception {
 
     async fn serve(&self, Incoming { peer, sender, mut receiver, connection, .. }: Incoming) {
         receiver.limit_frames(REQUEST_BYTES_MAX);
-        let (Ok(Ok(Some(frame))), Some(key)) = (timeout(PATIENCE, receiver.recv()).await, connection.peer_key()) else {
+        let (Ok(Ok(Some(frame))), Some(key)) = (timeout(SHORT_TIMEOUT, receiver.recv()).await, connection.peer_key())
+        else {
             return connection.close("no request");
         };
 
@@ -81,6 +96,7 @@ impl Reception {
                     renews.then(|| files::certify(&identity::authority(cluster)?, machine, key)).transpose()?;
                 let secrets = cluster.home().secrets(machine.kind, &has)?;
 
+                // Record only known secrets and listed machines, so that `holders` stays bounded.
                 let known = cluster.home().versions();
                 has.retain(|path, _| known.contains_key(path));
                 let names = BTreeSet::from_iter(roster::of(cluster)?.machines.values().map(|machine| &machine.name));
@@ -89,9 +105,10 @@ impl Reception {
                 Ok(json!(Files { secrets, ..renewed.unwrap_or_default() }))
             }
             (Request::Store { secrets, topology_version }, Kind::Server) => {
+                // With an older topology than the sender's, this server might pass the secrets to a removed machine.
                 let mut present = self.present.clone();
                 let learning =
-                    timeout(PATIENCE, present.wait_for(|cluster| cluster.topology_version >= topology_version));
+                    timeout(SHORT_TIMEOUT, present.wait_for(|cluster| cluster.topology_version >= topology_version));
                 drop(learning.await.or_kind_with(ErrorKind::Unavailable, || "its topology is behind")??);
                 cluster.home().install(&secrets).map(|()| Value::Null)
             }
@@ -100,7 +117,7 @@ impl Reception {
                 Ok(json!(rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?))
             }
             (Request::Moved { address }, Kind::Server) => {
-                new_address::follow(cluster, &machine.name, address).await.map(|()| Value::Null)
+                new_address::adopt_address(cluster, &machine.name, address).await.map(|()| Value::Null)
             }
             (Request::Heartbeat, Kind::Client) => {
                 self.last_heard.borrow_mut().note(key.id().to_string());
@@ -125,7 +142,7 @@ impl Reception {
                 file: &Cluster::load(&cluster.file)?,
                 token,
                 application: &application,
-                turn: &self.turn,
+                topology_lock: &self.topology_lock,
             };
             match stage {
                 Stage::Apply => Ok(json!(applicant.offer().await?)),
@@ -137,12 +154,14 @@ impl Reception {
     }
 }
 
+/// The context of one request of an applicant.
 struct Applicant<'a> {
     client: &'a Client,
     file: &'a Cluster,
+    /// The id of the token's key.
     token: &'a str,
     application: &'a Application,
-    turn: &'a Mutex<()>,
+    topology_lock: &'a Mutex<()>,
 }
 
 impl Applicant<'_> {
@@ -150,17 +169,19 @@ impl Applicant<'_> {
         admit(topology, self.token, self.application, since_epoch().as_secs())
     }
 
+    /// Computes what the applicant would become. The stored topology only counts the attempt: the token is not spent.
     async fn offer(&self) -> Result<Offer> {
-        // The offer has the buckets' keys. So it leaves a trace, which a server that is cut off could not write.
+        // The offer contains the buckets' keys, so the attempt is first counted in the roster. That leaves a trace, and
+        // a server that is cut off cannot write it and so makes no offer.
         let count = |next: &mut Topology, _| {
             self.admit(&mut next.clone())?;
             let token = open_token(next, self.token, since_epoch().as_secs())?;
             token.attempts = token.attempts.saturating_add(1);
             Ok(())
         };
-        let turn = self.turn.lock().await;
+        let guard = self.topology_lock.lock().await;
         let mut topology = topology::change(self.client, self.file, count).await?;
-        drop(turn);
+        drop(guard);
 
         let cluster = &self.file.clone().with_topology(&topology);
         let admission = self.admit(&mut topology)?;
@@ -189,6 +210,8 @@ impl Applicant<'_> {
         })
     }
 
+    /// What a new region will cause to be copied, for the user to confirm. Fails if the applicant declines copies that
+    /// the root's data policy would make anyway.
     async fn consequences(&self, cluster: &Cluster, Admission { own, copies, .. }: &Admission) -> Result<Vec<String>> {
         let region = &own.region;
         let mut all = vec![format!(
@@ -199,7 +222,7 @@ impl Applicant<'_> {
         let targets = region_names(cluster, &policy.unwrap_or_default().regions).join(" and ");
         if let ([first, _], Some((bucket, _))) = (&copies[..], &self.application.bucket) {
             let sizes = join_all(
-                cluster.groups.iter().map(|group| timeout(PATIENCE, self.client.query(group.id, ReadOp::Usage))),
+                cluster.groups.iter().map(|group| timeout(SHORT_TIMEOUT, self.client.query(group.id, ReadOp::Usage))),
             )
             .await;
             let bytes: Option<u64> = sizes
@@ -227,20 +250,22 @@ impl Applicant<'_> {
         Ok(all)
     }
 
+    /// Connects to a new server at its address, to prove that the cluster can reach it there.
     async fn call_back(&self, offered: &Admission) -> Result {
         self.admit(&mut agreed_topology(self.client).await?)?;
         let Some([address, _]) = &self.application.addresses else { return Ok(()) };
 
-        // Another applicant may have got the offered name meanwhile.
-        let options = fs_client::connect::ClientOptions::tool(self.file, None, PATIENCE)?;
+        // Dial without the roster's list of keys: another applicant may have got the offered name meanwhile.
+        let options = fs_client::connect::ClientOptions::tool(self.file, None, SHORT_TIMEOUT)?;
         let identity = self.file.identity(options.role, &options.identity)?.with_denylist(Default::default());
         let endpoint = crate::join::dialler(identity)?;
         let called = endpoint.dial(address, &offered.own.machine.name).await;
         called.map(drop).or_kind_with(ErrorKind::Config, || format!("the cluster cannot reach this machine at {address}; open that port for UDP, or correct it with --address"))
     }
 
+    /// Spends the token and lists the applicant. Returns false if the result would no longer be the `offered` one.
     async fn accept(&self, offered: &Admission) -> Result<bool> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.topology_lock.lock().await;
 
         let mut topology = agreed_topology(self.client).await?;
         let cluster = &self.file.clone().with_topology(&topology);
@@ -250,10 +275,13 @@ impl Applicant<'_> {
             return Ok(false);
         }
 
+        // Each group must keep a quorum without the server that is replaced.
         let quorums = match replaced.and_then(|name| cluster.node(&name).ok()) {
             Some(old) => roster::check_dispensable(self.client, cluster, old, true).await?,
             None => roster::Quorums::default(),
         };
+
+        // The servers must have a new region's keys before the topology names its bucket.
         if let Some((bucket, keys)) = self.application.bucket.as_ref().filter(|_| offered.new_region.is_some()) {
             secrets::spread(self.client, cluster, keys.as_slice()).await?;
             let bucket =
@@ -267,6 +295,7 @@ impl Applicant<'_> {
             })?;
         }
 
+        // Other servers may have changed the topology meanwhile, so the update itself repeats the checks.
         let mut is_accepted = false;
         let enter = |next: &mut Topology, _| {
             let mut after = next.clone();

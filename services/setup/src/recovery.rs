@@ -1,4 +1,8 @@
-//! The recovery file: all that a restore needs besides the buckets.
+//! The recovery file: all that a restore needs besides the buckets, namely the settings, the regions and the secrets.
+//!
+//! After the loss of all servers, nothing else could find the buckets or decrypt the backup. So each server keeps a
+//! current file, and the operator saves a copy elsewhere. The file's *edition* is a number that changes with each
+//! secret and bucket that a restore needs, and so shows whether a saved copy is outdated.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -19,8 +23,10 @@ use crate::recovery_keys::Supplied;
 use crate::{DEADLINE, Site, as_operator, checks, files};
 
 const FILE_NAME: &str = "recovery";
+/// The beginning of the encoded contents.
 const PREFIX: &str = "gfr1-";
-/// A terminal drops what follows the first 4,095 bytes of a pasted line.
+/// The contents are wrapped at this length, because a terminal drops what follows the first 4,095 bytes of a pasted
+/// line.
 const LINE_BYTES: usize = 100;
 const HEADING: &str =
     "# GlobalFS recovery file. It opens all files: keep it safe, and away from the servers and buckets.";
@@ -28,10 +34,14 @@ const HEADING: &str =
 /// The contents of the file.
 #[derive(Serialize, Deserialize)]
 pub struct Recovery {
+    /// The value of `Cluster::recovery_edition` when the file was written.
     edition: u64,
+    /// The sections of `cluster.toml` that all machines share.
     settings: String,
     regions: Vec<RegionEntry>,
+    /// All of a server's secrets except the key of the certificate authority.
     secrets: Vec<Secret>,
+    /// The keys that the operator has passed with `--keys-of`. They are not part of the file.
     #[serde(skip)]
     pub(crate) supplied: Vec<Supplied>,
 }
@@ -41,7 +51,7 @@ pub fn path(cluster: &Cluster) -> PathBuf {
     cluster.home().0.join(FILE_NAME)
 }
 
-/// Brings this server's file up to date. `cluster` has the topology.
+/// Brings this server's file up to date. `cluster` must have the topology applied.
 pub async fn update(cluster: &Cluster) -> Result {
     let is_wrapped =
         fs::read_to_string(path(cluster)).is_ok_and(|text| text.lines().skip(1).all(|line| line.len() <= LINE_BYTES));
@@ -67,7 +77,8 @@ pub async fn update(cluster: &Cluster) -> Result {
     cluster.home().write(FILE_NAME, format!("{HEADING}\n{}\n", lines.join("\n")))
 }
 
-/// Does all of a restore from this file that changes nothing. On a server, records that the file is saved.
+/// Checks the recovery file `saved` by running all steps of a restore that change nothing. On a server of the `running`
+/// cluster it also checks the edition, and records in the roster that a complete copy is saved.
 pub async fn verify(
     saved: &Path,
     running: Option<&Cluster>,
@@ -123,7 +134,8 @@ impl Recovery {
         })
     }
 
-    /// The key files that this machine may have, but a new one would not.
+    /// A message for each bucket whose key file is not in the recovery file. This machine may have such a key file, but
+    /// a new one would not.
     fn missing_keys(&self) -> impl Iterator<Item = String> {
         self.regions.iter().filter(|entry| !entry.removed).filter_map(|RegionEntry { name, bucket, .. }| {
             let file = bucket.credentials_file.as_ref()?.display().to_string();
@@ -134,11 +146,12 @@ impl Recovery {
         })
     }
 
-    /// Offers the keys in `file` to a region's buckets, which may be newer than the recovery file.
+    /// Adds the keys in `file`, which may be newer than the recovery file, to be tried on a region's buckets.
     pub fn supply_keys(&mut self, region: &str, file: &Path) -> Result {
         checks::check_region(region)?;
 
-        // This machine lacks a file that was outside the old one's directory.
+        // This machine lacks a key file that was outside the old machine's directory. So point the bucket to a path
+        // inside the directory, where the supplied keys will go.
         let entry = self.regions.iter_mut().find(|entry| entry.name == region);
         if let Some(known) = entry.and_then(|entry| entry.bucket.credentials_file.as_mut())
             && !home::is_for(Kind::Client, &known.to_string_lossy())
@@ -150,7 +163,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Gives the site's region the bucket of its options, if they have one.
+    /// If the options have `--region` and `--bucket`, gives that region this bucket and its keys.
     pub fn replace_bucket(&mut self, site: &Site) -> Result {
         let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else { return Ok(()) };
         // `unpack` refuses an unknown region.
@@ -163,7 +176,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Writes its secrets, and the draft of a cluster with one node.
+    /// Writes the file's secrets into `home`, and the draft configuration of a cluster with one node. That node is in
+    /// `region`, or by default in the first region that is not lost.
     pub(crate) fn unpack(&self, home: &Home, region: Option<&str>, [address, listen]: [&str; 2]) -> Result<Cluster> {
         let mut topology = Topology {
             regions: Vec::from_iter(self.regions.iter().filter(|entry| !entry.removed).cloned()),
@@ -180,7 +194,9 @@ impl Recovery {
         };
 
         files::add_node(&mut topology, own, address, listen);
-        // An earlier attempt may have left wrong keys with a later version.
+
+        // Overwrite the secrets: an earlier attempt may have left wrong keys with a later version, which `install`
+        // would keep.
         for secret in self.secrets.iter().filter(|secret| home::is_for(Kind::Server, &secret.path)) {
             home.write(&secret.path, &secret.bytes)?;
         }

@@ -1,8 +1,10 @@
-//! A recovery file may be older than a change of keys or buckets. Each bucket has a record of the cluster's later ones, but
-//! opening those takes keys that only the operator has.
+//! Finds the keys for all buckets at a restore, even if the recovery file is outdated.
 //!
-//! So a restore first follows these records, and gives each bucket of a region the supplied keys that open it. A bucket that
-//! only lacks keys is no loss: the refusal asks for them.
+//! A recovery file may be older than a change of keys or buckets. Each bucket has a record of the cluster's later
+//! buckets, but opening those takes keys that only the operator has, and supplies with `--keys-of`.
+//!
+//! So a restore first follows these records, and gives each bucket of a region the supplied keys that open it. A bucket
+//! that only lacks keys does not count as lost: the restore refuses to start, and asks for them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,11 +28,15 @@ pub(crate) struct Supplied {
     pub bytes: Vec<u8>,
 }
 
-/// Writes the keys into the draft's directory. Returns the newest cluster to which they lead, if any.
+/// Writes the supplied keys that work into the draft's directory. Returns the cluster with the newest topology that the
+/// buckets' records have, if any.
 pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &Progress) -> Result<Option<Cluster>> {
     let mut known = None;
     let mut installed = BTreeSet::new();
     let mut results = Vec::from_iter(supplied.iter().map(|_| None));
+
+    // New keys may open a bucket with a newer record, which may name further buckets. So repeat until no keys are
+    // added.
     loop {
         let before = installed.len();
         let cluster = known.as_ref().unwrap_or(draft);
@@ -40,10 +46,12 @@ pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &P
             if let Ok(secret) = &tried
                 && installed.insert(secret.path.clone())
             {
-                // The old version may be from a clock that was ahead.
+                // `install` alone would keep old keys whose version is from a clock that was ahead.
                 draft.home().write(&secret.path, &secret.bytes)?;
                 draft.home().install(std::slice::from_ref(secret))?;
             }
+
+            // Keep an earlier success, and otherwise the latest result.
             *result = result.take().filter(Result::is_ok).or(Some(tried));
         }
 
@@ -72,13 +80,15 @@ pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &P
 }
 
 impl Supplied {
-    /// The backup's log may have a region that has joined after the last record.
+    /// The keys as the first secret of a region that no record names. The backup's log may still have that region, if
+    /// it joined after the last record. Its kind of store is unknown, so each kind is tried.
     fn for_unknown_bucket(&self) -> Option<Secret> {
         let extract = |url| BucketKeys::extract(&BucketConfig::new(url), &self.file, &self.bytes).ok();
         let keys = ["s3://unknown", "az://unknown", "gs://unknown"].into_iter().find_map(extract)?;
         Some(checks::secret(home::bucket_keys(&self.region, 0), keys.text.into()))
     }
 
+    /// The keys as the region's secret. Fails unless they lead to a bucket with a stamp or a backup.
     async fn try_on(&self, draft: &Cluster, region: &Region) -> Result<Secret> {
         let refusal = |why| Failure::new(ErrorKind::Config, format!("the bucket {} {why}", shown(&region.bucket)));
         let path = secret_path(draft, region).ok_or_else(|| refusal("uses no keys that the cluster keeps"))?;
@@ -94,12 +104,14 @@ impl Supplied {
     }
 }
 
+/// The path of a region's keys within the machine's directory, if they are a secret that the cluster keeps.
 fn secret_path<'a>(draft: &Cluster, region: &'a Region) -> Option<&'a str> {
     let path = region.bucket.credentials_file.as_ref()?.strip_prefix(draft.home().0).ok()?;
     path.to_str().filter(|path| home::is_for(Kind::Client, path))
 }
 
-/// For a check of a recovery file, whose other findings would not name the keys as their cause.
+/// Warns of missing or outdated keys when a recovery file is verified. The other findings would not name the keys as
+/// their cause.
 pub(crate) async fn warn_of_lacking(draft: &Cluster, progress: &Progress) {
     if let Err(refusal) = require(draft, None).await {
         progress.warn(format!("`setup --restore` would say: {}", refusal.message()));

@@ -1,8 +1,10 @@
-//! `setup` and `join` run as root with a shell's environment. The node's unit has another user, another environment and a
-//! sandbox, and an operator may have changed all three.
+//! A *rehearsal* lets the node's systemd unit try the bucket before the machine is committed.
 //!
-//! So the unit itself tries the bucket before the machine is committed: a node that finds a request in a directory without
-//! `cluster.toml` answers it, and exits.
+//! `setup` and `join` run as root with a shell's environment. The unit has another user, another environment and a
+//! sandbox, and an operator may have changed all three. A bucket that works for the command may thus fail for the node.
+//!
+//! So the command writes a request into the machine's directory, and runs the unit once. A node that finds a request in
+//! a directory without `cluster.toml` tries the bucket, writes an answer, and exits.
 
 use std::fs;
 
@@ -14,10 +16,12 @@ use cluster::process;
 use crate::Site;
 use crate::candidate::Candidate;
 
+/// The file with the bucket to try, and its keys.
 const REQUEST: &str = "rehearsal.json";
+/// The file with the node's result: success, or an error message.
 const ANSWER: &str = "rehearsal-answer.json";
 
-/// Does nothing if no unit will run the server.
+/// The command's side: fails unless the unit of `node` can use the bucket. Does nothing if no unit will run the server.
 pub(crate) fn ask(site: &Site, node: &str, candidate: &Candidate) -> Result {
     let Some(run_unit) = site.run_unit else { return Ok(()) };
     let home = &site.home;
@@ -46,7 +50,7 @@ pub(crate) fn ask(site: &Site, node: &str, candidate: &Candidate) -> Result {
     ))
 }
 
-/// Answers the request in a directory. False if there is none.
+/// The node's side: answers the request in the machine's directory. Returns false if there is none.
 pub fn answer(home: &Home) -> Result<bool> {
     let request = home.read(REQUEST).ok().flatten().filter(|_| !home.0.join(FILE_NAME).exists());
     let Some(request) = request else { return Ok(false) };

@@ -1,5 +1,10 @@
+//! Changes the keys of a region's bucket, or prepares the keys of its next bucket, for `globalfs region set`.
+//!
 //! Wrong keys or a wrong bucket would cut a region off from its files. So a change is committed only after this command
-//! and each server that answers have tried it, and old keys count as unused only when no region has them.
+//! and each server that answers have tried it.
+//!
+//! The operator must also learn when the old keys can be deleted. Several regions may use the same keys, so old keys
+//! count as unused only when no region has them. The roster remembers replaced (*retired*) keys by their checksums.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,20 +24,21 @@ use crate::candidate::{Candidate, read_keys};
 use crate::{checks, secrets};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Enough for a server to give up on two silent buckets.
+/// How long a server may take to try a bucket. This is enough for it to give up on two silent buckets.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Who still needs the old keys after a change.
 pub struct Rotated {
-    /// The machines that are not known to have the new ones.
+    /// The machines that are not known to have the new keys.
     pub lacking: Vec<String>,
-    /// The other regions whose buckets have the old ones.
+    /// The other regions whose buckets use the old keys.
     pub sharing: Vec<String>,
     /// The region had the same keys before.
     pub is_repetition: bool,
 }
 
-/// Tries new keys on a region's bucket, and gives them to all machines.
+/// Tries the keys in `file` on a region's bucket, and gives them to all machines. `is_forced` skips the check that they
+/// lead to the bucket itself and not to a copy.
 pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path, is_forced: bool) -> Result<Rotated> {
     let cluster = operator.cluster;
     let Some((path, _)) = secret_of(cluster, roster::of(cluster)?, region) else {
@@ -63,7 +69,8 @@ fn keys_of(region: &Region) -> Option<BucketKeys> {
     read_keys(&region.bucket, region.bucket.credentials_file.as_ref()?).ok()
 }
 
-/// A copy of the bucket at another endpoint has its stamp too, but not what was written since.
+/// Fails if the new keys name another endpoint, unless that shows what is written through the present one. A copy of
+/// the bucket would have the right stamp too, but not what was written since it was made.
 async fn refuse_copy(Region { name, bucket, .. }: &Region, new: &Candidate) -> Result {
     if bucket.server() == new.config.server() {
         return Ok(());
@@ -114,7 +121,8 @@ fn secret_of<'a>(cluster: &Cluster, roster: &'a Roster, region: &Region) -> Opti
     roster.secrets.iter().find(|(path, _)| region.bucket.credentials_file == Some(cluster.home().0.join(path)))
 }
 
-/// The other regions that use keys which this one has replaced. They may have got them while this command ran.
+/// The other regions that use keys which `region` has retired. They may have got them while this command ran, so the
+/// topology is read again. `new` is the checksum of the region's new keys.
 async fn users_of_retired_keys(operator: &Operator<'_>, region: &Region, new: Option<u32>) -> Result<Vec<String>> {
     let cluster =
         &Cluster::load(&operator.cluster.file)?.with_topology(&crate::agreed_topology(operator.client).await?);
@@ -127,8 +135,8 @@ async fn users_of_retired_keys(operator: &Operator<'_>, region: &Region, new: Op
     Ok(users.map(|other| other.name.clone()).collect())
 }
 
-/// Tries a region's next bucket, and gives its keys to all machines. Returns the option `--bucket` that names them,
-/// and who needs the old keys if the bucket stays.
+/// Tries a region's next bucket, and gives its keys to all machines. Returns a value for the option `--bucket` that
+/// names the shared keys. If the bucket stays the same, also returns who needs the old keys.
 pub async fn prepare_bucket(
     operator: &Operator<'_>,
     region: &Region,
@@ -150,7 +158,8 @@ pub async fn prepare_bucket(
     let tried = try_everywhere(operator, region, &candidate, false).await;
     tried.map_err(|failure| Failure::new(failure.kind, format!("{}; nothing was changed", failure.message())))?;
 
-    // The present keys must stay as they are for as long as the present settings are in use.
+    // The present keys must stay as they are for as long as the present settings are in use. So they are replaced in
+    // place only if no other setting of the bucket changes.
     let present = secret_of(cluster, roster::of(cluster)?, region).filter(|_| is_same_bucket);
     let in_place = present.map(|(path, _)| path.clone()).filter(|_| {
         let credentials_file = region.bucket.credentials_file.clone();
@@ -165,13 +174,14 @@ pub async fn prepare_bucket(
         None => secrets::publish(client, cluster, secret, progress).await.map(|_| None)?,
     };
 
-    // The repetition of a move has replaced no keys.
+    // A repeated move to another bucket finds the same bucket and keys, but has replaced no keys: report no rotation.
     let has_retired = roster::of(cluster)?.retired_keys.contains_key(&region.name);
     let rotated = rotated.filter(|rotated| has_retired || !rotated.is_repetition);
     Ok((template::inline_table(&bucket), rotated))
 }
 
-/// For the keys of a region's next bucket. A restore may have given that path to the present one.
+/// A path for the keys of a region's next bucket. It skips paths in use, because a restore may have given the next one
+/// to the present bucket.
 fn unused_path(cluster: &Cluster, region: &Region) -> String {
     let is_used = |path: &String| {
         cluster.regions.iter().any(|other| other.bucket.credentials_file == Some(cluster.home().0.join(path)))
@@ -180,6 +190,8 @@ fn unused_path(cluster: &Cluster, region: &Region) -> String {
     paths.find(|path| !is_used(path)).unwrap_or_default()
 }
 
+/// Tries the candidate in this process and on every server. A server that does not answer only causes a warning. If it
+/// `is_same_bucket`, the bucket must have the region's stamp.
 async fn try_everywhere(
     operator: &Operator<'_>,
     region: &Region,
@@ -216,7 +228,8 @@ async fn try_everywhere(
     Ok(())
 }
 
-/// A server's answer to [`Request::Try`]. One of another region objects only if it would lose an access that it has.
+/// A server's answer to [`Request::Try`]: why it cannot use the candidate, or `None`. A server of another region
+/// objects only if it can use the present bucket, and so would lose access.
 pub(crate) async fn objection(
     cluster: &Cluster,
     region: &Region,

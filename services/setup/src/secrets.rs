@@ -1,4 +1,8 @@
-//! Gives new keys to all machines. They travel only between machines on the roster, and never through a log.
+//! Gives new keys to all machines. A *secret* is a file of keys with a version.
+//!
+//! Secrets travel only between machines on the roster, and never through a log, because a former server can decrypt the
+//! backup. The roster has only their versions. A new secret is first stored on a majority of the voters of `global`.
+//! Then its version is raised in the roster, and each machine with an older version fetches it from a server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,11 +24,13 @@ use crate::{checks, files, recovery};
 
 /// A client that runs has fetched a new secret within this time.
 const PROPAGATION: Duration = Duration::from_secs(12);
+/// How often the servers are asked which machines have fetched the secret.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A process notices a changed file of keys within this time.
 const RELOAD: Duration = Duration::from_secs(1);
 
-/// Stores secrets on the servers, and returns the names of those that have them. Fails without a quorum of `global`.
+/// Stores secrets on the servers, and returns the names of those that have them. Fails unless these include a majority
+/// of the voters of `global`.
 pub(crate) async fn spread(client: &Client, cluster: &Cluster, secrets: &[Secret]) -> Result<BTreeSet<String>> {
     let endpoint = enrolment::endpoint(cluster)?;
     let request = Request::Store { secrets: secrets.into(), topology_version: cluster.topology_version };
@@ -51,7 +57,8 @@ pub(crate) async fn publish(
     mut secret: Secret,
     progress: &Progress,
 ) -> Result<Vec<String>> {
-    // A machine that was removed a moment ago must not get it, and without a quorum nobody does.
+    // This empty change reads the current roster: a machine that was removed a moment ago must not get the secret, and
+    // without a quorum nobody does.
     let cluster = &roster::change(client, cluster, |_| Ok(())).await?;
     let path = &secret.path.clone();
     let known = roster::of(cluster)?.secrets.get(path).copied().unwrap_or(0);
@@ -76,6 +83,7 @@ pub(crate) async fn publish(
     let total = lacking.len();
     counter.set_total(total as u64);
 
+    // Wait until all clients have fetched the secret, or until those that run must have.
     let endpoint = enrolment::endpoint(cluster)?;
     let until = Instant::now() + PROPAGATION;
     loop {
@@ -83,7 +91,7 @@ pub(crate) async fn publish(
         counter.set_done((total - lacking.len()) as u64);
         if Instant::now() > until || lacking.iter().all(|machine| machine.kind != Kind::Client) {
             sleep(RELOAD).await;
-            // Master keys are only ever added.
+            // A newer version has replaced these keys, unless they are master keys, which are only ever added.
             if path != MASTER_KEYS && cluster.home().versions().get(path) > Some(&version) {
                 let problem = "another command has changed these keys meanwhile: delete none, and repeat the right one";
                 return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -99,7 +107,7 @@ pub(crate) async fn publish(
     }
 }
 
-/// Gives this server's master keys to the others. Returns those that still lack them.
+/// Gives this server's master keys to the other servers. Returns the servers that still lack them.
 pub async fn share_master_keys(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<Vec<String>> {
     let secret = checks::secret(MASTER_KEYS.into(), files::read_input(&cluster.key_file())?);
     publish(client, cluster, secret, progress).await

@@ -1,4 +1,7 @@
-//! Tokens: one line that lets machines join. Its key is its only secret, and the roster says what that key may do.
+//! Issues and revokes tokens. A token is one line of text that lets machines join the cluster.
+//!
+//! It contains a private key with a certificate, and the addresses of some servers. The key is its only secret. The
+//! roster, not the token, says what that key may do, for how long and how often.
 
 use std::fs;
 use std::time::Duration;
@@ -14,15 +17,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::since_epoch;
 
+/// The beginning of a token's line.
 const PREFIX: &str = "gfm1-";
+/// The longest validity of an ordinary token.
 const VALID_MAX: Duration = Duration::from_hours(365 * 24);
-/// A fleet's image keeps its token.
+/// The longest validity of a token whose clients expire. The machine image of an autoscaling fleet keeps its token.
 const FLEET_VALID_MAX: Duration = VALID_MAX.saturating_mul(10);
-/// Three heartbeats.
+/// The least value of `--expire-after`: three intervals between a client's heartbeats.
 const ABSENCE_MIN: Duration = Duration::from_secs(30);
-/// An ended token stays for so long, so that its holder hears why.
+/// A token stays on the roster for this many seconds after its expiry, so that its holder is told why it is refused.
 const KEPT_S: u64 = 86_400;
-/// With more, a token might not fit into a terminal's line.
+/// A token names at most this many servers. With more, it might not fit into a terminal's line.
 const CONTACTS_MAX: usize = 9;
 
 /// The contents of a token.
@@ -30,19 +35,25 @@ const CONTACTS_MAX: usize = 9;
 pub struct Invitation {
     /// What its holder becomes.
     pub kind: Kind,
+    /// The short id of the token's key, as `globalfs token list` shows it.
     pub(crate) id: String,
+    /// The region that its holder joins by default.
     pub(crate) region: String,
+    /// The certificate of the cluster's authority, as PEM.
     pub(crate) authority: String,
+    /// The certificate of the token's key, as PEM.
     pub(crate) certificate: String,
+    /// The token's private key, as PEM.
     pub(crate) key: String,
     pub(crate) servers: Vec<Contact>,
 }
 
+/// A server that the token's holder can ask for admission.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Contact {
     pub name: String,
     pub address: String,
-    /// The id of its key.
+    /// The id of the server's key. The holder accepts no other key under this name.
     pub key: String,
 }
 
@@ -57,19 +68,19 @@ impl Invitation {
 pub struct Plan<'a> {
     /// What its holders become.
     pub kind: Kind,
-    /// Their region, if not this server's.
+    /// The holders' region, if not this server's.
     pub region: Option<&'a str>,
     /// The server that its holder replaces.
     pub replaces: Option<&'a str>,
-    /// Its life.
+    /// How long the token is valid.
     pub valid: Duration,
-    /// The number of machines.
+    /// How many machines can join with the token.
     pub uses: u32,
-    /// Its clients expire once they have been gone for so long.
+    /// Clients that join with the token expire once they have been gone for this long.
     pub absence_max: Option<Duration>,
 }
 
-/// Returns the short id of a new token, and its line.
+/// Creates a token and enters it in the roster. Returns its short id and its line.
 pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Result<(String, String)> {
     let roster = roster::of(cluster)?;
     let valid_max = if plan.absence_max.is_some() { FLEET_VALID_MAX } else { VALID_MAX };
@@ -124,12 +135,13 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
     Ok((invitation.id.clone(), packed::pack(PREFIX, &invitation)?))
 }
 
+/// Fails if clients cannot be made to expire after `absence_max`.
 async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
     if absence_max < ABSENCE_MIN {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("--expire-after must be at least {ABSENCE_MIN:?}")));
     }
 
-    // An older server would write the roster back without it.
+    // An older server would drop the expiry when it writes the roster back.
     if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < ENFORCEMENT_LEVEL {
         let problem = format!("--expire-after needs level {ENFORCEMENT_LEVEL}: run `globalfs upgrade finish` first");
         return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -137,6 +149,7 @@ async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
     Ok(())
 }
 
+/// Enters a token in the roster. Drops the tokens that expired long ago and, if the roster is full, all ended ones.
 fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {
     let is_crowded = roster.tokens.len() >= TOKENS_MAX;
     roster.tokens.retain(|_, old| now < old.expires_unix_s + KEPT_S && !(is_crowded && old.end(now).is_some()));
@@ -166,7 +179,7 @@ pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result {
     roster::change(client, cluster, end).await.map(drop)
 }
 
-/// `open`, or why a token is not.
+/// The state of a token now: `open`, `revoked`, `spent` or `expired`.
 pub fn state(token: &Token) -> &'static str {
     token.end(since_epoch().as_secs()).unwrap_or("open")
 }
