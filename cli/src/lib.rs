@@ -21,9 +21,9 @@ use cluster::error::Failure;
 use crate::output::tell;
 use exit::Exit;
 
-/// mount(8) calls helpers by these names, according to the type that fstab has.
+/// The names under which mount(8) calls this program as its helper, depending on the file system type in fstab.
 const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
-/// umount(8) calls its helper by the type in the mount table.
+/// The name under which umount(8) calls this program, after the type in the mount table.
 const UMOUNT_HELPER: &str = "umount.fuse.globalfs";
 
 /// Runs a command line, whose first word is the program's name.
@@ -35,21 +35,26 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
     if called_as.is_some_and(|name| name == UMOUNT_HELPER) {
         return commands::umount::helper(arguments);
     }
+
     let cli = match command_line::parse(arguments) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version come this way too, on stdout.
+            // clap also returns `--help` and `--version` as errors. They go to stdout, and count as success.
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Done };
             let _ = error.print();
             return ExitCode::from(exit as u8);
         }
     };
+
     output::init(cli.globals.no_color);
+
+    // A command has failed if its output could not be written.
     let done = command_line::run(cli).and_then(|exit| match output::write_error() {
         Some(error) => Err(anyhow::Error::from(error).context("stdout").into()),
         None => Ok(exit),
     });
     telemetry::finish();
+
     match done {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(failure) => {

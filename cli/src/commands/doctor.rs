@@ -1,4 +1,5 @@
-//! `globalfs doctor`: whether the data are safe.
+//! `globalfs doctor`: reports whether the data are safe. `health::doctor` examines the cluster, and this file prints
+//! its findings (*points*) by topic.
 
 use std::time::Duration;
 
@@ -14,8 +15,9 @@ use crate::exit::Exit;
 use crate::output::{bold, green, red, say, yellow};
 use crate::{find, tool};
 
+/// How long a request to the cluster may wait.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Points of one topic that fit on the screen.
+/// At most this many points of one topic are printed, so that the report fits on the screen.
 const SHOWN_MAX: usize = 5;
 
 /// Command-line arguments.
@@ -37,11 +39,12 @@ pub struct DoctorArgs {
     forget: Option<String>,
 }
 
-/// Examines the cluster.
+/// Examines the cluster and prints the report, or carries out `--forget`.
 pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
     let options = if args.forget.is_some() { ClientOptions::tool } else { ClientOptions::read_only };
-    // An emulated cut must not hide nodes from the operator.
+
+    // A network partition of the WAN emulation must not hide nodes from the operator.
     let options = ClientOptions { emulated: false, ..options(&cluster, region.as_deref(), DEADLINE)? };
 
     process::runtime()?.block_on(tool::with_client(&cluster, &options, async |client| {
@@ -59,9 +62,10 @@ pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
     }))
 }
 
+/// Prints each point with its remedy. The points of one topic must be adjacent.
 fn show(points: &[Point]) {
-    for alike in points.chunk_by(|one, other| one.topic == other.topic) {
-        for Point { topic, severity, what, remedy } in alike.iter().take(SHOWN_MAX) {
+    for of_topic in points.chunk_by(|one, other| one.topic == other.topic) {
+        for Point { topic, severity, what, remedy } in of_topic.iter().take(SHOWN_MAX) {
             let colour = match severity {
                 Severity::Good => green,
                 Severity::Warning => yellow,
@@ -72,8 +76,8 @@ fn show(points: &[Point]) {
                 say!("    {remedy}");
             }
         }
-        if alike.len() > SHOWN_MAX {
-            say!("{}: --json lists {} more.", bold(&alike[0].topic), alike.len() - SHOWN_MAX);
+        if of_topic.len() > SHOWN_MAX {
+            say!("{}: --json lists {} more.", bold(&of_topic[0].topic), of_topic.len() - SHOWN_MAX);
         }
     }
 }

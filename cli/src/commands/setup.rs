@@ -1,4 +1,4 @@
-//! `globalfs setup`.
+//! `globalfs setup`: makes this machine the first server of a new cluster, or of one that is restored from its buckets.
 
 use std::path::{Path, PathBuf};
 
@@ -44,6 +44,7 @@ pub struct SetupArgs {
     accept_loss: bool,
 }
 
+/// Parses a value of `--keys-of`.
 fn region_and_file(text: &str) -> std::result::Result<(String, PathBuf), &'static str> {
     text.split_once('=')
         .map(|(region, file)| (region.into(), file.into()))
@@ -65,6 +66,7 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
     args.site.start(&launch, cluster, false)
 }
 
+/// Restores a lost cluster with the recovery file `file`, and prints what was restored.
 fn restore(args: &SetupArgs, file: &Path, progress: &Progress) -> Result<Cluster> {
     let mut recovery = Recovery::load(file)?;
     args.keys_of.iter().try_for_each(|(region, keys)| recovery.supply_keys(region, keys))?;

@@ -1,4 +1,5 @@
-//! What `globalfs setup` and `globalfs join` share.
+//! What `globalfs setup` and `globalfs join` share: the options that describe the new machine (its *site*), the start
+//! of its server or mount, and the final report.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -53,6 +54,7 @@ pub struct SiteArgs {
 }
 
 impl SiteArgs {
+    /// The options in the form that the `setup` crate takes.
     pub fn site(&self) -> Site {
         Site {
             home: Home(absolute(self.dir.as_deref().unwrap_or(Path::new(SYSTEM_HOME)))),
@@ -82,14 +84,15 @@ impl SiteArgs {
         }
     }
 
-    /// The checked way of starting the machine.
+    /// How the machine will be started. Fails if that cannot work, so call this before anything is committed.
     pub fn launch(&self, is_server: bool) -> Result<Launch> {
         self.parent.bind()?;
         let mut launch = Launch { mode: self.mode(), mount: self.mount.as_deref().map(absolute) };
         launch.check(is_server).map(|()| launch)
     }
 
-    /// Starts the machine, and says what it has become.
+    /// Starts the machine, and prints its name, role and region once it is ready. A client that `is_new` replaces the
+    /// mount of its former identity.
     pub fn start(&self, launch: &Launch, cluster: Cluster, is_new: bool) -> Result<Exit> {
         let json = self.json;
         let has_new_keys = self.bucket.is_some();
@@ -119,6 +122,8 @@ fn report(cluster: &Cluster, has_new_keys: bool, json: bool) {
     if !cluster.file.starts_with(SYSTEM_HOME) {
         say!("other commands need --config {}", cluster.file.display());
     }
+
+    // A recovery file must be saved after the founding (the first server has no token), and after `--bucket`.
     if let Some(file) = recovery.filter(|_| has_new_keys || own.machine.token.is_none()) {
         say!(
             "save the recovery file {} away from the servers and buckets: no restore works without it",

@@ -1,4 +1,4 @@
-//! `globalfs token`.
+//! `globalfs token`: issues, lists and revokes the tokens with which machines join a cluster of `globalfs setup`.
 
 use std::path::Path;
 
@@ -114,32 +114,34 @@ pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Resul
     })
 }
 
+/// Prints the tokens and machines of the roster, with the servers before the other machines.
 fn list(roster: &Roster, json: bool) {
     let mut machines = Vec::from_iter(roster.machines.values());
     machines.sort_by_key(|machine| (machine.kind != Kind::Server, &machine.name));
     if json {
-        let tokens = roster.tokens.iter().map(|(id, one)| {
+        let tokens = roster.tokens.iter().map(|(id, entry)| {
             json!({
-                "id": short(id), "kind": one.kind, "region": one.region, "state": token::state(one),
-                "uses_left": one.uses_left, "attempts": one.attempts, "expires_unix_s": one.expires_unix_s,
+                "id": short(id), "kind": entry.kind, "region": entry.region, "state": token::state(entry),
+                "uses_left": entry.uses_left, "attempts": entry.attempts, "expires_unix_s": entry.expires_unix_s,
             })
         });
         return say!("{}", json!({ "schema": 1, "tokens": Vec::from_iter(tokens), "machines": machines }));
     }
 
     let mut tokens = Table::new(["token", "for", "region", "state", "uses left", "attempts", "expires"]).right(&[4, 5]);
-    for (id, one) in &roster.tokens {
-        let expires = format_time((one.expires_unix_s as i64).saturating_mul(1_000_000_000));
+    for (id, entry) in &roster.tokens {
+        let expires = format_time((entry.expires_unix_s as i64).saturating_mul(1_000_000_000));
         tokens.row(vec![
             short(id).into(),
-            one.kind.to_string(),
-            one.region.clone(),
-            token::state(one).into(),
-            one.uses_left.to_string(),
-            one.attempts.to_string(),
+            entry.kind.to_string(),
+            entry.region.clone(),
+            token::state(entry).into(),
+            entry.uses_left.to_string(),
+            entry.attempts.to_string(),
             expires,
         ]);
     }
+
     let mut table = Table::new(["machine", "role", "token"]);
     for machine in machines {
         table.row(vec![machine.name.clone(), machine.kind.to_string(), machine.token.clone().unwrap_or_default()]);
