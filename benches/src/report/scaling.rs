@@ -1,4 +1,7 @@
-//! The scaling figure: the share of a single region's rate that each of several regions keeps.
+//! The scaling figure: how much throughput each region keeps as regions are added.
+//!
+//! A *share* is a region's rate divided by the rate of a cluster with a single region and the same `follow` setting. A
+//! share of 1 is linear scaling.
 
 use super::figures::{Plot, distinct, drawn};
 use super::svg::{Axis, Scale, bars, standalone_bars};
@@ -24,7 +27,7 @@ pub struct Share {
     pub most: f64,
 }
 
-/// The points that have a run with a single region to compare with.
+/// The shares of all outcomes for which there is a single-region run to compare with.
 #[must_use]
 pub fn shares(outcomes: &[Outcome]) -> Vec<Share> {
     let share = |outcome: &Outcome| {
@@ -81,6 +84,7 @@ impl Chart {
     }
 }
 
+/// The figure for the report; none if there are no shares.
 pub(super) fn draw(outcomes: &[Outcome]) -> Vec<Plot> {
     let Chart { x, y, series } = Chart::of(outcomes);
     let caption = format!("{TITLE}: medians over the seeds, simulated");

@@ -1,8 +1,9 @@
-//! Runs a replica's turn in time slices.
+//! Runs a simulated replica's turn in time slices. A *turn* is one pass of the replica's thread over its inputs.
 //!
 //! A turn that applies a large batch takes tens of milliseconds. If it kept its CPU for that long, two replicas would
-//! lock the network thread out of a node with two CPUs, and the rates would depend on which batches happen to overlap. So
-//! a turn is preempted like any thread, and each of its outputs leaves once the work before it has had its CPU time.
+//! lock the network thread out of a node with two CPUs, and the rates would depend on which batches happen to overlap.
+//! So a turn is preempted like any thread, and each of its outputs is sent once the work before it has had its CPU
+//! time.
 
 use std::collections::VecDeque;
 
@@ -15,11 +16,11 @@ use super::{Event, World, ns};
 /// The part of a turn that has not had its CPU time yet. Times are microseconds of CPU since the turn began.
 #[derive(Default)]
 pub(super) struct Turn {
-    /// The time that the turn has had.
+    /// The CPU time that the turn has had so far.
     spent_us: f64,
-    /// The time that it needs.
+    /// The CPU time that the whole turn needs.
     pub(super) cost_us: f64,
-    /// Its outputs, each with the time after which it leaves.
+    /// The unsent outputs in order, each with the CPU time after which it is sent.
     pub(super) outputs: VecDeque<(f64, Box<Outputs>)>,
 }
 
