@@ -1,5 +1,8 @@
-//! An inode's attributes and its content share one key. A mount that hears of a change of that key would have to drop
-//! the kernel's pages of the open file, even if another mount has only read it, and so changed its access time.
+//! Tells changes of a file's attributes from changes of its content, so that mounts can keep cached pages.
+//!
+//! An inode's attributes and its content share one key. A mount that gets an invalidation of that key would have to
+//! drop the kernel's pages of the open file, even if another mount has only read the file, and so changed its access
+//! time.
 //!
 //! Updates that cannot change a file's content, size or home therefore list its key a second time, in
 //! [`Changes::same_content`](crate::Changes::same_content). Any update that is not named here counts as new content.
@@ -16,7 +19,7 @@ use crate::wire::outcome::Done;
 use crate::wire::types::{FileKind, NodeRef};
 
 impl Namespace<'_> {
-    /// Records the keys that a successful update has changed in this group. Each must occur once.
+    /// Records the keys that a successful update has changed in this group. Each key must occur only once in `keys`.
     pub(crate) fn note_changed(&mut self, op: &FsOp, done: &Done, keys: impl Iterator<Item = Key>) {
         let first = self.changes.keys.len();
         self.changes.keys.extend(keys);
@@ -31,23 +34,25 @@ impl Namespace<'_> {
     }
 }
 
-/// Returns, in ascending order, the keys of files that have only changed as `same_content` says; see [`Changes`](crate::Changes).
+/// Returns, in ascending order, the keys of files whose content no update has changed: those that occur as often in
+/// `same_content` as in `changed`. See [`Changes`](crate::Changes).
 #[must_use]
 pub fn keys_with_same_content(changed: &[Key], same_content: &[Key]) -> Vec<Key> {
     if same_content.is_empty() {
         return Vec::new();
     }
 
-    let mut unexplained: BTreeMap<Key, isize> = BTreeMap::new();
+    let mut content_changes: BTreeMap<Key, isize> = BTreeMap::new();
     for key in same_content {
-        *unexplained.entry(*key).or_default() -= 1;
+        *content_changes.entry(*key).or_default() -= 1;
     }
     for key in changed {
-        unexplained.entry(*key).and_modify(|count| *count += 1);
+        content_changes.entry(*key).and_modify(|count| *count += 1);
     }
-    unexplained.into_iter().filter(|(_, count)| *count == 0).map(|(key, _)| key).collect()
+    content_changes.into_iter().filter(|(_, count)| *count == 0).map(|(key, _)| key).collect()
 }
 
+/// The regular file of this group that the update has changed, if its content, size and home are as before.
 fn file_with_same_content(op: &FsOp, done: &Done, group: GroupId) -> Option<NodeRef> {
     let node = match (op, done) {
         (FsOp::SetAttr { node, set }, _) if set.size.is_none() => node,

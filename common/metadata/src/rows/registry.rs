@@ -7,7 +7,9 @@ use crate::rows::store::Store;
 use crate::rows::{self, keys};
 use crate::wire::registry::{RegistryPage, Subject};
 
+/// The most entries in a page.
 const PAGE_ENTRIES: usize = 1024;
+/// A page ends with the entry that brings its values to this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The registry's totals.
@@ -15,11 +17,11 @@ const PAGE_BYTES: usize = 256 << 10;
 pub struct RegistryHead {
     /// Grows with each change.
     pub version: u64,
-    /// The number of intents.
+    /// The number of trees with an intent.
     pub trees: u64,
 }
 
-/// The entries after a subject, unless the registry has the version `known`.
+/// One page of the entries that follow the subject `after`. It is empty if the registry still has the version `known`.
 pub(crate) fn page(store: &dyn Store, known: u64, after: Option<Subject>) -> Result<RegistryPage, Error> {
     let head: RegistryHead = rows::read(store, &keys::registry_head())?.unwrap_or_default();
     let mut page = RegistryPage { version: head.version, ..RegistryPage::default() };
@@ -27,6 +29,7 @@ pub(crate) fn page(store: &dyn Store, known: u64, after: Option<Subject>) -> Res
         return Ok(page);
     }
 
+    // Appending a zero byte gives the smallest key after that of the subject.
     let start = after.map(|subject| [keys::registered(subject), vec![0]].concat()).unwrap_or_default();
     let mut bytes = 0;
     for (key, value) in store.scan(&[keys::REGISTERED], &start, PAGE_ENTRIES)? {

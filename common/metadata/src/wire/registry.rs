@@ -1,5 +1,10 @@
-//! The registry in the global group: what users have asked for, the buckets in which copies count, and the commands
-//! that are not finished. Tenants cannot read it, so it may hold paths.
+//! The registry: cluster-wide records that the global group stores. There are three main kinds:
+//!
+//! - An *intent* is the protection that a user has asked for a tree or a group. A tree is named by its *top* inode.
+//! - A bucket record identifies the bucket in which a region's copies count.
+//! - A command record describes an operator's command of several steps that has not finished.
+//!
+//! Tenants cannot read the registry, so it may hold paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use crate::wire::copies::InodePolicy;
 use crate::wire::types::{InodeId, NodeRef, TimeNs};
 
-/// Most trees with an intent. Every node keeps them in memory.
+/// The most trees with an intent. Every node keeps all intents in memory.
 pub const TREES_MAX: u64 = 1 << 16;
-/// Longest encoded entry.
+/// The size limit of an encoded entry.
 pub const ENTRY_BYTES_MAX: usize = 16 << 10;
 
-/// What a record is about.
+/// What a record is about. It is the record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
     /// The upgrade from a release without a registry.
@@ -23,7 +28,7 @@ pub enum Subject {
     Bucket(u16),
     /// A command, by [`CommandRecord::id`].
     Command(u32),
-    /// The tree with this top.
+    /// The tree with this top inode.
     Tree(InodeId),
     /// A group with a policy.
     Group(GroupId),
@@ -56,7 +61,7 @@ impl Record {
         }
     }
 
-    /// Its key.
+    /// The record's key.
     #[must_use]
     pub fn subject(&self) -> Subject {
         match self {
@@ -69,62 +74,65 @@ impl Record {
     }
 }
 
-/// The protection that was asked for a tree. It holds down to the next inode with an intent, so one that asks for
-/// nothing exempts a part of another tree.
+/// The protection that was asked for a tree. It applies down to the next inode with an intent of its own, so an intent
+/// that asks for nothing exempts a part of another tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
-    /// The directory or file. It may have moved since.
+    /// The directory or file at the top of the tree. It may have moved since the intent was written.
     pub top: NodeRef,
-    /// Its last known path.
+    /// The last known path of `top`.
     pub path: String,
-    /// Each inode's own policy must cover this one.
+    /// The data policy that each inode's own policy must cover.
     pub policy: InodePolicy,
     /// Set by `place set --survive`.
     pub survival: Option<Survival>,
-    /// The groups that hold its inodes, or get its new ones.
+    /// The groups that hold the tree's inodes, or get its new ones.
     pub groups: BTreeSet<GroupId>,
-    /// The groups of the directories above it.
+    /// The groups of the directories above `top`.
     pub groups_above: BTreeSet<GroupId>,
-    /// Whether the inodes follow it.
+    /// Whether the tree's inodes comply with the intent.
     pub state: IntentState,
 }
 
-/// What others must know of a group's policy, also while the group is down. The group's own row decides on copies.
+/// What others must know of a group's data policy, also while the group is down. Which copies are made is decided by
+/// the group's own row, not by this record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupIntent {
     /// The group.
     pub group: GroupId,
     /// The numbers of the policy's regions.
     pub regions: Vec<u16>,
-    /// The other groups that have had inodes below its directories, by a rename, a link or a clone.
+    /// The other groups that have had inodes below this group's directories, by a rename, a link or a clone. This group
+    /// is their *host*.
     pub guests: BTreeSet<GroupId>,
     /// The groups of the directories above those that `data set` has named.
     pub groups_above: BTreeSet<GroupId>,
 }
 
-/// A tree is to stay usable without any one region.
+/// The request that a tree stays usable after the loss of any one region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survival {
-    /// The numbers of its regions, the leading one first.
+    /// The numbers of the tree's regions, the leading region first.
     pub regions: Vec<u16>,
-    /// The group of all its inodes.
+    /// The group of all the tree's inodes.
     pub group: GroupId,
-    /// It was asked for a directory above, and ends with that one's.
+    /// Survival was asked for a directory above, and ends when that directory's survival ends.
     pub is_inherited: bool,
 }
 
-/// How far an [`Intent`] has reached its inodes.
+/// How far an [`Intent`] has been applied to the inodes of its tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IntentState {
-    /// Some may not follow it yet.
+    /// Some inodes may not comply yet.
     Applying,
-    /// All were seen to follow it.
+    /// All inodes were seen to comply.
     Applied,
-    /// The entry at this path could not be made to follow it. Nodes keep trying.
+    /// The entry at this path could not be made to comply. Nodes keep trying.
     Blocked(String),
-    /// The entry at this path did not follow it at the upgrade. That may be deliberate, so nodes leave it alone.
+    /// The entry at this path did not comply at the upgrade from a release without a registry. That may be deliberate,
+    /// so nodes leave the entry alone.
     Disputed(String),
-    /// The top was removed. A restore passes the intent on.
+    /// The tree's top was removed. The intent stays, so that a restore can pass it on.
     Removed,
 }
 
@@ -133,7 +141,7 @@ pub enum IntentState {
 pub struct BucketIncarnation {
     /// How often `region set` has replaced the region's bucket.
     pub generation: u32,
-    /// The random id in its stamp.
+    /// The random id in the bucket's stamp.
     pub stamp: String,
 }
 
@@ -142,9 +150,9 @@ pub struct BucketIncarnation {
 pub struct BucketRecord {
     /// The region's number.
     pub region: u16,
-    /// Copies count in no other.
+    /// Copies count only in this incarnation of the bucket.
     pub incarnation: BucketIncarnation,
-    /// It lacks blobs, and no scrub has found out which.
+    /// The bucket lacks blobs, and no scrub has found out which.
     pub needs_scrub: bool,
 }
 
@@ -160,7 +168,8 @@ pub enum CommandKind {
 }
 
 impl CommandKind {
-    /// Level 7 stores only the command line. Its commands are released, so this list never grows.
+    /// Infers the kind from the command line, which is all that level 7 stores. That level is released, so this list
+    /// never grows.
     fn of_level_7(words: &[String]) -> CommandKind {
         match Vec::from_iter(words.iter().map(String::as_str)).as_slice() {
             ["region", "set", ..] => CommandKind::Bucket,
@@ -174,35 +183,35 @@ impl CommandKind {
 /// A command in the registry.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordedCommand<'a> {
-    /// What it changes.
+    /// What the command changes.
     pub kind: CommandKind,
-    /// What its process has written.
+    /// What the command's process has written.
     pub record: &'a CommandRecord,
-    /// When its process last wrote the record.
+    /// When that process last wrote the record.
     pub heard: TimeNs,
 }
 
-/// A command of several steps. Its process rewrites the record while it runs.
+/// An operator's command of several steps. The process that runs the command rewrites the record meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRecord {
-    /// A hash of the thing that it changes, so that a later command on the same thing supersedes it.
+    /// A hash of the command's target, so that a later command on the same target supersedes this record.
     pub id: u32,
-    /// The arguments with which to repeat it.
+    /// The arguments with which to repeat the command.
     pub words: Vec<String>,
-    /// Data lack a protection until it has finished.
+    /// Data lack a protection until the command has finished.
     pub is_protecting: bool,
     /// Nothing is left to do once the intent of this tree is applied.
     pub ends_with: Option<InodeId>,
     /// The number of voters with which each of these groups is to end.
     pub voters: BTreeMap<GroupId, u8>,
-    /// The error with which it has stopped.
+    /// The error with which the command has stopped.
     pub failure: Option<String>,
 }
 
 /// A stored record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The registry's version after its last change.
+    /// The registry's version after the last change of this entry.
     pub version: u64,
     /// The time of that change.
     pub changed: TimeNs,
@@ -215,18 +224,18 @@ pub struct Entry {
 pub struct RegistryChange {
     /// The record's key.
     pub subject: Subject,
-    /// If set, the outcome is `Exists` unless the entry has this version. An absent one has zero.
+    /// If set, the outcome is `Exists` unless the entry has this version. An absent entry has version zero.
     pub expected: Option<u64>,
-    /// `None` deletes it.
+    /// The new record; `None` deletes the entry.
     pub next: Option<Record>,
 }
 
 /// Some entries, in the order of their subjects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryPage {
-    /// Differs after each change.
+    /// The registry's version, which differs after each change.
     pub version: u64,
-    /// None if the reader knows this version.
+    /// Empty if the reader already knows this version.
     pub entries: Vec<Entry>,
     /// Further entries may follow.
     pub has_more: bool,
@@ -241,12 +250,12 @@ impl RegistryPage {
     }
 }
 
-/// All entries.
+/// A reader's copy of the whole registry, put together from pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registry {
-    /// That of the first page.
+    /// The version of the first page.
     pub version: u64,
-    /// The entries.
+    /// The entries, by their keys.
     pub entries: BTreeMap<Subject, Entry>,
 }
 
@@ -289,7 +298,7 @@ impl Registry {
         Some(intent)
     }
 
-    /// The regions of the groups below whose directories this group has had inodes.
+    /// The policy regions of all other groups below whose directories `guest` has had inodes.
     #[must_use]
     pub fn regions_of_hosts(&self, guest: GroupId) -> BTreeSet<u16> {
         let hosts =
@@ -300,7 +309,8 @@ impl Registry {
         hosts.flatten().copied().collect()
     }
 
-    /// The regions in which promised files need this group's rows.
+    /// The regions in which the rows of group `id` are needed, because it holds protected inodes or directories above
+    /// them.
     #[must_use]
     pub fn regions_needing(&self, id: GroupId) -> BTreeSet<u16> {
         let regions = self.entries.values().filter_map(|entry| match &entry.record {

@@ -1,8 +1,11 @@
 //! The repair of one inode that a half-done command of several groups has damaged.
 //!
+//! After a failover or a restore, such a command may have executed in only some of its groups. In the table, "the last"
+//! refers to the order of the lists in a `Repair`.
+//!
 //! | found | becomes |
 //! | --- | --- |
-//! | an inode in several groups | it departs from all but the last; a file with other contents there gets a new number |
+//! | an inode in several groups | it leaves all but the last; a file with other contents there gets a new number |
 //! | names without an inode | they are removed |
 //! | a file with more or fewer names than links | its link count follows the names |
 //! | a directory with several names | it keeps the last |
@@ -19,28 +22,28 @@ use crate::wire::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
 /// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its directory.
+    /// The directory that holds the entry.
     pub dir: NodeRef,
-    /// Its name.
+    /// The entry's name.
     pub name: Bytes,
-    /// What it refers to.
+    /// The inode that the entry refers to.
     pub node: Dirent,
 }
 
-/// What a scan has found of an inode. Groups change nothing unless all of it still holds.
+/// What a scan has found of an inode. The groups change nothing unless all these findings still hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
-    /// The inode.
+    /// The inode's number.
     pub ino: InodeId,
-    /// The inode in each group where it has links.
+    /// The inode's attributes in each group where it has links.
     pub copies: Vec<Attr>,
-    /// All its names; left out while it has several copies.
+    /// All names of the inode; empty while it has several copies.
     pub names: Vec<Entry>,
-    /// The directory in which it gets its [`found_name`] in place of those.
+    /// If set, the directory in which the inode gets its [`found_name`], in place of `names`.
     pub lost_found_dir: Option<NodeRef>,
 }
 
-/// The name of an inode that had none.
+/// The name that a repair gives to an inode to which no path leads.
 #[must_use]
 pub fn found_name(ino: InodeId) -> String {
     format!("lost+found-{ino}")
@@ -70,7 +73,7 @@ impl Repair {
         self.names.split_at(self.names.len().saturating_sub(kept))
     }
 
-    /// True if it is one of the cases of the module's table, and names nothing twice.
+    /// True if the repair is one of the cases of the module's table, and lists no group or name twice.
     pub(crate) fn is_well_formed(&self) -> bool {
         let homes = BTreeSet::from_iter(self.copies.iter().map(|copy| copy.home));
         let names = BTreeSet::from_iter(self.names.iter().map(|entry| (entry.dir.ino, &entry.name)));

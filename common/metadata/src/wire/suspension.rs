@@ -1,7 +1,11 @@
-//! A region that was given up stays in every policy, so that its return restores them all. Meanwhile it is *suspended*:
-//! nobody waits for it, its copies stay pending, and a substitute, if the operator has named one, gets them too.
+//! Suspended regions: how data policies work while a region is given up after a failover.
 //!
-//! The topology says which regions that concerns. Each group has a copy, which orders the change with its updates.
+//! Such a region stays in every policy, so that its return restores them all. Meanwhile it is *suspended*: no writer
+//! waits for it, and its copies stay pending. If the operator has named a *substitute* region, the substitute gets
+//! those copies too.
+//!
+//! The topology says which regions are suspended. Each group keeps its own copy of that list, so that its log orders a
+//! change of the list with its updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +14,16 @@ use serde::{Deserialize, Serialize};
 use crate::wire::copies::InodePolicy;
 use crate::wire::types::TimeNs;
 
-/// The numbers of the suspended regions, each with that of its substitute.
+/// Maps the number of each suspended region to the number of its substitute, if it has one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspensions(pub BTreeMap<u16, Option<u16>>);
 
 /// A group's copy of the suspensions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSuspensions {
-    /// Those that hold in the group.
+    /// The suspensions that are in effect in the group.
     pub regions: Suspensions,
-    /// The time of their last change. Until then, writers have waited for other regions.
+    /// The time of their last change. Before that time, writers waited for a different set of regions.
     pub since: TimeNs,
 }
 
@@ -30,20 +34,23 @@ impl Suspensions {
         regions.iter().any(|region| self.0.contains_key(region))
     }
 
-    /// The region itself, or the one that stands in for it. A substitute may be lost in turn.
+    /// The region itself unless it is suspended, or else its substitute. A substitute may be suspended in turn, so this
+    /// follows the chain. `None` if the chain has no region that is not suspended.
     #[must_use]
     pub fn stand_in(&self, region: u16) -> Option<u16> {
         let chain = std::iter::successors(Some(region), |region| *self.0.get(region)?);
+        // Substitutes may form a cycle, hence the limit.
         chain.take(self.0.len() + 1).find(|region| !self.0.contains_key(region))
     }
 
-    /// Whether this region stands in for another.
+    /// Whether `region` is the substitute of some suspended region.
     #[must_use]
     pub fn has_substitute(&self, region: u16) -> bool {
         self.0.values().any(|substitute| *substitute == Some(region))
     }
 
-    /// The policy that is in effect.
+    /// The policy that is in effect: each suspended region is replaced or dropped, and `sync` is capped at the number
+    /// of regions that remain.
     #[must_use]
     pub fn apply(&self, policy: &InodePolicy) -> InodePolicy {
         let regions = BTreeSet::from_iter(policy.regions.iter().filter_map(|region| self.stand_in(*region)));

@@ -1,9 +1,15 @@
-//! A mount gives an inode the policy of a directory before it moves it there. But its view may be old, and older releases
-//! do not try, so the group of the directory checks again when it executes the update.
+//! Records inodes that enter a directory without that directory's data policy.
 //!
-//! It cannot protect a whole tree in one step, and a refusal would break programs that work. It therefore records the
-//! inode as [`Uncovered`]. The judge calls none of the group's promises kept until the sender or the steward has given
-//! the inode its policy.
+//! A data policy names the regions that keep copies of a file's blobs. A mount gives an inode the policy of a directory
+//! before it moves or links the inode there. But the mount's view may be stale, and older releases do not try, so the
+//! directory's group checks again when it executes the update.
+//!
+//! The group cannot protect a whole tree in one step, and a refusal would break programs that work. It therefore lets
+//! the update pass, and records the inode as [`Uncovered`]. None of the group's promises is reported as kept until the
+//! sender or the *steward*, the task that enforces policies on trees, has given the inode its policy.
+//!
+//! A *guest* is an inode that comes from another group and keeps its home there. It also needs the regions of the
+//! policy of the directory's group.
 
 use multicast::levels::ENFORCEMENT_LEVEL;
 use multicast::safeguard::Safeguard;
@@ -24,11 +30,13 @@ use crate::wire::types::{Attr, FileKind, NodeRef};
 /// An existing inode that gets a name in a further directory.
 struct Entrance {
     node: NodeRef,
-    /// The directory that it leaves.
+    /// The directory that the inode leaves, if the update is a rename.
     from: Option<NodeRef>,
+    /// The directory of the new name.
     to: NodeRef,
 }
 
+/// The files and directories that `op` links, publishes or renames into a directory.
 fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
     let all: SmallVec<[Entrance; 2]> = match *op {
         FsOp::Link { node, parent, .. } => smallvec![Entrance { node, from: None, to: parent }],
@@ -46,6 +54,7 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
 }
 
 impl Namespace<'_> {
+    /// Changes the group's policy or its suspended regions by compare-and-set, or removes `Uncovered` records.
     pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
         match change {
             PolicyChange::Replace { expected, regions } => {
@@ -80,6 +89,7 @@ impl Namespace<'_> {
             protection.inodes.extend((coverage != Coverage::default()).then_some((attr.ino, coverage)));
         }
 
+        // A bundle holds an inode that may move to another group. Its outstanding upload and copies are reported too.
         for ino in facts.bundle.iter().map(|bundle| bundle.row.attr.ino) {
             protection.logged.extend(logged_file(self.store, ino)?.map(|file| (ino, file)));
         }
@@ -95,12 +105,13 @@ impl Namespace<'_> {
         Ok(protection)
     }
 
-    /// Checks what an update has brought into this group's directories.
+    /// Records each inode that an update has brought into a directory of this group without the required policy.
     pub(crate) fn record_uncovered(&mut self, op: &FsOp, done: &Done) -> Result<(), Error> {
         let group = self.group;
         if self.level < ENFORCEMENT_LEVEL {
             return Ok(());
         }
+
         for Entrance { node, from, to } in entrances(op).filter(|entrance| entrance.to.home == group) {
             let Some(attr) = done.inodes().find(|attr| attr.ino == node.ino) else { continue };
             // A guest that only moves between this group's directories may be placed apart on purpose.
@@ -113,18 +124,21 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// True if the inode has the policy of its new directory and, if it is a guest, this group's regions too.
     fn is_covered(&self, attr: &Attr, entry: &Uncovered) -> Result<bool, Error> {
         let wanted = self.inode_policy(&self.owned_inode(entry.parent.ino)?.attr)?;
         if attr.home == self.group {
             return Ok(wanted.regions.is_empty() || self.inode_policy(attr)?.covers(&wanted));
         }
 
+        // The inode is in another group, which has sent its policies with its contribution.
         let reported = self.command.protection.inodes.iter().find(|(ino, _)| *ino == attr.ino);
         let Coverage { own, of_group } = reported.map(|(_, coverage)| coverage.clone()).unwrap_or_default();
         let has_region = |region: &u16| own.regions.contains(region) || of_group.contains(region);
         Ok(own.covers(&wanted) && (!entry.is_guest || self.group_regions()?.iter().all(has_region)))
     }
 
+    /// The regions of this group's own policy.
     fn group_regions(&self) -> Result<Vec<u16>, Error> {
         Ok(copies::policy(self.store)?.unwrap_or_default().regions)
     }

@@ -1,14 +1,15 @@
-//! Files with too many extents to move to another group at once.
+//! Moves a file to another group in steps, if the file has too many extents for one command.
 //!
-//! A [`MoveInodes`](crate::wire::op::FsOp::MoveInodes) of one such file is one step of its transfer, and its client
-//! repeats it. The file stays where it is, and can be written, until the last step.
+//! A [`MoveInodes`](crate::wire::op::FsOp::MoveInodes) of one such file is one step of its *transfer*, and the client
+//! repeats the command. The file stays in its old group, and can be written, until the last step.
 //!
-//! 1. Each step copies further extents, and again those that have changed since they were copied. They are invisible in
-//!    the new group, but count as references to their blobs there.
+//! 1. Each step copies further extents, and again the *stale* ones, which have changed since they were copied. The
+//!    copies are invisible in the new group, but count as references to their blobs there.
 //! 2. The step that copies the last extent also moves the inode. The old home then drops its extents in steps.
 //!
-//! Either group may end a transfer by itself: with the client's session, or because too much has changed. The next step
-//! then finds that the groups disagree, and clears both sides.
+//! Both groups record the progress in a `FileTransfer` row. Either may abort the transfer by itself: when the client's
+//! session ends, or because too much has changed. The next step then finds that the rows disagree, and clears both
+//! sides. An extent is identified by its *end*, the file offset at which it ends.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,8 @@ use crate::wire::outcome::Done;
 use crate::wire::types::{Attr, InodeId};
 use crate::wire::values::{Copied, ExtentRow, InodeRow, Source};
 
-/// A transfer ends when more copied extents have changed than this many steps take. They all go into the next one.
+/// A transfer is aborted when it has more stale extents than this many steps copy. That bounds the size of the next
+/// step, which carries all stale extents.
 const STALE_STEPS_MAX: usize = 4;
 
 impl Namespace<'_> {
@@ -47,7 +49,8 @@ impl Namespace<'_> {
         self.read(&keys::of_inode(keys::FILE_TRANSFER, ino))
     }
 
-    /// Contributes the next step of a large file that has so many names in the command, unless it cannot move.
+    /// In the file's home: adds the next step of a large file to the contribution `part`, unless the file cannot move.
+    /// `names` is the number of the file's names that the command lists.
     pub(super) fn offer_step(
         &self,
         row: InodeRow,
@@ -61,7 +64,8 @@ impl Namespace<'_> {
         let ino = row.attr.ino;
         let mut bundle = self.bundle_without_contents(row)?;
 
-        // The copies of the blobs that went ahead were requested under the policy of that time.
+        // A transfer continues only under the same data policy, because the copies of the blobs of earlier steps were
+        // requested under the policy of that time.
         let transfer = self.file_transfer(ino)?.filter(|known| known.to == to && known.policy == policy_of(&bundle));
         bundle.copied = transfer.as_ref().map(|transfer| transfer.copied);
         for end in transfer.into_iter().flat_map(|transfer| transfer.stale) {
@@ -78,7 +82,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Does this group's part of a step. [`Done::Staged`] up to zero means that the transfer begins anew.
+    /// Executes this group's part of a step. [`Done::Staged`] with an `upto` of zero means that the transfer restarts.
     pub(super) fn apply_step(
         &mut self,
         inode: &NamedInode,
@@ -92,6 +96,8 @@ impl Namespace<'_> {
         let Some((bundle, chunk)) = step.filter(|_| agreement.level >= FILE_TRANSFER_LEVEL) else {
             return Ok(Done::Moved(Vec::new()));
         };
+
+        // The old and the new group disagree on the progress, so both start over.
         if bundle.copied != agreement.facts.ahead {
             if is_party {
                 self.end_transfer(ino)?;
@@ -112,10 +118,11 @@ impl Namespace<'_> {
         }
 
         if is_party {
-            // Each step has another number, so that a group which a failover has set back is noticed.
+            // Each step gets a new id, so that a group which has lost a step in a failover disagrees with the other.
             let copied = Copied { transfer: agreement.time.0.cast_unsigned(), upto: chunk.upto };
             let transfer = FileTransfer { session, to, copied, policy: policy_of(bundle), stale: BTreeSet::new() };
             self.put(keys::of_inode(keys::FILE_TRANSFER, ino), rows::encode(&transfer))?;
+            // A session that has already ended would never clean up this transfer.
             if self.store.get(&keys::session(session))?.is_none() {
                 self.end_transfer(ino)?;
             }
@@ -132,9 +139,11 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// In the new group: stores the extents of a step, in place of the stale ones.
     fn receive_extents(&mut self, bundle: &InodeBundle) -> Result<(), Error> {
         let ino = bundle.row.attr.ino;
-        // The session may have ended since the contribution. The command's lock has kept the extents.
+        // The session may have ended since the contribution, which schedules the removal of the earlier extents. The
+        // command's lock has kept them, so the removal is cancelled.
         self.end_deferred(ino)?;
 
         // References are added first, so that a blob which stays never looks like garbage.
@@ -157,6 +166,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// Moves the inode itself, and points its names to the new group.
     fn complete_transfer(&mut self, inode: &NamedInode, to: GroupId, bundle: &InodeBundle) -> Result<(), Error> {
         let ino = inode.node.ino;
         self.repoint_names(inode, to)?;
@@ -171,7 +181,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Notes the extents that have changed in a file which was large, by their ends. `row` is the file afterwards.
+    /// Marks the extents with these `ends` as stale, after a change of a file that was large. `row` is the file after
+    /// the change. Aborts the transfer if the file is no longer large, or too many extents are stale.
     pub(super) fn note_stale_extents(&mut self, row: &InodeRow, ends: &[u64]) -> Result<(), Error> {
         let Some(mut transfer) = self.file_transfer(row.attr.ino)? else { return Ok(()) };
         transfer.stale.extend(ends.iter().filter(|end| **end <= transfer.copied.upto));
@@ -183,14 +194,14 @@ impl Namespace<'_> {
         }
     }
 
-    /// Gives up a file's transfer, with the extents that have arrived here.
+    /// Aborts a file's transfer. The new group also schedules the removal of the extents that have arrived.
     pub(super) fn end_transfer(&mut self, ino: InodeId) -> Result<(), Error> {
         let Some(transfer) = self.file_transfer(ino)? else { return Ok(()) };
         self.remove(&keys::of_inode(keys::FILE_TRANSFER, ino))?;
         if transfer.to == self.group { self.defer_delete(ino, &DeferredDelete::Extents) } else { Ok(()) }
     }
 
-    /// Gives up the transfers of a session that has ended.
+    /// Aborts the transfers of a session that has ended.
     pub(super) fn end_transfers_of(&mut self, session: SessionId) -> Result<(), Error> {
         for (key, value) in self.store.scan(&[keys::FILE_TRANSFER], &[], usize::MAX)? {
             if rows::decode::<FileTransfer>(&key, &value)?.session == session {
@@ -200,13 +211,13 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Removes what a transfer has left of a file that has shrunk since, and now arrives at once.
+    /// Removes the leftovers of a transfer, for a file that has shrunk since and now arrives in a single command.
     pub(super) fn clear_transfer(&mut self, ino: InodeId) -> Result<(), Error> {
         self.end_transfer(ino)?;
         if self.deferred(ino)? == Some(DeferredDelete::Extents) { self.finish_deferred(ino) } else { Ok(()) }
     }
 
-    /// Removes up to `limit` extents of a file that is not here, and returns their number.
+    /// Removes up to `limit` extents of a file whose inode is not in this group, and returns their number.
     pub(super) fn drain_extents(&mut self, ino: InodeId, limit: usize) -> Result<usize, Error> {
         let extents = self.extents_after(ino, 0, limit)?;
         for (end, extent) in &extents {
@@ -228,6 +239,7 @@ impl Namespace<'_> {
     }
 }
 
+/// The file's own data policy, encoded.
 fn policy_of(bundle: &InodeBundle) -> Option<Bytes> {
     bundle.xattrs.iter().find(|(name, _)| name == POLICY_XATTR).map(|(_, policy)| policy.clone())
 }

@@ -1,12 +1,15 @@
-//! A small new file may be committed as one [tail](crate::wire::compaction), and move to its blob moments later. It must
-//! then be stored as if its writer had put it.
+//! Folding: moves the content of a small new file from the metadata into a blob.
 //!
-//! Whoever uploads it may be in another region, and the file in another group by then. So a [`LoggedFile`] names the
-//! writer's region until the upload, and the tail moves only by a rewrite that has taken it into account.
+//! To save the wait for an upload, such a file may be committed as one [tail](crate::wire::compaction), that is, as
+//! inline bytes in the log. It is uploaded moments later, and must then be stored as if its writer had uploaded it.
 //!
-//! If history saved the tail like any replaced row, every replica would keep the bytes of all such files for the whole
-//! window, and for as long as any snapshot of that time. The move changes no byte, so it is applied to the past as well:
-//! the rows keep their stamps, and no past row is saved.
+//! The uploader may be in another region, and the file in another group by then. So a [`LoggedFile`] names the writer's
+//! region until the upload, and only a rewrite that has taken this region into account may move the tail.
+//!
+//! History saves each replaced row as a *past row*, and *stamps* rows with the moment of their last change. If it saved
+//! the tail too, every replica would keep the bytes of all such files for the whole history window, and for as long as
+//! any snapshot of that time exists. A fold changes no byte of the file, so it is applied to the past as well: the rows
+//! keep their stamps, and no past row is saved.
 
 use multicast::Moment;
 use multicast::levels::LOG_FIRST_LEVEL;
@@ -40,11 +43,12 @@ impl Namespace<'_> {
             && self.command.scope.is_none()
     }
 
+    /// Records that the file's content is in the log, and still to be uploaded.
     pub(super) fn note_logged(&mut self, ino: InodeId, file: LoggedFile) -> Result<(), Error> {
         self.put(keys::of_inode(keys::LOGGED, ino), rows::encode(&file))
     }
 
-    /// The file has been uploaded, has lost its tail, or has left the group.
+    /// Removes the record of a file that has been uploaded, has lost its tail, or has left the group.
     pub(super) fn forget_logged(&mut self, ino: InodeId) -> Result<(), Error> {
         if self.level < LOG_FIRST_LEVEL || logged_file(self.store, ino)?.is_none() {
             return Ok(());
@@ -52,13 +56,14 @@ impl Namespace<'_> {
         self.remove(&keys::of_inode(keys::LOGGED, ino))
     }
 
-    /// The record that a file which has moved here had in its old group.
+    /// For a file that the current command moves here: the record that the file had in its old group.
     pub(super) fn arrived_logged(&self, ino: InodeId) -> Option<LoggedFile> {
         let reported = self.command.protection.logged.iter().find(|(logged, _)| *logged == ino);
         reported.map(|(_, file)| *file).filter(|_| self.level >= LOG_FIRST_LEVEL)
     }
 
-    /// False if a rewrite would upload a file elsewhere than to its writer's region, without knowing of that region.
+    /// False if a rewrite would upload a logged file elsewhere than to its writer's region, and was planned without
+    /// knowing that region. `known_origin` is the writer's region according to the rewrite's sender.
     pub(super) fn respects_origin(&self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<bool, Error> {
         let Some(file) = logged_file(self.store, rewrite.node.ino)? else { return Ok(true) };
         Ok(!moves_tails(rewrite) || rewrite.blob.id.origin == file.origin || known_origin == Some(file.origin))
@@ -77,12 +82,15 @@ impl Namespace<'_> {
         let inode_key = keys::inode(row.attr.ino);
         let written_at = self.stamp(&extent_key)?;
         let changed_at = self.stamp(&inode_key)?;
+
+        // The inode's past rows from after the write of the tail count its bytes, and must be corrected.
         let from = past::key(&inode_key, written_at.next());
         let past_rows = self.store.scan(&past::versions(&inode_key), &from, PAST_ROWS_MAX + 1)?;
         if past_rows.len() > PAST_ROWS_MAX {
             return Ok(false);
         }
 
+        // History is switched off for the replacement, so that it saves no past row.
         let was_recording = std::mem::replace(&mut self.is_recording, false);
         let replaced = self.replace_tail(row.clone(), piece);
         self.is_recording = was_recording;
@@ -105,6 +113,7 @@ impl Namespace<'_> {
         self.put_inode(&row)
     }
 
+    /// The moment from which the row has its present value; zero if the row is absent.
     fn stamp(&self, key: &[u8]) -> Result<Moment, Error> {
         Ok(self.store.get(key)?.map_or(Moment::ZERO, |value| past::since(key, &value)))
     }
@@ -115,7 +124,8 @@ impl Namespace<'_> {
         self.store.put(key, stamped)
     }
 
-    /// A past row of the inode counts the tail among its inline bytes. A restore of that moment would bring it back.
+    /// Subtracts the tail from the inline bytes of a past row of the inode. Otherwise a restore of that moment would
+    /// bring back a count that includes the tail.
     fn uncount_tail(&mut self, key: Vec<u8>, old: &[u8], tail_bytes: u32) -> Result<(), Error> {
         let version = Version::decode(&key, old)?;
         let Some(value) = &version.row.value else { return Ok(()) };
@@ -130,6 +140,7 @@ impl Namespace<'_> {
     }
 }
 
+/// True if the rewrite moves any inline bytes into its blob.
 pub(super) fn moves_tails(rewrite: &Rewrite) -> bool {
     rewrite.ranges.iter().any(|range| matches!(range.from, Found::Inline(_)))
 }

@@ -9,8 +9,10 @@ use crate::wire::outcome::{Done, Errno};
 use crate::wire::registry::{ENTRY_BYTES_MAX, Entry, RegistryChange, Subject, TREES_MAX};
 
 impl Namespace<'_> {
+    /// Writes or deletes one record. Fails with `Exists` if the entry does not have the expected version.
     pub(crate) fn register(&mut self, change: &RegistryChange) -> OpResult<Done> {
         let refuse = |errno| Err(EarlyExit::errno(Rank::Limit, errno));
+
         let key = keys::registered(change.subject);
         let present = self.read(&key)?.map(|entry: Entry| entry.version);
         if change.expected.is_some_and(|expected| expected != present.unwrap_or(0)) {
@@ -18,7 +20,7 @@ impl Namespace<'_> {
         }
 
         let mut head: RegistryHead = self.read(&keys::registry_head())?.unwrap_or_default();
-        // With the time in it, no version comes again after a failover has lost entries.
+        // The version is at least the current time, so none is reused after a failover has lost log entries.
         head.version = head.version.saturating_add(1).max(self.now.0.try_into().unwrap_or(0));
         if let Subject::Tree(_) = change.subject {
             head.trees = (head.trees + u64::from(change.next.is_some())).saturating_sub(present.is_some().into());
