@@ -1,5 +1,8 @@
-//! A search that finds nothing proves little, unless it is known to find faults. Simulated clusters can therefore switch
-//! off one safeguard, and must then fail. The list is in this crate because all others use it.
+//! Switches that turn off single safety checks, to test the simulator itself.
+//!
+//! A search for faults that finds nothing proves little, unless it is known to find real ones. A simulated cluster can
+//! therefore switch off one *safeguard*, and the search must then report a failure. The list is in this crate because
+//! all other crates use it.
 //!
 //! Without the feature `explore`, every safeguard is on at compile time.
 
@@ -7,51 +10,52 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-/// Set before a simulation begins, for all of its processes.
+/// The safeguard that is off, if any. Set before a simulation begins, for all of its processes.
 static DISABLED: OnceLock<Safeguard> = OnceLock::new();
 
-/// A check without which a promise was once broken.
+/// A check without which a promise (the protection that a user has asked for) can be broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Safeguard {
-    /// A wait fails for an update that a force has discarded.
+    /// A wait for an update fails if a forced membership change has discarded the update.
     Generations,
-    /// A node with a successor refuses updates.
+    /// A node refuses updates once a restore or a failover has continued without it.
     Successors,
-    /// A restore dials the old nodes, and distrusts its own clock.
+    /// A restore checks whether the old nodes still answer, and distrusts its own clock.
     Predecessors,
-    /// A failover waits for a silent node with promised updates.
+    /// A failover waits for a silent node that may have promised updates.
     SilentMembers,
     /// A mount copies another region's blob into its own bucket.
     ForeignBlobs,
-    /// An upload gets the policy that its directory has at its end.
+    /// An upload gets the policy that its directory has when the upload ends.
     LatePolicies,
-    /// A group records the inodes that enter without their policy.
+    /// A group records the inodes that enter a directory without its policy.
     Uncovered,
     /// A node's removal checks the quorums in the topology that it changes.
     RemovalQuorums,
-    /// A change of a group's policy names the one that it replaces.
+    /// A change of a group's policy fails unless it names the policy that it replaces.
     PolicyCondition,
-    /// A new promise waits for the logs.
+    /// A new promise of `sync` waits until the groups' logs have reached enough regions.
     SpreadLogs,
-    /// A sample covers all of a writer's blobs.
+    /// A sample of blobs is drawn from all of a writer's blobs, not from one page of rows.
     WideSamples,
-    /// A remedy removes all lost regions at once.
+    /// The command that is suggested for a broken promise removes all lost regions at once.
     WholeRemedies,
-    /// A region's return passes over files whose contents the cluster has.
+    /// A region's return skips the files whose contents the cluster already has.
     KnownUpdates,
     /// A file that went to the log first is uploaded to its writer's region.
     LoggedOrigins,
 }
 
 impl Safeguard {
-    /// False only in a simulation that has switched it off.
+    /// False only in a simulation that has switched this safeguard off.
     #[inline]
     #[must_use]
     pub fn is_on(self) -> bool {
         !cfg!(feature = "explore") || DISABLED.get() != Some(&self)
     }
 
-    /// Switches it off for good. False if this build cannot, or another is off already.
+    /// Switches this safeguard off for the rest of the process. False if this build cannot, or a safeguard is off
+    /// already.
     #[must_use]
     pub fn disable(self) -> bool {
         cfg!(feature = "explore") && DISABLED.set(self).is_ok()

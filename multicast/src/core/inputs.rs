@@ -12,14 +12,15 @@ pub struct Durable {
     pub promised: Ballot,
     /// The oldest entry that can be read back; zero or one if the log was never truncated.
     pub first: LogIndex,
-    /// The end of the log, dense: all entries above the applied index at least, and the one at it unless that is zero.
+    /// The end of the log, without gaps. It has at least all entries above the applied index, and the entry at that
+    /// index unless the index is zero.
     pub entries: Vec<Entry>,
 }
 
 /// A change to the set of open sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionChange {
-    /// The client wants to begin. Its id is new: drawn at random and never used before.
+    /// A client opens a session. The id is new: drawn at random and never used before.
     Open(SessionId),
     /// The client is done, or has not been heard of for too long.
     Close(SessionId),
@@ -37,7 +38,7 @@ pub struct DeferrableInputs {
 /// Why [`Core::skip_entry`] did nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SkipRefused {
-    /// This replica is not halted, or at another entry.
+    /// This replica is not halted, or is halted at another entry.
     #[error("the node's replica is not halted at that entry")]
     NotHalted,
     /// Another replica is primary, and may be able to execute the entry.

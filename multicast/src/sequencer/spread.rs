@@ -1,16 +1,20 @@
 //! Keeps a command of several groups atomic when a region is lost with the end of its logs.
 //!
-//! An entry has *spread* once a member in a second region has it on disk, because a failover then keeps it.
+//! A group whose quorum is in one region can lose committed entries in a failover. If other groups had acted on such an
+//! entry, the command would be half done. So a primary withholds two *facts*, its messages to the other destinations,
+//! until their entries have *spread*: a *far member*, one in another region, has them on disk, so a failover keeps
+//! them.
 //!
-//! 1. A contribution leaves its group only when the `Commit` has spread. So if any destination has executed the command,
-//!    every other one still has it committed after a failover.
-//! 2. `Closed` leaves only when the `Finish` has spread. So the contributions that such a group needs are still kept.
+//! 1. A contribution, the group's verdict on the command, leaves the group only when the `Commit` has spread. So if any
+//!    destination has executed the command, every other one still has it committed after a failover.
+//! 2. `Closed`, which lets the others forget the command, leaves only when the `Finish` has spread. So a group that
+//!    loses its `Finish` can still get the contributions that it needs.
 //!
-//! A far member knows first that an entry has spread. It [relays](relay) the contribution within its region, which saves
-//! the round trip of its acknowledgement.
+//! A far member knows first that an entry has spread. It [relays](relay) the contribution within its region, which
+//! saves the round trip of its acknowledgement.
 //!
-//! A group whose far members are all silent goes on without them: a dead region must not stop the groups of others.
-//! But it [takes nothing over](Stake::Takeover) meanwhile, as it would have the only copy.
+//! A group whose far members are all silent goes on without them: a dead region must not stop the groups of others. But
+//! it [takes nothing over](Stake::Takeover) from another group meanwhile, as it would have the only copy.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,22 +37,25 @@ pub(super) enum Withheld {
     Closed,
 }
 
-/// How far this primary's facts may be told.
+/// A primary's record of which facts it may send, and which still wait.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Spread {
-    /// The entries up to here have spread.
+    /// The entries up to this index have spread.
     reached: LogIndex,
-    /// Those up to here were applied before or while all far members were silent.
+    /// The entries up to this index were applied before or while all far members were silent. Their facts need not
+    /// wait, unless the command is a takeover.
     waived: LogIndex,
-    /// In the order of their entries.
+    /// The waiting facts, each with the index of its entry, in log order.
     withheld: VecDeque<(LogIndex, CommandId, Withheld)>,
-    /// Since when another group is heard although no far member is. Their silence alone may be a cut that is healing.
+    /// Since when another group has been heard although no far member is. The silence of the far members is not enough
+    /// by itself, because it may be a network cut that is healing.
     alone_since: Option<Time>,
+    /// `Event::FarMembersSilent` has been emitted for the present silence.
     has_reported: bool,
 }
 
 impl Spread {
-    /// True if the fact of a command's entry at `index` may be told.
+    /// True if the fact of a command's entry at `index` may be sent.
     pub(super) fn has_released(&self, multi: &MultiCommand, index: LogIndex) -> bool {
         match multi.stake {
             _ if index <= self.reached => true,
@@ -60,17 +67,18 @@ impl Spread {
 }
 
 impl Sequencer {
-    /// Sends a fact of the entry that was just applied, as soon as that has spread.
+    /// Sends a fact of the entry that was just applied, as soon as that entry has spread.
     pub(super) fn send_when_spread(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
         self.withhold(cx, id, fact);
         self.release_facts(cx);
     }
 
+    /// Queues a fact at the applied index, or sends it at once if the command has nothing at stake.
     fn withhold(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
         if let Some((multi, (reached, _))) = self.multis.get_mut(id).zip(far_progress(cx)) {
             multi.stake = stake_in(cx, multi);
             if multi.stake == Stake::Nothing {
-                return self.tell(cx, id, fact);
+                return self.send_fact(cx, id, fact);
             }
             if matches!(fact, Withheld::Contribution) && reached < cx.order.applied() {
                 cx.log.expedite(cx.order.applied());
@@ -79,7 +87,7 @@ impl Sequencer {
         self.spread.withheld.push_back((cx.order.applied(), id, fact));
     }
 
-    fn tell(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
+    fn send_fact(&mut self, cx: &mut CallContext<'_>, id: CommandId, fact: Withheld) {
         match fact {
             Withheld::Contribution => self.broadcast_facts(cx, id),
             Withheld::Closed => {
@@ -89,7 +97,8 @@ impl Sequencer {
         }
     }
 
-    /// A new primary does not know which facts its predecessor has sent.
+    /// Withholds the facts of all known commands, because a new primary does not know which of them its predecessor has
+    /// sent.
     pub(super) fn withhold_inherited(&mut self, cx: &mut CallContext<'_>) {
         self.advance_spread(cx);
         if self.spread.reached >= cx.order.applied() {
@@ -106,7 +115,7 @@ impl Sequencer {
         !self.spread.withheld.is_empty()
     }
 
-    /// Sends the facts that may be told by now.
+    /// Sends the withheld facts that need not wait any longer.
     pub(crate) fn release_facts(&mut self, cx: &mut CallContext<'_>) {
         if !self.withholds_facts() {
             return;
@@ -117,13 +126,14 @@ impl Sequencer {
         while let Some(&(index, id, fact)) = self.spread.withheld.get(at)
             && index <= self.spread.reached.max(self.spread.waived)
         {
+            // A takeover waits even if its entry is waived, but must not hold up the facts behind it.
             if self.multis.get(id).is_some_and(|multi| !self.spread.has_released(multi, index)) {
                 at += 1;
                 continue;
             }
 
             self.spread.withheld.remove(at);
-            self.tell(cx, id, fact);
+            self.send_fact(cx, id, fact);
         }
     }
 
@@ -137,7 +147,8 @@ impl Sequencer {
         facts
     }
 
-    /// Another group's primary was heard.
+    /// Called when another group's primary was heard. If the far members are silent, this starts the timeout after
+    /// which the group goes on without them.
     pub(super) fn note_contact(&mut self, cx: &CallContext<'_>) {
         let Some((_, heard)) = far_progress(cx) else { return };
         let is_silent = cx.now.ms_since(heard) >= self.timing.election_timeout_ms / 2;
@@ -147,13 +158,14 @@ impl Sequencer {
         }
     }
 
+    /// Updates `reached` and `waived` from the progress of the far members.
     fn advance_spread(&mut self, cx: &mut CallContext<'_>) {
         let applied = cx.order.applied();
         let (reached, heard) = far_progress(cx).unwrap_or((applied, cx.now));
         self.spread.reached = self.spread.reached.max(reached.min(applied));
 
-        let is_long_ago = |since| since > heard && cx.now.ms_since(since) >= self.timing.election_timeout_ms;
-        if self.spread.alone_since.is_some_and(is_long_ago) {
+        let has_timed_out = |since| since > heard && cx.now.ms_since(since) >= self.timing.election_timeout_ms;
+        if self.spread.alone_since.is_some_and(has_timed_out) {
             self.spread.waived = applied;
             if !std::mem::replace(&mut self.spread.has_reported, true) {
                 cx.outputs.push_back(Output::Event(Event::FarMembersSilent));
@@ -168,29 +180,33 @@ pub(super) fn would_stall(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
     far_progress(cx).is_some_and(is_silent) && stake_in(cx, multi) == Stake::Takeover
 }
 
+/// What a failover of this group could lose of the command. Never more than the stake already recorded.
 fn stake_in(cx: &CallContext<'_>, multi: &MultiCommand) -> Stake {
     multi.command.as_ref().map_or(multi.stake, |command| multi.stake.min((cx.config.stake)(cx.config.group, command)))
 }
 
-/// True if all other destinations have a quorum in this region, so that they work on when it is alone.
+/// True if all other destinations have a quorum in this region, so that they keep working when it is cut off.
 pub(super) fn stays_in_region(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
-    let is_here = |members| has_quorum_beside(cx.config, members, cx.config.replica);
+    let is_here = |members| has_quorum_near(cx.config, members, cx.config.replica);
     multi.others.groups().all(|group| cx.directory.get(&group).is_some_and(is_here))
 }
 
-fn has_quorum_beside(config: &Config, members: &Membership, node: ReplicaId) -> bool {
+/// True if the voters in the region of `node` form a quorum of `members`.
+fn has_quorum_near(config: &Config, members: &Membership, node: ReplicaId) -> bool {
     let Some(region) = config.regions.get(&node) else { return false };
     members.voters().filter(|voter| config.regions.get(&voter.replica) == Some(region)).count() >= members.quorum_size()
 }
 
-/// The longest log in another region, and the last answer from there. `None` if no fact has to wait.
+/// The longest log of a far member, and the time of the last answer from one. `None` if no fact has to wait: the group
+/// has no far member, or its level is too low.
 fn far_progress(cx: &CallContext<'_>) -> Option<(LogIndex, Time)> {
     let regions = &cx.config.regions;
     let own = regions.get(&cx.config.replica).filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
     cx.log.best_of(|replica| regions.get(&replica).is_some_and(|region| region != own))
 }
 
-/// The messages of a follower that has applied the `Commit` of `id`: none unless another region has a quorum by itself.
+/// The messages with which a follower that has applied the `Commit` of `id` passes the contribution to the other
+/// destinations' voters in its own region. There are none unless another region has a quorum of this group by itself.
 pub(crate) fn relay(
     config: &Config,
     directory: &BTreeMap<GroupId, Membership>,
@@ -205,9 +221,7 @@ pub(crate) fn relay(
 
     let founders = Membership::genesis(config.voters());
     let members = order.membership().map_or(&founders, |members| members);
-    if !members
-        .voters()
-        .any(|voter| region_of(voter.replica) != own && has_quorum_beside(config, members, voter.replica))
+    if !members.voters().any(|voter| region_of(voter.replica) != own && has_quorum_near(config, members, voter.replica))
     {
         return Vec::new();
     }

@@ -1,25 +1,30 @@
 //! Keeps queues from forming behind a command that waits for a dead group.
 //!
-//! A command that conflicts with such a *stalled* one has to wait, but it must not pass that on to commands that conflict
-//! only with itself. So it leaves the queues. One of a single group is not logged yet, and is set aside until it can
-//! take a new place. One of several groups holds locks in the others, so it [yields](crate::Record::Yield).
+//! A command has *stalled* when it has waited for another group for `stall_ms`. A command that conflicts with a stalled
+//! one has to wait too, but it must not block further commands that conflict only with itself. So it leaves the
+//! conflict queues:
+//!
+//! - A single-group command is *held*, and not logged yet. It is set aside, and gets a new timestamp when the stall
+//!   ends.
+//! - A multi-group command holds locks in the other groups, so it [yields](crate::Record::Yield): it ends without
+//!   effect, and its client retries.
 
 use super::multi::Stage;
 use super::{CallContext, Sequencer};
 use crate::ids::{CommandId, Timestamp};
 
 impl Sequencer {
-    /// Marks a command that has waited for too long for another group. True if that is news.
+    /// Marks a command as stalled if it has waited too long for another group. True if this call has marked it.
     pub(super) fn mark_if_stalled(&mut self, cx: &CallContext<'_>, id: CommandId) -> bool {
         let Some(multi) = self.multis.get(id) else { return false };
         let is_stalled = matches!(multi.stage, Stage::Preparing | Stage::Committing)
             && cx.now.ms_since(multi.stage_since) >= self.timing.stall_ms();
-        let is_news = is_stalled && self.conflicts.contains(id) && !self.stalled.contains(id);
+        let is_new = is_stalled && self.conflicts.contains(id) && !self.stalled.contains(id);
 
-        if let Some(command) = multi.command.as_ref().filter(|_| is_news) {
+        if let Some(command) = multi.command.as_ref().filter(|_| is_new) {
             self.stalled.insert(command, multi.bound);
         }
-        is_news
+        is_new
     }
 
     /// Wakes all commands that wait for a conflicting one.
@@ -28,13 +33,14 @@ impl Sequencer {
         self.awake.extend(self.held.keys().copied().chain(ordered.map(|(id, _)| id)));
     }
 
-    /// A command has advanced or ended. Those that were set aside for it are woken in the order of their arrival.
+    /// Called when a command has advanced or ended. If it was stalled, this wakes the held commands in the order of
+    /// their timestamps, so that those which were set aside keep their order of arrival.
     pub(super) fn end_stall(&mut self, id: CommandId) {
         if !self.stalled.contains(id) {
             return;
         }
         self.stalled.remove(id, &mut self.awake);
-        // It may now be blocked by another stalled command.
+        // The command itself may now be blocked by another stalled command.
         self.awake.push_back(id);
 
         let mut held: Vec<_> = self.held.iter().map(|(&id, held)| (held.timestamp, id)).collect();
@@ -42,10 +48,12 @@ impl Sequencer {
         self.awake.extend(held.into_iter().map(|(_, id)| id));
     }
 
-    /// Sets a held command aside, or gives it a new place, as the stalled commands require. True while it is aside.
+    /// Takes a held command out of the queues if a stalled command blocks it, and queues it again with a new timestamp
+    /// once none does. True while the command is set aside.
     pub(super) fn steps_aside(&mut self, cx: &CallContext<'_>, id: CommandId) -> bool {
         let Some(held) = self.held.get(&id) else { return false };
         let is_queued = self.conflicts.contains(id);
+        // A command that is set aside would get a new timestamp, so every stalled command precedes it.
         let place = if is_queued { held.timestamp } else { Timestamp(u64::MAX) };
         if self.stalled.blocker(&held.command, place).is_some() {
             self.conflicts.remove(id, &mut self.awake);
