@@ -1,9 +1,14 @@
-//! One identity, one process: tells a restarted node from a copy of its disk.
+//! Ensures that only one process runs as a node, by telling a restart from a *clone*: a copy of the node's disk.
 //!
-//! A copy has the node's incarnation, but not its later promises and entries, so a quorum that includes it can lose
-//! acknowledged updates. Each disk therefore lists its [`Starts`], and messages carry a [`Mark`]. Every node is a
-//! [`Witness`] of the others: it listens to a new process only if that disk's past includes the last mark it has heard.
-//! One witness may have missed what another knows, so a process asks all of them before it runs ([`Admission`]).
+//! A clone has the node's incarnation, but not its later promises and entries, so a quorum that includes it can lose
+//! acknowledged updates. Three things prevent that:
+//!
+//! - Each disk lists its [`Starts`], the processes that have run on it. Each message carries a [`Mark`]: the sender's
+//!   process and how far its log has come.
+//! - Every node is a [`Witness`] of the others. It accepts a new process only if the starts of that process's disk
+//!   include the last mark that the witness has heard.
+//! - One witness may have missed what another knows, so a process asks all of them before it runs ([`Admission`]). It
+//!   also calls its own address, where the *original* of a clone would answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,19 +16,20 @@ use std::fmt;
 use multicast::ids::{Incarnation, ReplicaId};
 use serde::{Deserialize, Serialize};
 
-/// Starts that a disk remembers. A witness that has missed more of them compares only the lengths of the logs.
+/// A disk remembers this many starts. A witness that has missed more of them compares only the lengths of the logs.
 const STARTS_MAX: usize = 256;
-/// Disks of one node that a witness remembers.
+/// A witness remembers this many disks of each node.
 const DISKS_MAX: usize = 4;
-/// How long a process that has lost its address leaves an original to come back there. After that it counts as moved.
+/// If the node's address no longer leads to this process, it waits this long for an original to answer there. After
+/// that the node counts as moved.
 pub const ORIGINAL_WAIT_MS: u64 = 30_000;
 
 /// A point in the life of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// The process, by a random number.
+    /// The random id of the process.
     pub process: u64,
-    /// The durable batches that the log has had. No crash lowers it.
+    /// The number of batches that the log has ever written durably. No crash lowers it.
     pub batches: u64,
 }
 
@@ -33,14 +39,15 @@ pub struct Starts {
     disk: Incarnation,
     /// The number of starts before the latest.
     number: u64,
-    /// Where each earlier process ended, the oldest first.
+    /// The final mark of each earlier process, the oldest first.
     ends: Vec<Mark>,
-    /// Where the latest began.
+    /// The mark at which the latest process began.
     latest: Mark,
 }
 
 impl Starts {
-    /// The starts of `disk`, once a further process has begun at `latest`.
+    /// The starts of `disk`, once a further process has begun at `latest`. `before` is ignored if it is of another
+    /// disk.
     #[must_use]
     pub fn after(before: Option<Starts>, disk: Incarnation, latest: Mark) -> Starts {
         let Some(before) = before.filter(|before| before.disk == disk) else {
@@ -53,17 +60,19 @@ impl Starts {
         Starts { disk, number: before.number + 1, ends, latest }
     }
 
-    /// The latest process.
+    /// The id of the latest process.
     #[must_use]
     pub fn process(&self) -> u64 {
         self.latest.process
     }
 
-    /// What this process tells one that has called at its address under its name.
+    /// Answers a caller that claims to be this same node. Only this process itself, calling its own address, is
+    /// accepted.
     pub fn answer_namesake(&self, caller: &Starts) -> Answer {
         if caller.process() == self.process() { Ok(()) } else { Err(Refusal::Running) }
     }
 
+    /// True if this disk descends from the state that a witness has heard of, so that it lacks none of that work.
     fn includes(&self, heard: &Heard) -> bool {
         let Some(starts_since) = self.number.checked_sub(heard.number) else { return false };
         if starts_since == 0 {
@@ -72,6 +81,7 @@ impl Starts {
 
         match usize::try_from(starts_since - 1).ok().and_then(|back| self.ends.iter().nth_back(back)) {
             Some(end) => end.process == heard.mark.process && end.batches >= heard.mark.batches,
+            // The disk no longer remembers that start.
             None => self.latest.batches >= heard.mark.batches,
         }
     }
@@ -98,11 +108,13 @@ impl fmt::Display for Refusal {
 /// A verdict on a process.
 pub type Answer = Result<(), Refusal>;
 
-/// The last that was heard from one disk.
+/// The latest that a witness has heard from one disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Heard {
     disk: Incarnation,
+    /// The `Starts::number` of the registered process.
     number: u64,
+    /// The highest mark of that process.
     mark: Mark,
 }
 
@@ -127,7 +139,8 @@ impl Witness {
         Ok(())
     }
 
-    /// Notes the mark of a message. False if its process is not the registered one: the message must not be delivered.
+    /// Records the mark of a message. False if the sender is not the registered process: the message must then not be
+    /// delivered.
     #[must_use]
     pub fn hear(&mut self, node: ReplicaId, mark: Mark) -> bool {
         let mut disks = self.0.get_mut(&node).into_iter().flatten();
@@ -140,9 +153,10 @@ impl Witness {
 /// What a process asks of a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Whether it would be admitted. This changes nothing, so a refused copy locks its original out nowhere.
+    /// Whether the process would be admitted. This changes nothing, so a clone that one witness refuses has not
+    /// displaced its original at another.
     Check,
-    /// To be admitted in place of the process before it. Its starts must be durable first.
+    /// To be admitted in place of the previous process. The caller's starts must be durable first.
     Register,
 }
 
@@ -157,12 +171,15 @@ pub enum Step {
     Refused(ReplicaId, Refusal),
 }
 
-/// The questions that a process asks before it runs.
+/// The state machine of a starting process: it asks all nodes to check it, and registers with those that answer if none
+/// objects.
 #[derive(Clone, Debug)]
 pub struct Admission {
     own: ReplicaId,
+    /// The witnesses, and the node itself.
     nodes: BTreeSet<ReplicaId>,
     had_address: bool,
+    /// The question of the previous step.
     asked: Option<Question>,
 }
 
@@ -173,12 +190,13 @@ impl Admission {
         Admission { own, nodes: witnesses.into_iter().chain([own]).collect(), had_address, asked: None }
     }
 
-    /// Takes the answers to the previous step, if any, and the time since the first.
+    /// Returns the next step, given the answers to the previous step, if any, and the time since the first step.
     pub fn next(&mut self, answers: &BTreeMap<ReplicaId, Answer>, elapsed_ms: u64) -> Step {
         if let Some((node, refusal)) = answers.iter().find_map(|(node, answer)| Some((*node, answer.err()?))) {
             return Step::Refused(node, refusal);
         }
 
+        // Nobody answers at an address that used to lead to this disk. This may be a clone whose original is down.
         let awaits_original = self.had_address && !answers.contains_key(&self.own) && elapsed_ms < ORIGINAL_WAIT_MS;
         match self.asked {
             Some(Question::Register) => Step::Run,

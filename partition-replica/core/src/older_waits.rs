@@ -1,10 +1,16 @@
-//! Clients of releases before [`Generation`]s take any replica that has reached their clock for one that has their
-//! updates. After a failover that is wrong: the group has discarded some entries, and given their indexes to others. A
-//! waiting `fsync` of such a client would succeed as soon as the group had grown far enough.
+//! Keeps clients of older releases from taking updates that a failover has discarded for durable ones.
 //!
-//! The replica therefore remembers which of those clients have waited for it in vain. If its next generation begins at or
-//! below the awaited index, that session has seen discarded entries, and the replica refuses all its further reads.
-//! So does the primary of a forced group if a session goes on waiting for an index that it has never assigned.
+//! A failover *forces* a group: it continues from a survivor's log, discards the entries that the survivor lacked, and
+//! gives their indexes to other entries. That begins a new [`Generation`]; its first index is the *fork*. Clients of
+//! releases before generations assume that any replica which has reached their clock has their updates. A waiting
+//! `fsync` of such a client would succeed as soon as the group had grown far enough.
+//!
+//! The replica therefore remembers which indexes those clients have waited for, and refuses all further reads of a
+//! session in two cases:
+//!
+//! - The replica's next generation begins at or below the awaited index, so the session has seen discarded entries.
+//! - The replica is the primary of a forced group, and the session goes on waiting for an index that it has never
+//!   assigned.
 //!
 //! [`Generation`]: multicast::ids::Generation
 
@@ -15,18 +21,18 @@ use multicast::ids::{LogIndex, SessionId};
 
 use crate::reads::{PendingRead, StateHeader};
 
-/// Most sessions of either kind that one replica remembers.
+/// A replica remembers at most this many waiting sessions, and this many refused ones.
 const SESSIONS_MAX: usize = 16_384;
-/// A learner hears of a force a few round trips late, so a wait that began later than this before the force may be for
-/// an entry of the new generation. A failover takes longer than this.
+/// A wait counts only once it is this old. A learner hears of a force a few round trips late, so a younger wait may be
+/// for an entry of the new generation. A failover takes longer than this.
 const WAIT_MIN_MS: u64 = 1500;
 
 /// The sessions that know no generations, and have been ahead of the replica.
 #[derive(Debug, Default)]
 pub struct OlderWaits {
-    /// Those of the present generation.
+    /// The sessions that have waited during the present generation.
     waiting: BTreeMap<SessionId, Waits>,
-    /// Those that have seen discarded entries.
+    /// The sessions that have seen discarded entries.
     refused: BTreeSet<SessionId>,
     /// When the replica became the primary; `None` while it is not.
     primary_since: Option<Time>,
@@ -46,7 +52,7 @@ impl Wait {
     }
 }
 
-/// A session's wait for its highest index, and an earlier one, because the former may be too young to count.
+/// Two waits of a session: that for its highest index, and an earlier one, because the first may be too young to count.
 #[derive(Clone, Copy, Debug)]
 struct Waits {
     earlier: Wait,
@@ -70,13 +76,14 @@ impl OlderWaits {
         self.refused.contains(&read.session)
     }
 
-    /// The replica has become the primary, or has learned that it is not.
+    /// Records that the replica has become the primary, or has learned that it is not.
     pub fn note_role(&mut self, now: Time, is_primary: bool) {
         self.primary_since = is_primary.then_some(now);
     }
 
-    /// The replica has entered a new generation, which has replaced its former one from the index `fork` on. If that is
-    /// unknown, and so zero, the waits count that were beyond `applied`, the replica's index before this step.
+    /// Called when the replica enters a new generation, whose log differs from the index `fork` on. Refuses the
+    /// sessions that have long waited for such an index. A `fork` of zero means unknown: then all waits beyond
+    /// `applied`, the replica's index before this step, count.
     pub fn note_fork(&mut self, now: Time, fork: LogIndex, applied: LogIndex) {
         let fork = if fork == LogIndex::ZERO { LogIndex(applied.0 + 1) } else { fork };
         let is_discarded = |wait: Wait| wait.index >= fork && wait.is_long(now);
@@ -94,7 +101,7 @@ impl OlderWaits {
         self.refused.insert(session);
     }
 
-    /// Returns the session's earlier wait.
+    /// Records a wait, and returns the session's `earlier` wait after that.
     fn note(&mut self, session: SessionId, wait: Wait, applied: LogIndex) -> Wait {
         let Some(waits) = self.waiting.get_mut(&session) else {
             self.make_room(applied);
@@ -103,6 +110,7 @@ impl OlderWaits {
         };
 
         if wait.index > waits.highest.index {
+            // Keep the earlier wait, unless it has ended or the wait that replaces it is old enough to count.
             if waits.earlier.index <= applied || waits.highest.is_long(wait.since) {
                 waits.earlier = waits.highest;
             }
@@ -114,7 +122,7 @@ impl OlderWaits {
         waits.earlier
     }
 
-    /// Most waits have ended long ago.
+    /// Shrinks a full table. The waits that have ended, which are most of them, go first.
     fn make_room(&mut self, applied: LogIndex) {
         if self.waiting.len() < SESSIONS_MAX {
             return;

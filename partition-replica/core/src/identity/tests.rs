@@ -1,3 +1,5 @@
+//! Tests that witnesses admit restarts and refuse clones, and the steps of an admission.
+
 use super::Question::{Check, Register};
 use super::*;
 
