@@ -1,5 +1,9 @@
-//! The questions of a starting node, and the answers. They have a channel of their own, because a clone that opened a
-//! link would replace its original's.
+//! The network side of a node's admission: before it runs, a starting node asks the other nodes, its *witnesses*,
+//! whether it is a clone (a copy of a node's disk). It also calls its own address, where the clone's *original* would
+//! answer. `replica::identity` has the rules.
+//!
+//! Questions and answers have a channel of their own, because a clone that opened an ordinary link would replace the
+//! link of its original.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,18 +23,20 @@ use crate::error::Result;
 
 /// Carries one [`Question`] with the caller's [`Starts`], and its [`Answer`].
 pub const ADMISSION_CHANNEL: ChannelKind = ChannelKind::new(8, 1);
-/// The first dialect with that channel.
+/// The first dialect (protocol version) that has the admission channel.
 pub const ADMISSION_DIALECT: u16 = 7;
-/// A node that is down delays the start of every other by this time.
+/// How long a starting node waits for an answer. A node that is down delays the start of every other by this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a caller may keep its connection.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two looks for an original.
+/// The pause between two checks while the node waits for an original.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Other channels that wait for the node to run. The oldest is closed beyond that, and its peer connects again.
+/// At most this many other channels wait for the node to run. Beyond that the oldest is closed, and its peer connects
+/// again.
 const WAITING_MAX: usize = 1024;
 
-/// Returns once this process may run, with the other channels that were opened meanwhile.
+/// Returns once this process may run, with the other channels that peers have opened meanwhile. Fails if the process is
+/// refused.
 pub async fn seek(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[NodeInfo]) -> Result<Vec<Incoming>> {
     let mut waiting = VecDeque::new();
     let mut admitted = std::pin::pin!(ask_all(identities, endpoint, nodes));
@@ -40,6 +46,7 @@ pub async fn seek(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[No
             Some(incoming) = endpoint.accept() => incoming,
         };
 
+        // Questions are answered at once: they come from other starting nodes, and from this process itself.
         if incoming.peer.role == Role::Node && incoming.kind == ADMISSION_CHANNEL {
             let caller = nodes.iter().find(|node| node.name == incoming.peer.name).map(|node| node.number);
             accept(incoming, caller, identities.clone());
@@ -54,7 +61,7 @@ pub async fn seek(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[No
     }
 }
 
-/// Answers a starting node, if it is a known one.
+/// Answers the question of a starting node in a new task. An unknown node, whose `caller` is `None`, gets no answer.
 pub fn accept(incoming: Incoming, caller: Option<ReplicaId>, identities: Arc<Identities>) {
     let Incoming { peer, sender, mut receiver, connection, .. } = incoming;
     tokio::spawn(async move {
@@ -70,12 +77,14 @@ pub fn accept(incoming: Incoming, caller: Option<ReplicaId>, identities: Arc<Ide
     });
 }
 
+/// Drives `Admission` until this process may run or is refused.
 async fn ask_all(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[NodeInfo]) -> Result<()> {
     let me = &identities.me;
     // The node's own name may not resolve early in a boot, which says nothing about the machine.
     let had_address = identities.own.address.as_ref() == Some(&me.address)
         && matches!(timeout(ANSWER_TIMEOUT, lookup_host(&me.address)).await, Ok(Ok(_)));
-    // Founders need not wait for each other: any witness that has met a node refuses its emptied disk.
+    // A node with an empty log asks no witness, so that founders need not wait for each other. Any witness that has met
+    // the node before still refuses its emptied disk at the first message.
     let witnesses = nodes.iter().filter(|_| !identities.has_empty_log).map(|node| node.number);
 
     let mut admission = Admission::new(me.number, witnesses, had_address);
@@ -94,6 +103,7 @@ async fn ask_all(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[Nod
         };
 
         if question == Question::Register {
+            // The start must be durable before any witness registers it.
             identities.save_start(answers.contains_key(&me.number))?;
         } else {
             checks += 1;
@@ -116,6 +126,7 @@ async fn ask_all(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[Nod
             let call = ask(identities.clone(), endpoint.clone(), node.clone(), known, question);
             calls.spawn(timeout(ANSWER_TIMEOUT, call));
         }
+
         answers.clear();
         for (node, connection, answer) in calls.join_all().await.into_iter().flatten().flatten() {
             answers.insert(node, answer);
@@ -127,6 +138,7 @@ async fn ask_all(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[Nod
     outcome
 }
 
+/// Asks one node, over the connection `known` if there is one. `None` if the node does not answer.
 async fn ask(
     identities: Arc<Identities>,
     endpoint: Endpoint,
@@ -139,7 +151,7 @@ async fn ask(
         None => endpoint.dial(&node.address, &node.name).await.ok()?,
     };
     if connection.dialect() < ADMISSION_DIALECT {
-        // An older release is no witness, but it is not this process either.
+        // An older release is no witness. But if it answers at this node's own address, it is another process.
         return (node.number == identities.me.number).then_some((node.number, connection, Err(Refusal::Running)));
     }
 

@@ -1,5 +1,8 @@
-//! Drives [`replica::identity`]: this file keeps the node's starts and its witness on disk, `admission.rs` asks and
-//! answers at a start, and `server/peers/marks.rs` guards the links.
+//! Drives [`replica::identity`], which tells a restarted node from a *clone*, a copy of its disk.
+//!
+//! This file keeps two things on disk: the node's *starts*, the processes that have run on its disk, and its *witness*,
+//! the last mark (process and log progress) that it has heard from each other node. `admission.rs` asks and answers
+//! when a node starts, and `server/peers/marks.rs` checks the marks on the links.
 
 pub(crate) mod admission;
 
@@ -22,9 +25,10 @@ use crate::storage::wal::Wal;
 
 const STARTS_FILE: &str = "starts";
 const WITNESS_FILE: &str = "witness";
-/// How often marks are saved. After a crash, each running node's next message makes up for the lost ones.
+/// How often the witness's marks are saved. After a crash, each running node's next message makes up for the lost ones.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The contents of `STARTS_FILE`.
 #[derive(Clone, Serialize, Deserialize)]
 struct StartsFile {
     starts: Starts,
@@ -34,23 +38,27 @@ struct StartsFile {
     formatted_at_ms: Option<u64>,
 }
 
-/// This process's identity, and its knowledge of the others'.
+/// This process's identity, and what it knows of the other nodes' processes.
 pub(crate) struct Identities {
     me: NodeInfo,
+    /// The node's data directory.
     folder: PathBuf,
     own: StartsFile,
+    /// Nothing had been written to the log when this process began.
     has_empty_log: bool,
+    /// The log's running count of durable batches.
     batches: Arc<AtomicU64>,
     witness: Mutex<Witness>,
-    /// The witness on disk, and when it was last compared. Locked during a save.
+    /// The witness as it is on disk, and when it was last compared with `witness`. Locked during a save.
     saved: Mutex<(Witness, Instant)>,
-    /// The last refusal of each node's clones.
+    /// By node name, the last clone that this node has refused, and when.
     refused: Mutex<BTreeMap<String, (Instant, RefusedClone)>>,
     stop: Box<dyn Fn(Error) + Send + Sync>,
 }
 
 impl Identities {
-    /// Must precede any write to the log. `stop` ends the node if it is refused while it runs.
+    /// Must precede any write to the log, because it takes the mark at which the previous process ended. `stop` ends
+    /// the node if it is refused while it runs.
     pub fn open(
         config: &NodeConfig,
         disk: Incarnation,
@@ -109,7 +117,8 @@ impl Identities {
         self.witness.lock().hear(node, mark)
     }
 
-    /// Judges a process of the node with this number and name.
+    /// Judges a process of the node with this number and name. A registration is saved before the answer returns; a
+    /// failure to save is only logged.
     pub async fn answer(
         self: &Arc<Self>,
         question: Question,
@@ -133,7 +142,7 @@ impl Identities {
         answer
     }
 
-    /// Ends this node, which `witness` has refused.
+    /// Stops this node, because the node named `witness` has refused it.
     pub fn give_up(&self, witness: &str, refusal: Refusal) {
         (self.stop)(self.refused_by(witness, refusal));
     }
@@ -153,6 +162,7 @@ impl Identities {
         }
     }
 
+    /// Writes the witness to disk, if it has changed.
     pub fn save_witness(&self) {
         let mut guard = self.saved.lock();
         let (saved, compared) = &mut *guard;
@@ -167,6 +177,7 @@ impl Identities {
         }
     }
 
+    /// Makes this start durable. `is_at_address` says that the process has reached itself at the node's address.
     fn save_start(&self, is_at_address: bool) -> Result<()> {
         let address = is_at_address.then(|| self.me.address.clone());
         sealed::write(&self.folder.join(STARTS_FILE), &StartsFile { address, ..self.own.clone() })

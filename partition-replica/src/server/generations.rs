@@ -1,4 +1,7 @@
-//! A client must know the [`Generation`] of every position that it receives, and replies have no field for that.
+//! Announces the generations of a node's replicas to its clients.
+//!
+//! A failover can give a group's log indexes to other entries, which begins a new [`Generation`]. So a client must know
+//! the generation of every log position that it receives, and replies have no field for that.
 //!
 //! A replica therefore records its generation here before it publishes a state, and each connection sends the list
 //! before its next message whenever the list has changed.
@@ -15,7 +18,7 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct Generations {
     by_group: Mutex<BTreeMap<GroupId, Generation>>,
-    /// Counts the changes, and changes only under that lock.
+    /// Counts the changes of `by_group`, and changes only under its lock. Connections check it without locking.
     version: AtomicU64,
 }
 
@@ -34,10 +37,10 @@ impl Generations {
     }
 }
 
-/// Keeps one connection up to date.
+/// Sends the list of generations on one connection whenever it has changed.
 pub(super) struct Announcer {
     generations: Arc<Generations>,
-    /// The version that was last queued.
+    /// The `Generations::version` of the list that was last queued.
     sent: AtomicU64,
 }
 
@@ -46,7 +49,8 @@ impl Announcer {
         Announcer { generations, sent: AtomicU64::new(0) }
     }
 
-    /// Returns when the current list has been queued, by this call or another.
+    /// Passes the list to `queue` if it has changed. On return the current list has been queued, by this call or
+    /// another.
     pub(super) fn announce(&self, queue: impl FnOnce(&ToClient)) {
         let Generations { by_group, version } = &*self.generations;
         if self.sent.load(Ordering::Acquire) == version.load(Ordering::Acquire) {
@@ -55,6 +59,7 @@ impl Announcer {
 
         let by_group = by_group.lock();
         queue(&ToClient::Generations(by_group.clone().into_iter().collect()));
+        // `sent` advances only after the list is queued, so no concurrent caller's message can overtake the list.
         self.sent.store(version.load(Ordering::Acquire), Ordering::Release);
     }
 }

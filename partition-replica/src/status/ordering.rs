@@ -1,4 +1,7 @@
 //! The part of a replica's status that comes from its ordering core.
+//!
+//! An *unfinished* command has several groups and is still in progress. A *held* command has one group, and waits
+//! unlogged for a conflicting command.
 
 use multicast::core::{RoleName, Unfinished, Wait};
 
@@ -15,6 +18,7 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         RoleName::Recovering => ReplicaRole::Recovering,
         RoleName::Primary => ReplicaRole::Primary,
     };
+
     let lag =
         status.followers.iter().map(|follower| (follower.replica.0, status.last.0.saturating_sub(follower.matched.0)));
     let members = status.membership.members.iter().map(|member| MemberStatus {
@@ -22,8 +26,10 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         role: member.role.into(),
         incarnation: member.incarnation.to_string(),
     });
+
     let unfinished = core.unfinished();
     let held = core.held();
+
     GroupStatus {
         voters: status.membership.voters().map(|voter| voter.replica.0).collect(),
         members: members.collect(),
@@ -57,11 +63,11 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
 
 /// The status of a held command, which waits for the same groups as the command that blocks it.
 fn of_held(held: &Unfinished, unfinished: &[Unfinished], now: multicast::Time) -> UnfinishedStatus {
-    let before = held.waits_for.iter().find_map(|wait| match wait {
+    let blocker = held.waits_for.iter().find_map(|wait| match wait {
         Wait::Conflict(id) => unfinished.iter().find(|unfinished| unfinished.id == *id),
         _ => None,
     });
-    let waiting_for = before.map(|before| of_unfinished(before, now).waiting_for).unwrap_or_default();
+    let waiting_for = blocker.map(|blocker| of_unfinished(blocker, now).waiting_for).unwrap_or_default();
     UnfinishedStatus { waiting_for, ..of_unfinished(held, now) }
 }
 
@@ -81,6 +87,7 @@ fn of_unfinished(unfinished: &Unfinished, now: multicast::Time) -> UnfinishedSta
             stages.push(stage);
         }
     }
+
     UnfinishedStatus {
         command: unfinished.id.to_string(),
         destinations: unfinished.groups.iter().map(|group| group.0).collect(),

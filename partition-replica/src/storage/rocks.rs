@@ -1,6 +1,6 @@
-//! The [row store](super::row_store) in RocksDB, with its options. Nothing else names that library.
+//! Implements the [row store](super::row_store) with RocksDB, and sets its options. No other file names that library.
 //!
-//! Rows bypass RocksDB's own log, because the node's write-ahead log has them.
+//! Rows bypass RocksDB's own log, because the node's write-ahead log can replay them after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,16 +21,18 @@ type Db = DBWithThreadMode<MultiThreaded>;
 
 /// Unflushed writes get the memory budget divided by this.
 const BUFFER_SHARE: usize = 3;
-/// A look for a vacant prefix gives up on one with more deleted rows.
-const SURVEY_TOMBSTONES_MAX: u64 = 256;
+/// `is_vacant` gives up on a prefix with more deleted rows than this.
+const VACANCY_TOMBSTONES_MAX: u64 = 256;
 
+/// RocksDB keeps at most this many files open.
 const OPEN_FILES_MAX: i32 = 256;
 /// The magic number of Btrfs in statfs(2).
 const BTRFS: rustix::fs::FsWord = 0x9123_683e;
-/// Most level-0 tables of a staged copy. RocksDB slows writes down from 20 on.
-const UNMERGED_MAX: u64 = 12;
+/// With this many level-0 tables, a family that receives a copy of a state counts as behind. RocksDB slows writes down
+/// from 20 on.
+const LEVEL0_FILES_MAX: u64 = 12;
 
-/// Rows gathered for a copy are read ahead, and kept out of the cache.
+/// The read-ahead when rows are read for a copy of a state. Those rows are kept out of the cache.
 const COPY_READAHEAD_BYTES: usize = 1 << 20;
 /// The smallest shard of the block cache, in bytes.
 const CACHE_SHARD_MIN: usize = 32 << 20;
@@ -56,6 +58,7 @@ fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options {
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_format_version(5);
+
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
@@ -68,6 +71,7 @@ fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options {
     options
 }
 
+/// The names of the column families on disk.
 fn known_families(options: &Options, folder: &Path) -> Vec<String> {
     // Fails if there is no database yet; a damaged one makes the opening itself fail, with a better message.
     Db::list_cf(options, folder).unwrap_or_default()
@@ -76,8 +80,9 @@ fn known_families(options: &Options, folder: &Path) -> Vec<String> {
 type Families<'db> = RwLock<BTreeMap<String, Arc<RocksFamily<'db>>>>;
 
 self_cell::self_cell!(
-    /// The library locks its own table of handles while it creates or drops a family, which syncs several files. A
-    /// lookup there would stop the reads of all groups for that long, and with them the node's network threads.
+    /// The database with a separate table of its family handles. RocksDB's binding locks its own table while it creates
+    /// or drops a family, which syncs several files. A lookup there would stop the reads of all groups for that long,
+    /// and with them the node's network threads.
     struct DbWithFamilies {
         owner: Db,
         #[not_covariant]
@@ -96,17 +101,19 @@ impl Rocks {
     /// Opens or creates the database, with at least the families `wanted`. `cache_bytes` is its part of `memory_bytes`.
     pub(super) fn open(folder: &Path, wanted: Vec<String>, cache_bytes: usize, memory_bytes: usize) -> Result<Rocks> {
         let cache = block_cache(cache_bytes);
-        // Charged to the cache, so that both together stay within the setting.
+        // Write buffers are charged to the cache, so that both together stay within the setting.
         let buffers =
             WriteBufferManager::new_write_buffer_manager_with_cache(memory_bytes / BUFFER_SHARE, false, cache.clone());
+
         // Closing must not flush by itself: an orderly shutdown does so within its time, and a node that is dropped in
         // a test must lose what a crash would lose.
-        let mut given = "avoid_flush_during_shutdown=true".to_owned();
+        let mut option_string = "avoid_flush_during_shutdown=true".to_owned();
         if is_btrfs(folder) {
             // Btrfs never frees preallocated space that stays unused.
-            given.push_str(";allow_fallocate=false");
+            option_string.push_str(";allow_fallocate=false");
         }
-        let mut options = Options::default().get_options_from_string(given).map_err(failed)?;
+
+        let mut options = Options::default().get_options_from_string(option_string).map_err(failed)?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&buffers);
@@ -154,6 +161,7 @@ impl Rocks {
         self.opened.borrow_owner()
     }
 
+    /// Adds a family's handle to the table in `DbWithFamilies`.
     fn keep_handle(&self, name: &str) {
         self.opened.with_dependent(|db, families| {
             if let Some(handle) = db.cf_handle(name) {
@@ -208,6 +216,7 @@ impl RowStore for Rocks {
             self.db().cf_handle(name).ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
         let files = self.db().live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
         let old = files.map(|file| self.db().path().join(file.name.trim_start_matches('/'))).collect();
+
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
@@ -278,9 +287,10 @@ impl<'s> Family<'s> for RocksFamily<'s> {
 
     fn is_vacant(&self, prefix: &[u8]) -> bool {
         let mut options = range_options(prefix);
-        options.set_max_skippable_internal_keys(SURVEY_TOMBSTONES_MAX);
+        options.set_max_skippable_internal_keys(VACANCY_TOMBSTONES_MAX);
         let mut rows = self.db.raw_iterator_cf_opt(&self.handle, options);
         rows.seek(prefix);
+        // An iterator that has hit the limit of deleted rows is invalid too, but reports an error.
         !rows.valid() && rows.status().is_ok()
     }
 
@@ -293,7 +303,7 @@ impl<'s> Family<'s> for RocksFamily<'s> {
             let value = self.db.property_value_cf(&self.handle, name).map_err(failed)?;
             Ok(value.and_then(|value| value.parse().ok()).unwrap_or_default())
         };
-        Ok(number("rocksdb.num-immutable-mem-table")? > 0 || number("rocksdb.num-files-at-level0")? >= UNMERGED_MAX)
+        Ok(number("rocksdb.num-immutable-mem-table")? > 0 || number("rocksdb.num-files-at-level0")? >= LEVEL0_FILES_MAX)
     }
 }
 
@@ -330,6 +340,7 @@ fn is_btrfs(folder: &Path) -> bool {
     existing.is_some_and(|folder| rustix::fs::statfs(folder).is_ok_and(|found| found.f_type == BTRFS))
 }
 
+/// Options for an iterator that stops after the keys with `prefix`.
 fn range_options(prefix: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     if let Some(end) = end_of(prefix) {
@@ -339,7 +350,7 @@ fn range_options(prefix: &[u8]) -> ReadOptions {
     options
 }
 
-/// The smallest key after all keys with `prefix`.
+/// The smallest key after all keys with `prefix`; `None` if there is no such key.
 fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -351,6 +362,7 @@ fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
+/// Converts an error of RocksDB, and tells lost or damaged data from other failures.
 fn failed(error: rocksdb::Error) -> Error {
     let kind = error.kind();
     let text = error.into_string();

@@ -1,4 +1,7 @@
-//! What the groups' states need from a database of sorted rows. That is RocksDB, unless a simulator takes its place.
+//! The interface to the database of sorted rows that holds the groups' states.
+//!
+//! RocksDB implements it, unless a simulator takes its place. A *column family* is a separate key space in the
+//! database.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -11,12 +14,14 @@ use crate::error::Result;
 pub type Open = fn(&Path, &[String]) -> Result<Arc<dyn RowStore>>;
 /// Keys with their new values. `None` deletes the row.
 pub type Changes<'i, 'r> = &'i mut dyn Iterator<Item = (&'r [u8], Option<&'r [u8]>)>;
-/// Rows for a copy.
+/// The keys and values that are read for a copy of a group's state.
 pub type CopiedRows<'s> = Box<dyn Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> + 's>;
 
+/// If set, opens databases in place of RocksDB.
 pub(super) static SIMULATED: OnceLock<Open> = OnceLock::new();
 
-/// From now on no state is kept in RocksDB. The `globalfs` program never calls this. Later calls change nothing.
+/// Makes this process open its databases with `open` instead of RocksDB. The `globalfs` program never calls this. Later
+/// calls change nothing.
 pub fn simulate(open: Open) {
     SIMULATED.get_or_init(|| open);
 }
@@ -24,11 +29,11 @@ pub fn simulate(open: Open) {
 /// The state store's statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StateStats {
-    /// Block cache.
+    /// The memory used by the block cache.
     pub cache_bytes: u64,
-    /// Write buffers.
+    /// The memory used by write buffers.
     pub buffer_bytes: u64,
-    /// Files on disk.
+    /// The size of the table files on disk.
     pub disk_bytes: u64,
     /// RocksDB is stalling all writes until compactions or flushes catch up.
     pub is_stalled: bool,
@@ -36,11 +41,11 @@ pub struct StateStats {
 
 /// A node's database: named column families, and a few settings.
 pub trait RowStore: Send + Sync {
-    /// Its directory.
+    /// The database's directory.
     fn path(&self) -> &Path;
     /// The names of all column families.
     fn families(&self) -> Vec<String>;
-    /// A column family, if it exists. It stays readable through this handle after it is dropped. Never waits for the disk.
+    /// A column family, if it exists. The handle stays readable after `drop_family`. Never waits for the disk.
     fn family(&self, name: &str) -> Option<Arc<dyn Family<'_> + '_>>;
     /// Creates an empty column family. Durable on return.
     fn create_family(&self, name: &str) -> Result<()>;
@@ -50,7 +55,7 @@ pub trait RowStore: Send + Sync {
     fn setting(&self, key: &str) -> Result<Option<String>>;
     /// Writes or deletes a setting. Durable on return.
     fn set(&self, key: &str, value: Option<&str>) -> Result<()>;
-    /// Compacts a flushed column family into new files, and returns the old ones.
+    /// Compacts a flushed column family into new files, and returns the paths of the old files.
     fn rewrite(&self, name: &str) -> Result<Vec<PathBuf>>;
     /// Current statistics.
     fn stats(&self) -> StateStats;
@@ -70,21 +75,21 @@ pub trait Rows {
 
 /// A column family. After a crash it has the rows of its last flush, or those after some later write.
 pub trait Family<'s>: Rows {
-    /// Applies the changes atomically. `bytes` is about their size, or zero.
+    /// Applies the changes atomically. `bytes` is an estimate of their size, or zero.
     fn write(&self, changes: Changes<'_, '_>, bytes: usize) -> Result<()>;
     /// Makes all writes durable.
     fn flush(&self) -> Result<()>;
-    /// Its present rows, which later writes do not change.
+    /// A view of the present rows, which later writes do not change.
     fn snapshot(&self) -> Box<dyn Snapshot + 's>;
     /// True only if no key has this prefix. False also if it would take long to find that out.
     fn is_vacant(&self, prefix: &[u8]) -> bool;
     /// The estimated number of rows.
     fn rows_estimate(&self) -> u64;
-    /// True while so much is left to flush or compact that further writes would stall all families.
+    /// True while the backlog of flushes or compactions is so large that further writes would stall all families.
     fn is_behind(&self) -> Result<bool>;
 }
 
-/// A column family as it was.
+/// A column family's rows at one point in time.
 pub trait Snapshot: Rows {
     /// All rows before the key `end`, without filling any cache.
     fn rows_before(&self, end: &[u8]) -> CopiedRows<'_>;
