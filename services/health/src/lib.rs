@@ -1,4 +1,4 @@
-//! Observes a cluster: the status of its nodes and groups, and whether its promises are kept. Nothing here changes it.
+//! Reports on a cluster without changing it: the status of its nodes and groups, and whether its promises are kept.
 
 pub mod doctor;
 pub mod metrics;

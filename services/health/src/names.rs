@@ -22,7 +22,8 @@ pub fn node_name(cluster: &Cluster, id: u32) -> String {
     nodes.find(|node| node.id.0 == id).map_or_else(|| format!("r{id}"), |node| node.name.clone())
 }
 
-/// A directory's path, which is empty for the root; `ESTALE` if it was removed. `names` keeps those of the directories that were seen.
+/// A directory's path, which is empty for the root; `ESTALE` if the directory was removed. `names` caches the names of
+/// directories between calls.
 pub async fn directory_path(
     client: &Client,
     dir: NodeRef,
@@ -34,6 +35,7 @@ pub async fn directory_path(
 
     let mut path = String::new();
     for (parent, child) in above.iter().zip(above.iter().skip(1).chain([&attr])) {
+        // A directory's name is found by listing its parent, which also yields the names of its siblings.
         if !names.contains_key(&child.ino) {
             let entries = client.fs().names().list(parent.node()).await?.into_iter();
             names.extend(

@@ -1,4 +1,10 @@
-//! Takes each server, disk, bucket and region away on paper.
+//! The what-if part of `doctor`: reports what would stop, and what would be lost, if any one server, disk, bucket or
+//! region failed now.
+//!
+//! Each failure is evaluated against the observed facts; nothing is switched off. A group's *fate* is the result for
+//! its metadata: the group continues, stops, loses its newest updates, or is lost. The risk to file contents is
+//! estimated from the group's data policy and from a sample of its blobs. Regions can share a bucket, so a bucket is
+//! identified by its *host*, the region in which it stands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,46 +17,51 @@ use super::Point;
 use crate::names::{region_name, region_names};
 use crate::promises::{Remedy, some_of};
 
-/// The fewest voters that outlive one of them.
+/// The fewest voters, or regions, that keep a quorum when one of them is lost.
 const REDUNDANT: usize = 3;
 
+/// The observations against which the failures are evaluated.
 pub(super) struct Losses<'a> {
     pub cluster: &'a Cluster,
     pub facts: &'a Facts,
     /// The nodes that answer.
     pub live: Vec<&'a Node>,
-    /// The top directories of each group.
+    /// The paths of each group's top directories, by which the report names the group.
     pub places: BTreeMap<GroupId, Vec<String>>,
-    /// Each group's blobs by their origin, if it has answered.
+    /// A sample of each group's blobs, by their region of origin. A group that has not answered is absent.
     pub samples: BTreeMap<GroupId, Vec<(u16, BlobSample)>>,
+    /// At least one tree or group has a promise.
     pub has_promises: bool,
 }
 
 impl Losses<'_> {
+    /// The report's lines on all kinds of failure, in the order in which they are shown.
     pub(super) fn points(&self) -> Vec<Point> {
         let by_node =
             self.fates(|group| group.members.iter().map(|lost| group.fate(|member| member.node == lost.node)).max());
         let by_region = self
             .fates(|group| group.members.iter().map(|lost| group.fate(|member| member.region == lost.region)).max());
+
         let buckets = self.of_buckets();
         let regions = self.of_regions(&by_region, buckets.severity != super::Severity::Good);
-        self.of_past()
+        self.of_lost_blobs()
             .into_iter()
             .chain([self.of_servers(&by_node), self.of_disks(&by_node), buckets, regions])
             .chain(self.of_cuts())
             .collect()
     }
 
-    /// What each region can read without the others. Nothing is lost by a cut, so this is no warning.
+    /// What each region can read while it is cut off from the others. A cut loses nothing, so this is no warning.
     fn of_cuts(&self) -> Vec<Point> {
         const TOPIC: &str = "If one is cut off";
+        // Regions that can read the same groups share one line.
         let mut readers: BTreeMap<Vec<GroupId>, Vec<String>> = BTreeMap::new();
         for &region in self.facts.regions.keys().filter(|_| self.facts.regions.len() > 1) {
             let is_here = |id: &GroupId| {
                 let mut members = self.facts.groups.get(id).into_iter().flat_map(|group| &group.members);
                 members.any(|member| member.region == region && member.is_up)
             };
-            // Every path begins in the global group.
+            // Every path lookup begins in the global group, so other groups are of no use without a replica of it.
             let near = self.facts.groups.keys().copied().filter(|id| is_here(id) && is_here(&GroupId::GLOBAL));
             readers.entry(near.collect()).or_default().push(region_name(self.cluster, region));
         }
@@ -73,8 +84,8 @@ impl Losses<'_> {
         readers.into_iter().map(point).collect()
     }
 
-    /// The contents of which a scrub has found no copy.
-    fn of_past(&self) -> Option<Point> {
+    /// Reports contents that are lost already, because a scrub has found no copy of them.
+    fn of_lost_blobs(&self) -> Option<Point> {
         let has_lost = |id: &&GroupId| {
             self.samples[id].iter().flat_map(|(_, sample)| &sample.blobs).any(|(_, places)| places.stored.is_empty())
         };
@@ -90,6 +101,7 @@ impl Losses<'_> {
         all.filter(|(_, fate)| *fate != Fate::Continues).collect()
     }
 
+    /// Lists groups for the user: by their top directories if those are known, or else by their names.
     fn name<'g>(&self, groups: impl IntoIterator<Item = &'g GroupId>) -> String {
         let of_group = |id: &GroupId| {
             self.places.get(id).cloned().unwrap_or_else(|| vec![format!("group {}", self.cluster.group_name(*id))])
@@ -102,7 +114,7 @@ impl Losses<'_> {
         if self.cluster.roster.is_some() { "globalfs join --region NAME --bucket URL" } else { "globalfs region add" }
     }
 
-    /// What these fates lose for good.
+    /// One clause for each kind of permanent loss among these fates.
     fn lost(&self, fates: &BTreeMap<GroupId, Fate>) -> Vec<String> {
         let clause = |(fate, what): (Fate, &str)| {
             let names = self.name(fates.keys().filter(|id| fates[id] == fate));
@@ -119,6 +131,7 @@ impl Losses<'_> {
             .collect()
     }
 
+    /// A server is down for a while. `fates` has the groups that the loss of one node could stop.
     fn of_servers(&self, fates: &BTreeMap<GroupId, Fate>) -> Point {
         const TOPIC: &str = "If a server dies";
         if fates.is_empty() {
@@ -139,13 +152,14 @@ impl Losses<'_> {
         Point::warning(TOPIC, format!("work can stop in {} until it is back", self.name(fates.keys())), remedy)
     }
 
-    /// The nodes of its own regions that would give a group three voters, or else advice.
+    /// The nodes in a group's own regions that would bring it to three voters, or else advice for the operator.
     fn new_voters(&self, group: &GroupFacts) -> Result<Vec<&Node>, &'static str> {
         let voters = Vec::from_iter(group.members.iter().filter(|member| member.is_voter));
         if voters.is_empty() || voters.iter().any(|voter| !voter.is_up) {
             return Err("Start or replace the nodes that are down.");
         }
 
+        // In a cluster of `setup`, the planner chooses the voters.
         if self.cluster.roster.is_some() {
             return Err(crate::status::voters::action(self.cluster));
         }
@@ -162,6 +176,7 @@ impl Losses<'_> {
         }
     }
 
+    /// A node's disk is lost for good. `fates` is the same as for `of_servers`.
     fn of_disks(&self, fates: &BTreeMap<GroupId, Fate>) -> Point {
         const TOPIC: &str = "If its disk dies";
         match self.lost(fates).join("; ") {
@@ -170,8 +185,9 @@ impl Losses<'_> {
         }
     }
 
-    /// Whether a group may have contents in no other sound bucket than that of `host`.
+    /// Whether a group may have contents whose only sound copy is in the bucket of `host`.
     fn depends_on_bucket(&self, id: GroupId, host: u16) -> bool {
+        // A region of the group's policy has all contents if a promise of copies in that region alone would be kept.
         let policy =
             self.facts.groups[&id].obligations.iter().flat_map(|obligations| obligations.policy.iter().copied());
         let kept =
@@ -180,6 +196,7 @@ impl Losses<'_> {
             return false;
         }
 
+        // Otherwise the sample decides. A blob that an incomplete sample omits may exist only at its origin.
         let is_there = |region: &u16| self.facts.regions.get(region).is_some_and(|region| region.bucket_host == host);
         let is_at_risk = |(origin, sample): &(u16, BlobSample)| {
             let mut stored = sample.blobs.iter().map(|(_, places)| &places.stored);
@@ -189,6 +206,7 @@ impl Losses<'_> {
         self.samples.get(&id).is_none_or(|samples| samples.iter().any(is_at_risk))
     }
 
+    /// A bucket is lost with all its blobs.
     fn of_buckets(&self) -> Point {
         const TOPIC: &str = "If a bucket dies";
         let hosts = BTreeSet::from_iter(self.facts.regions.values().map(|region| region.bucket_host));
@@ -197,12 +215,13 @@ impl Losses<'_> {
         let (seen, unseen): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
         let (groups, vital): (BTreeSet<GroupId>, BTreeSet<u16>) = seen.into_iter().unzip();
         let silent = self.name(&BTreeSet::from_iter(unseen.iter().map(|(id, _)| *id)));
-        let doubt =
+        let caveat =
             (!unseen.is_empty()).then(|| format!("the losses in {silent} are unknown while their nodes are silent"));
-        if let Some(doubt) = doubt.clone().filter(|_| groups.is_empty()) {
-            return Point::warning(TOPIC, doubt, Remedy::default());
+        if let Some(caveat) = caveat.clone().filter(|_| groups.is_empty()) {
+            return Point::warning(TOPIC, caveat, Remedy::default());
         }
 
+        // Copies protect only if the policy spans at least two distinct buckets.
         let is_copied = |group: &GroupFacts| {
             let policy = group.obligations.iter().flat_map(|obligations| &obligations.policy);
             BTreeSet::from_iter(policy.filter_map(|region| Some(self.facts.regions.get(region)?.bucket_host))).len() > 1
@@ -230,16 +249,18 @@ impl Losses<'_> {
             (false, _) => {
                 let which = if self.has_promises { "contents that no kept promise covers" } else { "contents" };
                 let buckets = some_of(vital.iter().map(|host| region_name(self.cluster, *host)));
-                let doubt = doubt.map(|doubt| format!("; {doubt}")).unwrap_or_default();
+                let caveat = caveat.map(|caveat| format!("; {caveat}")).unwrap_or_default();
                 Point::warning(
                     TOPIC,
-                    format!("{which} can be lost in {}: their only copy is in {buckets}{doubt}", self.name(&groups)),
+                    format!("{which} can be lost in {}: their only copy is in {buckets}{caveat}", self.name(&groups)),
                     remedy,
                 )
             }
         }
     }
 
+    /// A region is lost with its nodes and its bucket. `has_single_copies` is true if the loss of a bucket alone may
+    /// lose contents.
     fn of_regions(&self, fates: &BTreeMap<GroupId, Fate>, has_single_copies: bool) -> Point {
         const TOPIC: &str = "If a region dies";
         let mut clauses = self.lost(fates);

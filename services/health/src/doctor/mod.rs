@@ -1,4 +1,8 @@
-//! Answers whether the data are safe: the promises, what each kind of loss would cost, and what is wrong now.
+//! `globalfs doctor`: answers whether the data are safe.
+//!
+//! The report is a list of *points*, each with a severity and a remedy. They cover, in this order: whether the promises
+//! (the protection that was asked for trees and groups) are kept, what each kind of failure would cost, whether the
+//! backup and the history could undo a disaster or a mistake, and what is wrong with the machines now.
 
 mod losses;
 
@@ -23,10 +27,11 @@ use crate::names::region_name;
 use crate::promises::{self, Assessment, Remedy, UnfinishedCommand, Verdict, some_of};
 use crate::status::{self, GroupView, NodeReport, alarms, backup, certificates, clocks, links};
 
+/// The limit for each query, so that a silent node or group does not hold up the report.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// A shorter window of history is gone before anybody has noticed the mistake.
+/// The shortest window of history that counts as protection. A shorter one ends before a mistake is noticed.
 const WINDOW_MIN_S: u32 = 3600;
-/// A line that loses more of its packets slows everything down.
+/// The highest share of lost packets on a link that draws no warning. More loss slows everything down.
 const LOSS_MAX: f64 = 0.05;
 
 /// How bad a point is.
@@ -44,13 +49,13 @@ pub enum Severity {
 /// One line of the answer.
 #[derive(Debug, Serialize)]
 pub struct Point {
-    /// What it is about, such as `If a disk dies`.
+    /// What the point is about, such as `If a disk dies`.
     pub topic: String,
-    /// How bad it is.
+    /// How bad the finding is.
     pub severity: Severity,
     /// The finding.
     pub what: String,
-    /// What mends it.
+    /// What the operator can do about the finding.
     pub remedy: Remedy,
 }
 
@@ -63,6 +68,7 @@ impl Point {
         Point { severity: Severity::Warning, remedy, ..Point::good(topic, what) }
     }
 
+    /// A problem or a warning, depending on `is_problem`.
     fn concern(topic: &str, (is_problem, what, remedy): (bool, String, Remedy)) -> Point {
         Point {
             severity: if is_problem { Severity::Problem } else { Severity::Warning },
@@ -74,6 +80,7 @@ impl Point {
 /// The answer, as `doctor --json` prints it.
 #[derive(Debug, Serialize)]
 pub struct Report {
+    /// The version of the JSON format.
     schema: u32,
     /// The worst [verdict](Verdict::name); `kept` if nothing is promised.
     pub verdict: &'static str,
@@ -99,8 +106,9 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
         let progress = if probes && cluster.backup_key.is_some() { progress.await.ok()?.ok()? } else { None };
         backup::lost_checkpoints(cluster, progress.as_ref()).await.into_iter().next()
     };
-    let (nodes, samples, places, removal, gap) =
-        tokio::join!(asking, drawing, places(client), removal(client), listing);
+
+    let (nodes, samples, places, history, gap) =
+        tokio::join!(asking, drawing, places(client), of_history(client), listing);
     if nodes.iter().all(|node| node.answer.is_err()) {
         let problem = "no node answers: check that the nodes run, and that UDP reaches their ports from this machine";
         return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -122,7 +130,7 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 
     let mut points = of_promises(cluster, &assessment);
     points.extend(losses.points());
-    points.extend([of_backup(cluster, &groups, gap), removal]);
+    points.extend([of_backup(cluster, &groups, gap), history]);
     points.extend(of_machines(cluster, &nodes, &groups, &assessment));
     Ok(Report {
         schema: 1,
@@ -133,7 +141,7 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
     })
 }
 
-/// The top directories of each group, by which users know it.
+/// The paths of each group's top directories. Users know a group by these rather than by its name.
 async fn places(client: &Client) -> BTreeMap<GroupId, Vec<String>> {
     let mut places: BTreeMap<GroupId, Vec<String>> = BTreeMap::new();
     for placed in timeout(READ_TIMEOUT, client.placements(1)).await.into_iter().flatten().flatten() {
@@ -142,6 +150,7 @@ async fn places(client: &Client) -> BTreeMap<GroupId, Vec<String>> {
     places
 }
 
+/// A point for each concern about a promise, and then the kept promises, merged by their wording.
 fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
     const TOPIC: &str = "Promises";
     let mut points = Vec::from_iter(assessment.concerns().into_iter().map(|concern| Point::concern(TOPIC, concern)));
@@ -177,7 +186,8 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
     points
 }
 
-/// `gap` names a checkpoint that the buckets lack.
+/// Whether the backup could restore the files after the loss of all servers. `gap` describes a checkpoint that the
+/// buckets lack.
 fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -> Point {
     const TOPIC: &str = "If all servers die";
     if let Some(gap) = gap {
@@ -214,7 +224,8 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
     }
 }
 
-async fn removal(client: &Client) -> Point {
+/// Whether the history could bring back files that were removed by mistake.
+async fn of_history(client: &Client) -> Point {
     const TOPIC: &str = "After an rm -r";
     let asking = async {
         client
@@ -241,6 +252,7 @@ async fn removal(client: &Client) -> Point {
     }
 }
 
+/// What is wrong with nodes, links and buckets now, followed by one point that lists the checks that have passed.
 fn of_machines(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -277,6 +289,7 @@ fn of_machines(
     let pinned = some_of(
         cluster.roster.iter().flat_map(|roster| &roster.pinned).filter(|name| cluster.group(name).is_ok()).cloned(),
     );
+
     for (subjects, what, advice) in [
         (&obstacle, "the servers cannot change their layout", "They keep trying."),
         (&chores, "the servers have not finished", "Start or join that region's servers."),
@@ -329,6 +342,7 @@ fn of_machines(
     points
 }
 
+/// Lists the nodes that run on the same machine as another node.
 fn sharing_machines(nodes: &[NodeReport<'_>]) -> String {
     let mut by_machine: BTreeMap<&String, Vec<String>> = BTreeMap::new();
     for status in nodes.iter().flat_map(|node| &node.answer) {

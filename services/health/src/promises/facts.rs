@@ -1,4 +1,8 @@
-//! The judge's facts, from the nodes' statuses.
+//! Turns the nodes' status reports into the `Facts` against which promises are judged: the health of each region's
+//! bucket, and each group's members and pending copies.
+//!
+//! A promise must never pass for kept on missing evidence. So a replica counts as up only if its own node has reported
+//! it, and a bucket counts as sound only on the report of its *warden*, the node that probes and samples it.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,10 +24,14 @@ use tokio::time::{sleep, timeout};
 use super::Holder;
 use crate::status::{self, GroupView, NodeReport};
 
+/// How long `probe_buckets` waits for the nodes' first statuses.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a node may take to probe all buckets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between polls of a node whose probes have not finished.
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
+/// Builds the facts. Without the registry, which records what each bucket should be, all buckets count as unseen.
 pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Option<&Registry>) -> Facts {
     let nanoseconds = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     let region = |region: &Region| {
@@ -43,6 +51,7 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
     }
 }
 
+/// Judges a region's present bucket by a warden's report, preferring a warden in that region.
 fn of_bucket(region: &Region, nodes: &[NodeReport<'_>], registry: &Registry) -> BucketHealth {
     let reports = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.buckets);
     let current = reports
@@ -51,6 +60,7 @@ fn of_bucket(region: &Region, nodes: &[NodeReport<'_>], registry: &Registry) -> 
     bucket::health(registry.bucket(region.number), report.map(probe_of).as_ref())
 }
 
+/// Takes the members from the group's best report, and checks each against the status of its own node.
 fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -> GroupFacts {
     let Some(best) = view.best else { return GroupFacts::default() };
     let member = |member: &MemberStatus| {
@@ -74,6 +84,7 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
     };
     let members = Vec::from_iter(best.members.iter().map(member));
 
+    // A region is trailing if it has a replica that answers but lags, and no replica that is up to date.
     let answers =
         |member: &&Member| nodes.iter().flat_map(|node| &node.answer).any(|status| status.node == member.node.0);
     let is_late = |member: &&Member| {
@@ -88,7 +99,7 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
     }
 }
 
-/// A group's fate without a region, if all its other members run.
+/// What becomes of a group without the region `lost`, if all its other members run.
 pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
     let voters = members.voters(group);
     let member = |node: &Node| Member {
@@ -101,7 +112,8 @@ pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
         .fate(|_| false)
 }
 
-/// The groups' policies. Until the intents are derived, a group's mark stands for its surviving trees.
+/// The promises of the groups' own data policies. Older releases recorded no intents for trees. Until the upgrade has
+/// derived them, a group's `survives` list stands in for the promises of its surviving trees.
 pub(super) fn group_promises(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -114,6 +126,7 @@ pub(super) fn group_promises(
     for view in &views {
         let id = view.group.id;
         let recorded = registry.group(id);
+        // The registry repeats a group's policy for the time when the group is down.
         let policy = policy_of(view).or_else(|| Some(recorded?.regions.clone())).unwrap_or_default();
         let mut promise = Promise::of_group(id, &policy);
         promise.groups.extend(recorded.iter().flat_map(|intent| &intent.guests));
@@ -130,10 +143,12 @@ pub(super) fn group_promises(
     all
 }
 
-/// The nodes' statuses after each has probed all buckets anew. Probes that take too long are left out.
+/// The nodes' statuses after each has probed all buckets anew. Probes that take too long are left out. With `samples`,
+/// the wardens also look for a sample of the blobs.
 pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: bool) -> Vec<NodeReport<'a>> {
     let refresh = async |status: &mut NodeStatus| {
         let node = ReplicaId(status.node);
+        // The number that the node gives to this request. Without an answer, no report counts as fresh.
         let mut round = u64::MAX;
         let asking = async {
             let answer = client.operate(node, Operation::ProbeBuckets { samples }).await;
@@ -150,6 +165,7 @@ pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: b
             Some(())
         };
         let _ = timeout(PROBE_TIMEOUT, asking).await;
+        // An older report is kept only if it shows a problem: an old success proves nothing about the present.
         status.observations.buckets.retain(|report| report.round >= round || report.problem.is_some());
     };
 

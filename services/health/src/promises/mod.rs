@@ -1,4 +1,9 @@
-//! Gathers intents and facts, and asks the [judge](maintenance_core::promise). Every report on protection comes from here.
+//! Assesses whether a cluster keeps its promises. Every report on protection comes from here.
+//!
+//! A *promise* is the protection that was asked for a tree or a group, such as copies in certain regions. A tree's
+//! promise is stored as an *intent* in the *registry*, the rows of the group `global` that also record buckets and
+//! unfinished commands. An `Assessment` reads the registry, gathers facts from the nodes' statuses, looks at the top of
+//! each promised tree, and passes all that to the pure [judge](maintenance_core::promise).
 
 mod facts;
 mod trees;
@@ -29,6 +34,7 @@ pub use maintenance_core::promise::Verdict;
 pub use trees::{is_followed_by, successor_of};
 pub use wording::{Remedy, command_line, describe, some_of};
 
+/// After this long, the registry counts as unreadable.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// To whom a promise was made.
@@ -42,11 +48,11 @@ pub enum Holder {
 
 /// A promise and its judgement.
 pub struct Judged {
-    /// Whose it is.
+    /// The tree or group to which the promise was made.
     pub holder: Holder,
     /// What was promised.
     pub promise: Promise,
-    /// The worst first.
+    /// Why the promise is not kept, the worst first; empty if it is kept.
     pub findings: Vec<Finding>,
 }
 
@@ -59,24 +65,24 @@ pub struct Report {
     pub promise: String,
     /// See [`Verdict::name`].
     pub verdict: &'static str,
-    /// Why it is not kept, the worst first.
+    /// Why the promise is not kept, the worst first.
     pub reasons: Vec<String>,
-    /// What mends the first of those.
+    /// What mends the first of the reasons.
     pub remedy: Remedy,
 }
 
-/// A command that has not ended.
+/// An operator's command that the registry records as begun and not ended.
 #[derive(Debug, Serialize)]
 pub struct UnfinishedCommand {
-    /// For `doctor --forget`.
+    /// The id that `doctor --forget` takes.
     pub id: String,
-    /// The line that finishes it.
+    /// The command line that finishes the command.
     pub line: String,
-    /// Its process has shown a sign of life in the last seconds.
+    /// The command has not failed, and its process has sent a heartbeat in the last seconds.
     pub is_running: bool,
-    /// Data lack a protection until it has finished.
+    /// Some data lack a protection until the command has finished.
     pub is_protecting: bool,
-    /// The error with which it has stopped.
+    /// The error with which the command has stopped.
     pub failure: Option<String>,
 }
 
@@ -85,12 +91,12 @@ pub struct Assessment<'a> {
     cluster: &'a Cluster,
     /// What was observed.
     pub facts: Facts,
-    /// `None` if it could not be read, so that there may be further promises.
+    /// `None` if the registry could not be read. There may then be promises that `promises` lacks.
     pub registry: Option<Arc<Registry>>,
-    /// The promises.
+    /// The promises of trees, and then those of groups.
     pub promises: Vec<Judged>,
-    /// Without its promises.
-    trees: trees::Sightings,
+    /// What has become of the promised trees. Their promises have been moved to `promises`.
+    trees: trees::ObservedTrees,
 }
 
 /// Whether all trees with a protection have their intents: older releases recorded none.
@@ -100,7 +106,8 @@ pub fn is_derived(cluster: &Cluster, registry: &Registry) -> bool {
 }
 
 impl<'a> Assessment<'a> {
-    /// Takes at most five seconds, and reads no more than the way to each tree.
+    /// Gathers the facts and judges all promises. Takes at most five seconds, and reads only the path to each tree, not
+    /// its contents.
     pub async fn make(client: &Client, cluster: &'a Cluster, nodes: &[NodeReport<'_>]) -> Assessment<'a> {
         let registry = read_registry(client, nodes).await;
         let facts = facts::observe(cluster, nodes, registry.as_deref());
@@ -108,6 +115,8 @@ impl<'a> Assessment<'a> {
         let mut trees = trees::observe(client, cluster, &known).await;
 
         let judged = |(holder, mut promise): (Holder, Promise)| {
+            // Removed regions and deleted groups are no longer required, except for a region that the tree is to
+            // outlive.
             promise.policy =
                 promise.policy.filtered(|region| !cluster.is_removed(region) || promise.survives.contains(&region));
             promise.groups.retain(|group| !cluster.deleted_groups.contains(group));
@@ -119,12 +128,13 @@ impl<'a> Assessment<'a> {
         Assessment { cluster, facts, registry, promises, trees }
     }
 
-    /// The promise of the tree with this top.
+    /// The promise of the tree whose top inode is `top`.
     pub fn of_tree(&self, top: InodeId) -> Option<&Judged> {
         self.promises.iter().find(|one| matches!(&one.holder, Holder::Tree(intent) if intent.top.ino == top))
     }
 
-    /// The promises that cover an inode: that of the nearest tree among `way`, from the root down, and its group's.
+    /// The promises that cover an inode: that of the nearest promised tree, and that of the inode's group. `way` has
+    /// the inodes on its path, from the root down.
     pub fn covering(&self, way: &[InodeId], group: GroupId) -> Vec<Report> {
         let top = self.registry.as_ref().and_then(|registry| way.iter().rfind(|ino| registry.intent(**ino).is_some()));
         let of_group = self.promises.iter().filter(|one| matches!(one.holder, Holder::Group(id) if id == group));
@@ -136,6 +146,8 @@ impl<'a> Assessment<'a> {
         self.verdicts().max().unwrap_or(Verdict::Kept)
     }
 
+    /// One verdict for each promise and each unfinished command that adds protection, plus `Unknown` if the list of
+    /// promises may be incomplete.
     fn verdicts(&self) -> impl Iterator<Item = Verdict> {
         let protecting = self.commands().into_iter().filter(|command| command.is_protecting);
         let of_commands =
@@ -184,7 +196,8 @@ impl<'a> Assessment<'a> {
         .collect()
     }
 
-    /// One sentence for each promise that a change of the cluster would break.
+    /// One sentence for each promise that a change of the cluster would break. `change` edits a copy of the facts to
+    /// what they would be afterwards.
     pub fn breaches(&self, change: impl FnOnce(&mut Facts)) -> Vec<String> {
         let mut after = self.facts.clone();
         change(&mut after);
@@ -196,11 +209,12 @@ impl<'a> Assessment<'a> {
         self.promises.iter().filter_map(sentence).collect()
     }
 
-    /// All that needs attention: whether it is a problem, what it is, and what mends it.
+    /// Everything that needs attention: whether it is a problem rather than a warning, its description, and its remedy.
     pub(crate) fn concerns(&self) -> Vec<(bool, String, Remedy)> {
         let mut all = Vec::new();
         let reports = self.reports();
         let unkept = Vec::from_iter(reports.iter().filter(|report| !report.reasons.is_empty()));
+        // Adjacent reports that differ only in their subject or in lesser reasons become one line.
         for alike in unkept.chunk_by(|one, other| {
             (&one.promise, &one.reasons[0], &one.remedy) == (&other.promise, &other.reasons[0], &other.remedy)
         }) {
@@ -214,14 +228,14 @@ impl<'a> Assessment<'a> {
         all
     }
 
-    /// The same for `status`.
+    /// The concerns, as alarms for `status`.
     pub fn alarms(&self) -> Vec<Alarm> {
         let alarm =
             |(is_problem, what, remedy): (bool, String, Remedy)| Alarm { is_problem, what, action: remedy.to_string() };
         self.concerns().into_iter().map(alarm).collect()
     }
 
-    /// Where a promise has ended or does not reach, which the user may well have meant.
+    /// Sentences on where a promise has ended or does not reach. The user may well have intended that.
     pub(crate) fn reminders(&self) -> Vec<String> {
         let lists = [
             ("these parts of protected trees were given less than the rest", &self.trees.exempt),
@@ -249,7 +263,7 @@ pub async fn status_document(client: &Client, cluster: &Cluster, timeout: Durati
     Assessment::make(client, cluster, &nodes).await.status_json(&nodes)
 }
 
-/// From the primary of `global`, or else from its most advanced replica.
+/// Reads the registry from the primary of `global`, or else from its most advanced replica.
 async fn read_registry(client: &Client, nodes: &[NodeReport<'_>]) -> Option<Arc<Registry>> {
     let replicas = nodes.iter().flat_map(|node| &node.answer).filter_map(|status| {
         Some((status.node, status.groups.iter().find(|replica| replica.group == GroupId::GLOBAL.0)?))
@@ -257,6 +271,7 @@ async fn read_registry(client: &Client, nodes: &[NodeReport<'_>]) -> Option<Arc<
     let (node, best) = replicas.max_by_key(|(_, replica)| {
         (replica.role == ReplicaRole::Primary, replica.ballot_round, replica.applied_index)
     })?;
+    // Below this level there is no registry, which is the same as an empty one.
     if best.level < REGISTRY_LEVEL.0 {
         return Some(Arc::default());
     }

@@ -1,4 +1,7 @@
-//! Promises, findings and their remedies in a user's words.
+//! Puts promises, findings and their remedies into a user's words.
+//!
+//! A *finding* is one reason why a promise is not kept, and a *remedy* is the advice and the commands that mend it. The
+//! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail.
 
 use std::fmt;
 
@@ -14,7 +17,7 @@ use serde::Serialize;
 use super::{Holder, Report, UnfinishedCommand};
 use crate::names::{region_name, region_names};
 
-/// A list names so many, and counts the rest.
+/// A list names this many items, and only counts the rest.
 const NAMED_MAX: usize = 4;
 
 /// What mends a finding.
@@ -35,6 +38,7 @@ impl Remedy {
         Remedy::default().then(words)
     }
 
+    /// Appends a `globalfs` command with these arguments.
     pub(crate) fn then(mut self, words: &[&str]) -> Remedy {
         self.commands.push(command_line(words));
         self
@@ -93,7 +97,7 @@ pub fn describe(cluster: &Cluster, promise: &Promise) -> String {
     }
 }
 
-/// A clause for each of a promise's regions that is suspended.
+/// A clause for each of a promise's regions that a failover has suspended, with its substitute if it has one.
 pub(super) fn suspensions(cluster: &Cluster, promise: &Promise) -> String {
     let suspensions = cluster.suspensions();
     let clause = |&lost: &u16| match suspensions.stand_in(lost) {
@@ -105,6 +109,7 @@ pub(super) fn suspensions(cluster: &Cluster, promise: &Promise) -> String {
     promise.policy.regions.iter().filter(|region| suspensions.0.contains_key(region)).map(clause).collect()
 }
 
+/// The holder of a promise, as the subject of a sentence.
 pub(super) fn subject(cluster: &Cluster, holder: &Holder) -> String {
     match holder {
         Holder::Tree(intent) => plain(&intent.path),
@@ -112,6 +117,7 @@ pub(super) fn subject(cluster: &Cluster, holder: &Holder) -> String {
     }
 }
 
+/// A finding as a clause, in which "it" is the tree or group that holds the promise.
 pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
     let region = |number: &u16| region_name(cluster, *number);
     let group = |id: &GroupId| cluster.group_name(*id);
@@ -145,14 +151,15 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
     }
 }
 
-/// Mends the worst of the findings, together with all that would make its commands fail.
+/// The remedy for the first of the findings, which is the worst, and for all that would make its commands fail.
 pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
     let Some(finding) = findings.first() else { return Remedy::default() };
     let region = |number: &u16| region_name(cluster, *number);
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
     match (finding, holder) {
-        // No command is run for the operator here: one names a region, and the other gives a part of the promise up.
+        // Only advice, because the operator must choose: one command needs the name of a substitute, and another gives
+        // up a part of the promise.
         (Finding::RegionGone(lost), _) if cluster.suspensions().affect(&[*lost]) => {
             let lost = region(lost);
             let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
@@ -229,7 +236,8 @@ fn has_nodes(cluster: &Cluster, region: u16) -> bool {
     cluster.nodes.iter().any(|node| cluster.region_number(&node.region) == region)
 }
 
-/// Adds the command that takes all unusable regions out of a policy. It would refuse to leave one of them in.
+/// Adds the command that takes all unusable regions out of a policy, because `data set` would refuse to leave one of
+/// them in. In a tree's policy, other regions take their places where possible.
 fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
     let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
@@ -249,7 +257,7 @@ fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: 
     let added = Vec::from_iter(substitutes(cluster, &policy.regions).take(removed.len()));
     let left = [kept, added.clone()].concat();
 
-    // It would also refuse to wait for a region without a replica.
+    // `data set` would also refuse to make writers wait for a region without a replica, so that region follows first.
     let lacks_replica = |region: &&u16| {
         let mut groups = groups.iter().chain([&top.home]).filter_map(|id| facts.groups.get(id));
         policy.sync > 0
@@ -268,7 +276,8 @@ fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: 
     }
 }
 
-/// The regions that can take the places of lost ones in a policy.
+/// The regions that can take the places of lost ones in a policy. Each has nodes, and shares its bucket neither with
+/// `regions` nor with an earlier substitute.
 fn substitutes(cluster: &Cluster, regions: &[u16]) -> impl Iterator<Item = u16> {
     let mut taken = regions.to_vec();
     let take = move |region: &Region| {
@@ -280,7 +289,7 @@ fn substitutes(cluster: &Cluster, regions: &[u16]) -> impl Iterator<Item = u16> 
     cluster.regions.iter().filter_map(take)
 }
 
-/// Adds the command that asks for an intent anew.
+/// Adds the command that asks for the intent's protection again.
 fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
     match &intent.survival {
@@ -306,6 +315,7 @@ fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
     }
 }
 
+/// The concern about an unfinished command: whether it is a problem, its description, and its remedy.
 pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) {
     let UnfinishedCommand { id, line, .. } = command;
     let (state, advice) = match &command.failure {
@@ -321,6 +331,7 @@ pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) 
     (command.is_protecting && !command.is_running, what, Remedy { advice, commands: vec![line.clone()] })
 }
 
+/// The warning about a promised tree that something unprotected has replaced, in the same form as `of_command`.
 pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, Remedy) {
     let promise = describe(cluster, &Promise::of_tree(intent, TimeNs(0)));
     let what = format!(

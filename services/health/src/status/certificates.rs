@@ -1,4 +1,4 @@
-//! Certificates that expire soon: those of the nodes, and those on this machine.
+//! Warns of certificates that expire soon or have expired: those that the nodes report, and those on this machine.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -10,10 +10,12 @@ use super::NodeReport;
 use super::alarms::Alarm;
 
 const DAY_S: u64 = 86_400;
+/// The warning begins this long before a certificate expires.
 const NOTICE_S: u64 = 30 * DAY_S;
+/// The name under which the certificate authority is listed among the holders.
 const AUTHORITY: &str = "the cluster's authority";
 
-/// One warning for each.
+/// One warning for each holder whose certificate expires within the notice period, or has expired.
 pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let mut expiries = on_this_machine(cluster).unwrap_or_default();
     for status in nodes.iter().flat_map(|node| &node.answer) {
@@ -24,6 +26,8 @@ pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     expiries.into_iter().filter_map(|(holder, at)| alarm(&holder, at.checked_sub(now))).collect()
 }
 
+/// When the certificates on this machine expire, in Unix seconds, by holder. Removed nodes are left out, and of several
+/// authorities only the one that lasts longest counts.
 fn on_this_machine(cluster: &Cluster) -> Option<BTreeMap<String, u64>> {
     let trust = Trust::load(&cluster.authority_file()).ok()?;
     let authority = trust.authorities().ok()?.into_iter().map(|(_, info)| info.expires_unix_s).max()?;
@@ -36,6 +40,7 @@ fn on_this_machine(cluster: &Cluster) -> Option<BTreeMap<String, u64>> {
     Some(members.chain([(AUTHORITY.to_owned(), authority)]).collect())
 }
 
+/// `seconds_left` is `None` if the certificate has expired.
 fn alarm(holder: &str, seconds_left: Option<u64>) -> Option<Alarm> {
     let what = match seconds_left {
         Some(NOTICE_S..) => return None,

@@ -1,4 +1,7 @@
-//! Copies of nodes' disks that have tried to run, and nodes that were founded a second time.
+//! Alarms about duplicates of a node or of the cluster.
+//!
+//! A *clone* is a process that runs on a copy of a node's disk; the other nodes refuse it. A *founding* is the first
+//! start of a cluster, so a node that is founded a second time forms a separate cluster under the same name.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +11,17 @@ use maintenance::ownership;
 use super::NodeReport;
 use super::alarms::Alarm;
 
-/// A clone that its service manager keeps restarting is refused more often than this.
+/// A refusal is a problem for this long. A clone that its service manager keeps restarting is refused more often, and
+/// so stays a problem.
 const PROBLEM_MS: u64 = 30_000;
+/// A refusal is reported, at least as a warning, for this long.
 const WARNING_MS: u64 = 3_600_000;
 
 /// One alarm for each node of which a clone was refused lately, and one if the nodes belong to two clusters.
 pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let statuses = || nodes.iter().flat_map(|node| &node.answer);
 
+    // Several nodes may have refused the same clone. Only the most recent refusal is reported.
     let mut latest = BTreeMap::new();
     for clone in statuses().flat_map(|status| &status.refused_clones).filter(|clone| clone.elapsed_ms < WARNING_MS) {
         let known = latest.entry(&clone.node).or_insert(clone);
