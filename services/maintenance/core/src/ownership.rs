@@ -1,18 +1,23 @@
 //! Decides whether a cluster may delete from a bucket.
 //!
-//! A node that is founded again has the name and certificates of the live cluster, so the bucket's stamp fits both, and
-//! all blobs look like strays to it. Each founding therefore draws an id, and *claims* its buckets with it.
+//! A *founding* is the first start of a cluster. A node that is founded again by mistake forms a second cluster with
+//! the name and certificates of the live one. The bucket's *stamp*, the object that names its owner, then fits both.
+//! The second cluster knows none of the blobs, and would delete them all as *strays*: uploads that no file refers to.
+//!
+//! Each founding therefore draws an id, and *claims* its buckets by writing that id into them. Nothing is deleted from
+//! a bucket with another founding's claim. A *clone*, which runs on a copy of a node's disk, has the same id as the
+//! original, so `CloneDetector` covers that case.
 
 use std::collections::BTreeSet;
 
-/// What a node with a replica of `global` says.
+/// What a node with a replica of `global` reports about its founding.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The node's name.
     pub node: String,
     /// The founding ids in its replica; `None` from a release that does not know them.
     pub ids: Option<BTreeSet<u64>>,
-    /// It leads `global`.
+    /// The node is the primary of `global`.
     pub is_primary: bool,
     /// When its disk was formatted; `None` if an older release did that.
     pub formatted_at_ms: Option<u64>,
@@ -30,19 +35,21 @@ pub enum Doubt {
 /// One founding of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founding {
+    /// The ids that the founding has drawn. A claim with any of them is its own.
     ids: BTreeSet<u64>,
-    /// `None` if it may have blobs of any age.
+    /// When its oldest disk was formatted. `None` if it may have blobs of any age, after an upgrade or a restore.
     began_at_ms: Option<u64>,
 }
 
-/// Whose a bucket is.
+/// Which founding a bucket belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Title {
-    /// This founding's.
+    /// The bucket belongs to this founding.
     Own,
-    /// Another's.
+    /// Another founding has claimed the bucket.
     Foreign,
-    /// This founding's, unless it has an unknown blob from before this time: older releases make no claims.
+    /// The bucket has no claim. It belongs to this founding unless it has an unknown blob from before this time, in
+    /// Unix milliseconds. Such a blob may belong to a cluster of an older release, which makes no claims.
     OwnUnlessUsedBefore(u64),
 }
 
@@ -52,7 +59,7 @@ impl Founding {
         let with_ids = reports.iter().filter_map(|report| Some((report, report.ids.as_ref()?)));
         let (without, with): (Vec<_>, Vec<_>) = with_ids.partition(|(_, ids)| ids.is_empty());
 
-        // The replicas of one log all have its first id.
+        // The replicas of one log all have its first id, so disjoint sets of ids come from different foundings.
         if let Some((first, ids)) = with.first()
             && let Some((other, _)) = with.iter().find(|(_, others)| others.is_disjoint(ids))
         {
@@ -62,7 +69,7 @@ impl Founding {
             return Err(Doubt::Unknown);
         }
 
-        // A node without the id may be the other cluster's, so its age counts only if there is nothing else.
+        // A node without an id may belong to the other cluster, so its age counts only if no node has an id.
         let oldest = with.iter().map(|(report, _)| report.formatted_at_ms).min();
         let oldest = oldest.or_else(|| reports.iter().map(|report| report.formatted_at_ms).min());
         Ok(Founding {
@@ -71,13 +78,15 @@ impl Founding {
         })
     }
 
-    /// The text with which it claims a bucket; `None` until a node of this release has led `global`.
+    /// The text with which this founding claims a bucket; `None` until a node of a release that draws ids has led
+    /// `global`.
     #[must_use]
     pub fn claim(&self) -> Option<String> {
         self.ids.first().map(|id| format!("{id:x}"))
     }
 
-    /// Judges a bucket by its claim. One without a claim goes with the first region's, if that is this founding's.
+    /// Judges a bucket by its claim. A bucket without a claim belongs to this founding if the first region's bucket
+    /// does by its claim, `of_first_region`.
     #[must_use]
     pub fn title(&self, claim: Option<&[u8]>, of_first_region: Option<&[u8]>) -> Title {
         let is_own = |claim: &[u8]| self.ids.iter().any(|id| format!("{id:x}").as_bytes() == claim.trim_ascii());
@@ -90,31 +99,34 @@ impl Founding {
     }
 }
 
-/// A running clone replaces a process's signature within two rounds.
+/// A process is alone once its signature has lasted this many rounds. A running clone replaces it within two.
 const QUIET_ROUNDS: u32 = 3;
 
-/// Tells a cluster's only node of a running clone, for which no other node can be a witness. In each round the node reads
-/// one object of its bucket, and signs that unless it has the signature of this process.
+/// Detects a running clone of a cluster's only node. In a larger cluster, the other nodes recognise clones. In each
+/// round the node reads one object of its bucket, and writes its process's random *signature* there unless the object
+/// has it already. Two running processes thus keep overwriting each other's signatures.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CloneDetector {
+    /// This process has written its signature. Before that, a foreign one may be left from the previous process.
     has_signed: bool,
     /// The rounds in a row that have found this process's signature.
     quiet_rounds: u32,
 }
 
 impl CloneDetector {
-    /// Notes whose signature a round has found, if any. True if another process has replaced this one's.
+    /// Notes whether a round has found this process's signature; `None` if it has found no signature at all. Returns
+    /// true if another process has replaced this one's.
     pub fn shows_clone(&mut self, is_own: Option<bool>) -> bool {
         self.quiet_rounds = if is_own == Some(true) { self.quiet_rounds.saturating_add(1) } else { 0 };
         self.has_signed && is_own == Some(false)
     }
 
-    /// This process has written its signature.
+    /// Notes that this process has written its signature.
     pub fn note_signed(&mut self) {
         self.has_signed = true;
     }
 
-    /// True once a clone would have shown itself. Until then its new blobs look like strays.
+    /// True once a clone would have shown itself. Until then, an apparent stray may be a new blob of a clone.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.quiet_rounds >= QUIET_ROUNDS

@@ -1,4 +1,7 @@
-//! Chooses a group's learners among the regions with `follow = "auto"`.
+//! Chooses a group's learners (replicas without a vote) among the *selective* regions, those with `follow = "auto"`.
+//!
+//! Such a region gets a learner if it reads the group steadily, or if the group would otherwise be in fewer than three
+//! regions. It loses an idle learner only while three other regions have replicas that are up to date.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +11,8 @@ use multicast::ids::{GroupId, ReplicaId};
 
 use super::{Demand, Planner, REDUNDANT, Step, View};
 
-/// The regions that writers wait for. They follow every group, because a writer waits for all the logs that it has seen,
-/// and may rename its files into any group.
+/// The regions that writers wait for under a policy with `sync`. They follow every group, because a writer waits for
+/// all the logs that it has seen, and may rename its files into any group.
 #[must_use]
 pub fn awaited_regions(registry: &Registry) -> BTreeSet<u16> {
     let waiting = registry.intents().filter(|intent| intent.policy.sync > 0);
@@ -17,6 +20,7 @@ pub fn awaited_regions(registry: &Registry) -> BTreeSet<u16> {
 }
 
 impl View {
+    /// The number of groups, other than `global`, that have a member in the region.
     fn groups_in(&self, region: u16) -> usize {
         let is_here = |server| self.servers.get(&server).is_some_and(|known| known.region == region);
         let busy = self.groups.iter().filter(|(id, _)| **id != GroupId::GLOBAL);
@@ -25,13 +29,15 @@ impl View {
 }
 
 impl Planner<'_> {
-    /// Every path begins in the global group.
+    /// The region's use of this group. Every path lookup begins in the global group, so its use always counts as
+    /// steady.
     fn demand(&self, region: u16) -> Demand {
         let observed = self.view.demand.get(&(self.id, region)).copied().unwrap_or(Demand::Occasional);
         if self.id == GroupId::GLOBAL { Demand::Steady } else { observed }
     }
 
-    /// A region that reads the group gets one replica. A lost learner gets a successor, which stays until it is idle.
+    /// Gives one replica to a region that reads the group steadily, or else spreads the group to a further region. A
+    /// lost learner is replaced even without reads, and its replacement stays until it is idle.
     pub(super) fn add_selective_learner(&self) -> Option<Step> {
         let members = self.members();
         let is_reading = |region: &u16| self.demand(*region) == Demand::Steady || self.count_in(&members, *region) > 0;
@@ -41,19 +47,21 @@ impl Planner<'_> {
         needed.or_else(|| self.spare_learner(&members)).map(Step::Host)
     }
 
-    /// The regions in which these members could continue the group: no mirror, and none that was given up.
+    /// The regions in which these members could continue the group. Mirrors and regions that were given up do not
+    /// count, because their servers may not vote.
     fn regions_that_count(&self, members: impl Iterator<Item = ReplicaId>) -> BTreeSet<u16> {
         members.filter(|member| self.view.servers[member].may_vote).map(|member| self.region(member)).collect()
     }
 
-    /// A server in a further region, if the members that are left are in too few.
+    /// A server in a further region, if the members that are not lost are in fewer than three regions.
     fn spare_learner(&self, members: &[ReplicaId]) -> Option<ReplicaId> {
         let present = self.regions_that_count(self.kept_members().into_iter());
         if present.len() >= REDUNDANT {
             return None;
         }
 
-        // Among equals the next region, so that the last group is not left with only its own.
+        // The region with the fewest groups is preferred. Among equals, the next by number after the group's own is
+        // taken, so that the last group to choose is not left with only its own region.
         let home = self.region(self.voters[0]);
         let mut others = Vec::from_iter(self.view.selective.difference(&present).copied());
         others.sort_by_cached_key(|region| (self.view.groups_in(*region), region.wrapping_sub(home)));

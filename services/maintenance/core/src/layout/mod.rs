@@ -1,7 +1,15 @@
-//! The planner: the next change that brings a group's members nearer to what the servers allow.
+//! The planner: chooses the members of groups as servers join, fail and leave, in a cluster that `setup` has made.
 //!
-//! It keeps no plan. A group belongs where its voters are, and an even number of them means that a change is half done,
-//! so any planner continues where another has stopped. Each step holds only for the membership that it was planned for.
+//! The goal is three voters for each group where there are enough servers, voters in three regions for `global`, and a
+//! learner (a replica without a vote) in each region that follows a group. In each round the caller gathers a `View` of
+//! the cluster, and `plan` returns at most one `Step` towards that goal for each group.
+//!
+//! The planner stores no plan, so any planner can continue where another has stopped. It derives everything from the
+//! membership: a group belongs in the regions of its voters, and an even number of voters means that a change is half
+//! done. A step is valid only for the membership that it was planned for.
+//!
+//! If a group would survive the loss of a certain server or region before a step, it also does afterwards. The one
+//! exception is the moment with two voters on the way from one to three.
 
 mod demand;
 mod following;
@@ -20,30 +28,30 @@ pub use following::awaited_regions;
 pub use presence::{Presence, Watch};
 pub use rates::Rates;
 
-/// The fewest voters, and the fewest regions, that outlive one of them.
+/// The fewest voters, and the fewest regions, that keep a quorum when one of them is lost.
 const REDUNDANT: usize = 3;
-/// A replica that is at most so many entries behind has caught up.
+/// A replica that is at most this many log entries behind has caught up.
 const LAG_MAX: u64 = 1000;
-/// The entries per second that are expected of a group beyond its present ones.
+/// Log entries per second that are added to a group's measured rate, so that an idle group also counts as work.
 const EXPECTED_RATE: u64 = 100;
 
-/// A node.
+/// A node, as the planner sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Server {
     /// The number of its region.
     pub region: u16,
-    /// Whether it answers.
+    /// Whether the server answers, and has done so reliably.
     pub presence: Presence,
-    /// It may get replicas.
+    /// The server may get new replicas.
     pub may_host: bool,
-    /// It may get votes too.
+    /// The server's replicas may also become voters.
     pub may_vote: bool,
 }
 
 /// What a server has reported about its replica of a group.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica {
-    /// Its applied index.
+    /// The last log index that the replica has applied.
     pub applied: u64,
     /// The version of the membership that the server knows.
     pub version: u64,
@@ -60,22 +68,23 @@ pub struct Group {
     pub survives: Vec<u16>,
 }
 
-/// All that one round has observed.
+/// The cluster as one round of the planner has observed it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// Also the removed ones.
+    /// All servers, including removed ones.
     pub servers: BTreeMap<ReplicaId, Server>,
     /// The regions that are to have a replica of every group.
     pub following: BTreeSet<u16>,
-    /// The regions that get only the replicas that they need, or that a group needs to be in three regions.
+    /// The regions with `follow = "auto"`. They get only the replicas that they read, or that a group needs to be in
+    /// three regions.
     pub selective: BTreeSet<u16>,
-    /// Their use of each group, where it is known. A promise counts as steady use.
+    /// The selective regions' use of each group, where it is known. A promise counts as steady use.
     pub demand: BTreeMap<(GroupId, u16), Demand>,
-    /// Each group's entries per second, where they are known.
+    /// Each group's log entries per second, where they are known.
     pub rates: BTreeMap<GroupId, u64>,
     /// The groups whose members an operator has chosen. They only gain learners, and only in selective regions.
     pub pinned: BTreeSet<GroupId>,
-    /// The groups.
+    /// The groups to plan for.
     pub groups: BTreeMap<GroupId, Group>,
 }
 
@@ -92,14 +101,14 @@ pub enum Step {
     Unhost(ReplicaId),
 }
 
-/// At most one step for each group.
+/// The next step of each group that needs one and can take it now.
 #[must_use]
 pub fn plan(view: &View) -> BTreeMap<GroupId, Step> {
     let mut steps = BTreeMap::new();
     let mut future = view.clone();
     for (&id, group) in &view.groups {
         let Some(step) = Planner::new(&future, id, group).and_then(|planner| planner.next()) else { continue };
-        // Otherwise all groups would choose the same idle server.
+        // Later groups must see this new replica, or all of them would choose the same idle server.
         if matches!(step, Step::Host(_)) {
             future.assume(id, step);
         }
@@ -108,7 +117,7 @@ pub fn plan(view: &View) -> BTreeMap<GroupId, Step> {
     steps
 }
 
-/// Takes all steps on paper, as if each succeeded at once.
+/// Changes the view into the layout at which the planner would come to rest, as if each step succeeded at once.
 pub fn settle(view: &mut View) {
     let mut has_changed = true;
     while std::mem::take(&mut has_changed) {
@@ -140,8 +149,8 @@ impl View {
         Some(())
     }
 
-    /// A server's work, in entries per second. A primary does twice as much as another replica, and the global group is
-    /// expected to stay idle.
+    /// A server's work, in log entries per second. A primary, which is taken to be the first voter, does twice as much
+    /// as another replica. The global group is expected to stay idle.
     fn work(&self, server: ReplicaId) -> u64 {
         let work_for = |(id, group): (&GroupId, &Group)| {
             let expected = if *id == GroupId::GLOBAL { 0 } else { EXPECTED_RATE };
@@ -154,12 +163,14 @@ impl View {
         self.groups.iter().map(work_for).fold(0, u64::saturating_add)
     }
 
+    /// The number of groups of which the server is a member.
     fn load(&self, server: ReplicaId) -> usize {
         self.groups.values().filter(|group| group.members.member(server).is_some()).count()
     }
 
-    /// Half of a region is more likely cut off than dead. Servers that are gone and were replaced do not count.
-    fn is_troubled(&self, region: u16) -> bool {
+    /// Whether at least half of a region's servers are down, so that they are more likely cut off than dead. Removed
+    /// servers do not count, nor do silent ones whose replicas have all been replaced.
+    fn is_half_down(&self, region: u16) -> bool {
         let here = || {
             self.servers.iter().filter(|(_, server)| server.region == region && server.presence != Presence::Removed)
         };
@@ -168,19 +179,21 @@ impl View {
     }
 }
 
+/// Chooses the next step of one group.
 struct Planner<'a> {
     view: &'a View,
     id: GroupId,
     group: &'a Group,
+    /// The present voters, in their order of preference as primary.
     voters: Vec<ReplicaId>,
-    /// Where its voters may be.
+    /// The regions in which the group's voters may be.
     regions: Vec<u16>,
-    /// It is the global group, and there are regions enough to outlive one.
+    /// The voters are to be in different regions: this is the global group, and at least three regions can have one.
     spreads: bool,
 }
 
 impl<'a> Planner<'a> {
-    /// `None` if the group has a member that is newer than the view.
+    /// `None` if the group has a member whose server the view does not know yet.
     fn new(view: &'a View, id: GroupId, group: &'a Group) -> Option<Planner<'a>> {
         group.members.members.iter().try_for_each(|member| view.servers.get(&member.replica).map(drop))?;
         let voters = Vec::from_iter(group.members.voters().map(|voter| voter.replica));
@@ -197,7 +210,9 @@ impl<'a> Planner<'a> {
         Some(Planner { view, id, group, voters, regions, spreads })
     }
 
+    /// The most urgent step: voters come first, then missing learners, then the removal of replicas.
     fn next(&self) -> Option<Step> {
+        // A group without a quorum cannot commit a change, and the planner never forces one.
         if !self.has_quorum(&self.voters, |_| false) {
             return None;
         }
@@ -209,17 +224,20 @@ impl<'a> Planner<'a> {
         // The primary promotes a joining member by itself.
         let is_joining = self.group.members.members.iter().any(|member| member.role == MemberRole::Joining);
         let of_voters = if is_joining { None } else { self.for_voters() };
-        of_voters.or_else(|| self.add_learner()).or_else(|| self.tidy()).or_else(|| self.drop_idle_learner())
+        of_voters.or_else(|| self.add_learner()).or_else(|| self.clean_up()).or_else(|| self.drop_idle_learner())
     }
 
+    /// The next change of the voters, if they need one.
     fn for_voters(&self) -> Option<Step> {
         let regions = BTreeSet::from_iter(self.voters.iter().map(|voter| self.region(*voter))).len();
+        // Voters that are to be spread share a region. They move one at a time: a fourth voter is added in a new
+        // region, and then one is removed from the shared region.
         let is_crowded = self.spreads && regions < self.voters.len();
-        let is_whole = self.voters.iter().all(|voter| self.is_live(*voter));
+        let are_all_live = self.voters.iter().all(|voter| self.is_live(*voter));
         let step = match self.voters.len() {
             1 => self.grow(REDUNDANT - 1),
-            REDUNDANT if is_crowded && is_whole => self.grow(REDUNDANT - regions),
-            // Its third region may have gone since it got the fourth voter.
+            REDUNDANT if is_crowded && are_all_live => self.grow(REDUNDANT - regions),
+            // With two regions left, the third may have gone since the group got its fourth voter.
             4 if is_crowded || (regions == 2 && self.group.survives.is_empty()) => self.thin_out(),
             count if count.is_multiple_of(2) => self.grow(1),
             _ => None,
@@ -227,7 +245,8 @@ impl<'a> Planner<'a> {
         self.drop_abandoned().or(step).or_else(|| self.replace()).or_else(|| self.restore_leader())
     }
 
-    /// Adds a voter, once all `count` that are to come have caught up.
+    /// The next step towards `count` more voters, each in a region with the fewest. The first is promoted only when all
+    /// of them have caught up.
     fn grow(&self, count: usize) -> Option<Step> {
         let mut future = self.voters.clone();
         for _ in 0..count {
@@ -238,20 +257,22 @@ impl<'a> Planner<'a> {
         }
 
         let new = &future[self.voters.len()..];
+        // Replicas are started before any is waited for, so that they catch up in parallel.
         let preparation =
             new.iter().filter_map(|server| self.prepare(*server)).min_by_key(|step| matches!(step, Step::Await(_)));
-        // The way from one voter to three leads through two, which need each other.
+        // The way from one voter to three must lead through two, although both are then needed for a quorum.
         let is_safe = self.voters.len() == 1 || self.is_no_weaker(&future[..=self.voters.len()]);
         is_safe.then(|| preparation.unwrap_or(Step::Change(MemberChange::Promote { replica: new[0] })))
     }
 
-    /// Takes a vote from a region that has several.
+    /// Removes a voter from a region that has several, the least preferred first.
     fn thin_out(&self) -> Option<Step> {
         let crowded = self.voters.iter().copied().filter(|voter| self.count_in(&self.voters, self.region(*voter)) > 1);
         crowded.rev().find_map(|voter| self.remove_voter(voter))
     }
 
-    /// Removes a lost voter once its successor has caught up. With both as voters, the quorum would be larger.
+    /// Removes a lost voter once its replacement has caught up as a learner. `grow` then promotes the replacement. In
+    /// the other order, the quorum would grow while one voter is dead.
     fn replace(&self) -> Option<Step> {
         let mut lost =
             self.voters.iter().filter(|voter| self.presence(**voter) >= Presence::Lost && self.voters.len() % 2 == 1);
@@ -260,7 +281,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// A removed voter whose region has no server left gets no successor there, and only makes the quorum larger.
+    /// Removes a voter whose region has only removed servers. It can get no replacement there, and only makes the
+    /// quorum larger.
     fn drop_abandoned(&self) -> Option<Step> {
         let is_empty = |region| {
             self.view.servers.values().all(|server| server.region != region || server.presence == Presence::Removed)
@@ -268,19 +290,21 @@ impl<'a> Planner<'a> {
         self.voters.iter().filter(|voter| is_empty(self.region(**voter))).find_map(|voter| self.remove_voter(*voter))
     }
 
+    /// The step that removes a voter, unless that would weaken the group.
     fn remove_voter(&self, replica: ReplicaId) -> Option<Step> {
         let rest = Vec::from_iter(self.voters.iter().copied().filter(|voter| *voter != replica));
         self.is_no_weaker(&rest).then_some(Step::Change(MemberChange::Remove { replica }))
     }
 
-    /// A new voter comes last in the order of preference.
+    /// Makes a voter in the leading region of `survives` the preferred primary again. A replacement there needs this,
+    /// because a new voter comes last in the order of preference.
     fn restore_leader(&self) -> Option<Step> {
         let leading = *self.group.survives.first()?;
         let replica = self.voters.iter().copied().find(|voter| self.region(*voter) == leading)?;
         (replica != self.voters[0]).then_some(Step::Change(MemberChange::Prefer { replica }))
     }
 
-    /// A region that follows gets one replica, and a sole voter a second one beside it.
+    /// Gives a sole voter a standby in its own region, and one replica to each region that follows.
     fn add_learner(&self) -> Option<Step> {
         let standby = (self.voters.len() == 1).then(|| (self.region(self.voters[0]), 2));
         let mut wanted = standby.into_iter().chain(self.view.following.iter().map(|region| (*region, 1)));
@@ -288,7 +312,7 @@ impl<'a> Planner<'a> {
         needed.map(Step::Host).or_else(|| self.add_selective_learner())
     }
 
-    /// A server of the region, if fewer than `count` members are left there.
+    /// A server for a new replica in the region, if fewer than `count` members are left there.
     fn further_host(&self, region: u16, count: usize) -> Option<ReplicaId> {
         let is_lacking = self.count_in(&self.kept_members(), region) < count;
         is_lacking.then(|| self.candidate(region, &self.members(), false))?
@@ -298,15 +322,17 @@ impl<'a> Planner<'a> {
         self.group.members.members.iter().map(|member| member.replica).collect()
     }
 
+    /// The members whose servers are neither lost nor removed.
     fn kept_members(&self) -> Vec<ReplicaId> {
         self.members().into_iter().filter(|member| self.presence(*member) < Presence::Lost).collect()
     }
 
-    /// Ends lost learners that have a successor, and what interrupted steps have left.
-    fn tidy(&self) -> Option<Step> {
+    /// Removes learners on removed servers, and lost learners that have a replacement. Also repairs what interrupted
+    /// steps have left: a learner without a replica, or a replica that is no member.
+    fn clean_up(&self) -> Option<Step> {
         let members = &self.group.members.members;
         let has_successor = |region| {
-            !self.view.is_troubled(region)
+            !self.view.is_half_down(region)
                 && members.iter().any(|other| self.region(other.replica) == region && self.has_caught_up(other.replica))
         };
         let of_learner = |replica| match self.presence(replica) {
@@ -316,7 +342,7 @@ impl<'a> Planner<'a> {
             _ => None,
         };
 
-        // After a recovery, an old replica may have what its group has lost.
+        // After a forced membership change, a former member's replica may have entries that the group has lost.
         let stray = self
             .group
             .replicas
@@ -330,7 +356,8 @@ impl<'a> Planner<'a> {
             .or(stray.map(Step::Unhost))
     }
 
-    /// The best server of a region that is not `taken`: a learner, or else the one with the least work.
+    /// The best server of a region that is not in `taken`: one that is a member already, or else the one with the least
+    /// work. `None` while half of the region is down.
     fn candidate(&self, region: u16, taken: &[ReplicaId], must_vote: bool) -> Option<ReplicaId> {
         let is_fit = |server: &Server| {
             server.region == region
@@ -340,10 +367,10 @@ impl<'a> Planner<'a> {
         let free = self.view.servers.iter().filter(|(id, server)| is_fit(server) && !taken.contains(id));
         let best =
             free.map(|(id, _)| *id).min_by_key(|id| (!self.is_member(*id), self.view.work(*id), self.view.load(*id)));
-        best.filter(|_| !self.view.is_troubled(region))
+        best.filter(|_| !self.view.is_half_down(region))
     }
 
-    /// What a server still needs before it can vote.
+    /// The step that a server still needs before it can vote; `None` if it is ready.
     fn prepare(&self, server: ReplicaId) -> Option<Step> {
         if !self.is_member(server) || !self.is_live(server) {
             return Some(Step::Host(server));
@@ -351,7 +378,8 @@ impl<'a> Planner<'a> {
         (!self.has_caught_up(server)).then_some(Step::Await(server))
     }
 
-    /// Whether these voters outlive each loss of a server or a region that the present ones would.
+    /// Whether the voters `next` have a quorum now, and keep it after each loss of one server or one region that the
+    /// present voters would survive.
     fn is_no_weaker(&self, next: &[ReplicaId]) -> bool {
         let holds = |is_lost: &dyn Fn(ReplicaId) -> bool| {
             self.has_quorum(next, is_lost) || !self.has_quorum(&self.voters, is_lost)
@@ -362,10 +390,12 @@ impl<'a> Planner<'a> {
         self.has_quorum(next, |_| false) && self.voters.iter().chain(next).all(holds_without)
     }
 
+    /// Whether a majority of `voters` is live, not counting those that `is_lost` selects.
     fn has_quorum(&self, voters: &[ReplicaId], is_lost: impl Fn(ReplicaId) -> bool) -> bool {
         2 * voters.iter().filter(|voter| self.is_live(**voter) && !is_lost(**voter)).count() > voters.len()
     }
 
+    /// Whether the server's replica knows the newest membership, and is close to the most advanced voter.
     fn has_caught_up(&self, server: ReplicaId) -> bool {
         let end =
             self.voters.iter().filter_map(|voter| Some(self.group.replicas.get(voter)?.applied)).max().unwrap_or(0);
@@ -379,6 +409,7 @@ impl<'a> Planner<'a> {
         servers.iter().filter(|server| self.region(**server) == region).count()
     }
 
+    /// Whether the server answers and has a readable replica of this group.
     fn is_live(&self, server: ReplicaId) -> bool {
         self.group.replicas.contains_key(&server)
     }

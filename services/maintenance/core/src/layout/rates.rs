@@ -12,7 +12,7 @@ use super::View;
 /// The time over which a rate is averaged.
 const WINDOW_MS: u64 = 600_000;
 
-/// One planner's memory of the groups' progress. Its successor begins anew, with all groups idle.
+/// One planner's memory of the groups' progress. A planner that takes over starts with all groups counted as idle.
 #[derive(Debug, Default)]
 pub struct Rates(BTreeMap<GroupId, Record>);
 
@@ -22,8 +22,9 @@ struct Record {
     seen_ms: u64,
     /// The highest applied index so far.
     applied: u64,
-    /// The entries of the last `span_ms`, which is at most [`WINDOW_MS`].
+    /// An estimate of the log entries that were applied during `span_ms`.
     entries: u64,
+    /// The time that `entries` covers, at most [`WINDOW_MS`].
     span_ms: u64,
 }
 
@@ -32,6 +33,7 @@ impl Record {
         let entries = self.entries.saturating_add(applied.saturating_sub(self.applied));
         let span_ms = self.span_ms.saturating_add(now_ms.saturating_sub(self.seen_ms));
 
+        // Beyond the window, entries and span shrink in proportion. That keeps the rate, and lets older entries fade.
         self.span_ms = span_ms.min(WINDOW_MS);
         self.entries = entries.saturating_mul(self.span_ms) / span_ms.max(1);
         self.applied = self.applied.max(applied);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// The voters and learners with which a group ends. A server's tens are its region.
+/// The voters and the learners with which a group ends when the planner comes to rest. The tens digit of a server's id
+/// is its region.
 fn settled(id: u16, voters: &[u32], survives: &[u16], up: &[u32], down: &[(u32, Presence)]) -> [Vec<u32>; 2] {
     let all = up.iter().map(|id| (*id, Presence::Steady)).chain(down.iter().copied());
     let server =
@@ -87,6 +88,7 @@ fn selective_view() -> View {
     }
 }
 
+/// Settles the view, and returns the members of group 1.
 fn members_of_first(view: &mut View) -> Vec<u32> {
     settle(view);
     view.groups[&GroupId(1)].members.members.iter().map(|member| member.replica.0).collect()

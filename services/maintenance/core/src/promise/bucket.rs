@@ -1,39 +1,45 @@
-//! A copy counts only in the incarnation of the bucket that has received it.
+//! Decides whether the copies that the groups have recorded for a region's bucket can be trusted.
+//!
+//! A bucket may be emptied or replaced while the metadata still list copies in it. So a copy counts only in the
+//! *incarnation* of the bucket that has received it. An incarnation is identified by the random id in the bucket's
+//! *stamp* (the object that names its owner), and by how often the region's bucket was replaced. If a probe finds
+//! another incarnation than the recorded one, or misses a blob, the bucket is suspect until a *scrub* has compared it
+//! with the metadata.
 
 use metadata::wire::registry::{BucketIncarnation, BucketRecord};
 
 /// Whether the copies that the groups have recorded for a bucket count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketHealth {
-    /// They do.
+    /// The recorded copies count.
     Sound,
     /// Nobody has looked at the bucket, or it was never used.
     Unseen,
     /// The bucket does not work.
     Failing,
-    /// It had a stamp, and has none now.
+    /// The bucket had a stamp, and has none now.
     Unstamped,
-    /// They count again when a scrub has requested what the bucket lacks.
+    /// The bucket is new or lacks blobs. Its copies count again when a scrub has requested the missing ones.
     Suspect,
 }
 
 /// What a probe has seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// An error.
+    /// The probe has ended with an error.
     Failed,
     /// A bucket without a stamp.
     Unstamped,
-    /// The region's bucket.
+    /// A bucket with the region's stamp.
     Stamped {
-        /// Which one.
+        /// The incarnation that the probe has found.
         incarnation: BucketIncarnation,
         /// A blob of the sample is missing.
         lacks_blobs: bool,
     },
 }
 
-/// Judges a bucket by its record and its last probe.
+/// Judges a bucket by its record in the registry and by its last probe.
 #[must_use]
 pub fn health(record: Option<&BucketRecord>, probe: Option<&Probe>) -> BucketHealth {
     match probe {
@@ -50,7 +56,8 @@ pub fn health(record: Option<&BucketRecord>, probe: Option<&Probe>) -> BucketHea
     }
 }
 
-/// The record that is true after a probe; `None` if the probe has told nothing.
+/// The record that the registry should have after a probe. `None` if the probe has found no stamp, or is of a bucket
+/// that has since been replaced.
 #[must_use]
 pub fn revised(region: u16, record: Option<&BucketRecord>, probe: &Probe) -> Option<BucketRecord> {
     let Probe::Stamped { incarnation, .. } = probe else { return None };

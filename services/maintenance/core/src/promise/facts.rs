@@ -1,4 +1,4 @@
-//! What was observed of a cluster, and what a loss would make of it.
+//! The observations of a cluster against which promises are judged, and what the loss of members would do to a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::BucketHealth;
 pub struct Facts {
     /// The time of the observation.
     pub now: TimeNs,
-    /// New contents may wait so long for their copies.
+    /// New contents may wait this long for their copies while their promise still counts as kept.
     pub lag_max_ns: i64,
     /// The regions that are in use, by their numbers.
     pub regions: BTreeMap<u16, RegionFacts>,
@@ -22,25 +22,25 @@ pub struct Facts {
     pub groups: BTreeMap<GroupId, GroupFacts>,
     /// A connected client is too old to copy before it commits.
     pub has_older_writers: bool,
-    /// According to the topology.
+    /// The regions that failovers have suspended, with their substitutes, according to the topology.
     pub suspensions: Suspensions,
 }
 
-/// A region.
+/// What was observed of a region.
 #[derive(Clone, Copy, Debug)]
 pub struct RegionFacts {
-    /// The region in which its bucket stands.
+    /// The region in which this region's bucket stands. Regions with the same host share a bucket.
     pub bucket_host: u16,
     /// The state of that bucket.
     pub bucket: BucketHealth,
 }
 
-/// A group.
+/// What was observed of a group.
 #[derive(Clone, Debug, Default)]
 pub struct GroupFacts {
-    /// None if no replica answers.
+    /// The voters and learners; empty if no replica answers.
     pub members: Vec<Member>,
-    /// `None` unless its primary has reported them.
+    /// The group's data policy and its pending copies; `None` unless its primary has reported them.
     pub obligations: Option<Obligations>,
     /// The regions whose replicas answer, but all lack entries that are older than the allowed lag.
     pub trailing: BTreeSet<u16>,
@@ -49,31 +49,31 @@ pub struct GroupFacts {
 /// A voter or a learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its node.
+    /// The node that hosts the member.
     pub node: ReplicaId,
     /// That node's region.
     pub region: u16,
-    /// It votes.
+    /// The member is a voter, not a learner.
     pub is_voter: bool,
-    /// It answers, and has the group's state.
+    /// The member answers, and has the group's state.
     pub is_up: bool,
 }
 
 /// What becomes of a group that loses some members for good, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fate {
-    /// It keeps a quorum.
+    /// The group keeps a quorum.
     Continues,
-    /// It needs an operator, and has all that was committed.
+    /// The group needs an operator, but has all that was committed.
     Stops,
-    /// It needs an operator, and may lack its newest updates.
+    /// The group needs an operator, and may lack its newest updates.
     LosesNewest,
     /// No replica is left.
     Lost,
 }
 
 impl GroupFacts {
-    /// The group's fate without these members, and without those that are down.
+    /// The group's fate without the members that `is_lost` selects, and without those that are down.
     pub fn fate(&self, is_lost: impl Fn(&Member) -> bool) -> Fate {
         let left = Vec::from_iter(self.members.iter().filter(|member| member.is_up && !is_lost(member)));
         let voters = self.members.iter().filter(|member| member.is_voter).count();
@@ -81,7 +81,7 @@ impl GroupFacts {
         match (2 * voters_left).cmp(&voters) {
             _ if left.is_empty() => Fate::Lost,
             std::cmp::Ordering::Greater => Fate::Continues,
-            // Every majority includes one of them.
+            // Half of the voters are left. Every majority includes one of them, so no committed entry is lost.
             std::cmp::Ordering::Equal => Fate::Stops,
             std::cmp::Ordering::Less => Fate::LosesNewest,
         }
@@ -96,14 +96,14 @@ impl GroupFacts {
 }
 
 impl Facts {
-    /// The groups whose suspensions are not those of the topology, each with its own.
+    /// The groups whose stored suspensions differ from the topology's, each with what it has stored.
     pub fn outdated_suspensions(&self) -> impl Iterator<Item = (GroupId, &GroupSuspensions)> {
         let reported =
             self.groups.iter().filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions)));
         reported.filter(|(_, own)| own.regions != self.suspensions)
     }
 
-    /// The groups into whose directories inodes have come without their policies.
+    /// The groups in which an inode has entered a directory without having that directory's policy.
     pub fn groups_with_uncovered(&self) -> impl Iterator<Item = GroupId> {
         let has_any = |group: &GroupFacts| group.obligations.as_ref().is_some_and(|owed| owed.has_uncovered);
         self.groups.iter().filter(move |(_, group)| has_any(group)).map(|(id, _)| *id)

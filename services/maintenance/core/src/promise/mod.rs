@@ -1,4 +1,6 @@
-//! The judge: whether a promise is kept, given what was asked for and what was observed.
+//! The judge: decides whether a promise is kept, given what was asked for and what was observed.
+//!
+//! A *promise* is the protection that was asked for a tree or a group. It has up to three parts:
 //!
 //! | promise | *kept* means |
 //! | --- | --- |
@@ -6,7 +8,9 @@
 //! | `sync` | also: all that was acknowledged outlives that many regions |
 //! | survival | also: the tree stays usable without any one region |
 //!
-//! Whatever was not observed makes a promise unknown, and never kept.
+//! The judge returns *findings*, the reasons why a promise is not kept, and the worst finding gives the *verdict*. Only
+//! observations count: if something that a promise rests on was not observed, the verdict is unknown, and never kept.
+//! The judge does no I/O, so a command can also give it the facts as they would be after a change.
 
 pub mod bucket;
 mod facts;
@@ -26,21 +30,21 @@ pub use facts::{Facts, Fate, GroupFacts, Member, RegionFacts};
 /// The judgement of a promise, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It holds now.
+    /// The promise holds now.
     Kept,
-    /// It does not hold, and the nodes are mending that.
+    /// The promise does not hold, and the nodes are mending that.
     Repairing,
-    /// Something on which it rests could not be observed.
+    /// Something on which the promise rests could not be observed.
     Unknown,
-    /// It does not hold, and needs an operator.
+    /// The promise does not hold, and needs an operator.
     Broken,
 }
 
 impl Verdict {
-    /// All, the best first.
+    /// All verdicts, the best first.
     pub const ALL: [Verdict; 4] = [Verdict::Kept, Verdict::Repairing, Verdict::Unknown, Verdict::Broken];
 
-    /// The worst of these findings.
+    /// The verdict of the worst of these findings; `Kept` if there are none.
     #[must_use]
     pub fn of(findings: &[Finding]) -> Verdict {
         findings.iter().map(Finding::verdict).max().unwrap_or(Verdict::Kept)
@@ -58,20 +62,21 @@ impl Verdict {
     }
 }
 
-/// What was asked for a tree or a group, and where that lives.
+/// What was asked for a tree or a group, and the groups on which that depends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// The copies.
+    /// The regions that are to have copies, and how many of them a writer waits for.
     pub policy: InodePolicy,
-    /// The regions of which it is to outlive any one; usually none.
+    /// The tree is to stay usable when any one of these regions is lost; usually empty.
     pub survives: Vec<u16>,
-    /// The groups of its inodes.
+    /// The groups that hold the tree's inodes.
     pub groups: BTreeSet<GroupId>,
-    /// The groups of the directories above it.
+    /// The groups of the directories above the tree, which are needed to reach it.
     pub groups_above: BTreeSet<GroupId>,
-    /// `None` if the tree could not be looked at.
+    /// How far the protection has reached the inodes; `None` if the tree could not be examined.
     pub state: Option<IntentState>,
-    /// Copies that were requested until then are of contents that are older than the promise.
+    /// When the promise was last changed. Copies that were requested until then are of contents that are older than the
+    /// promise, so the allowed lag does not excuse them.
     pub since: TimeNs,
 }
 
@@ -103,20 +108,21 @@ impl Promise {
     }
 }
 
-/// One reason why a promise is not kept. Regions are given by their numbers.
+/// One reason why a promise is not kept, the worst first: the judge sorts by this order. Regions are given by their
+/// numbers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Finding {
     /// The region was given up or removed.
     RegionGone(u16),
     /// The region's bucket does not work.
     BucketFails(u16),
-    /// It has lost its stamp, and so perhaps everything.
+    /// The region's bucket has lost its stamp, and so perhaps all its contents.
     BucketUnstamped(u16),
     /// Too many of the regions share a bucket.
     BucketsShared,
     /// The group's voters have no quorum without that region.
     VitalRegion(GroupId, u16),
-    /// Nor have those of them that run.
+    /// The group's running voters would have no quorum after the loss of one region.
     VotersDown(GroupId),
     /// The region has no replica of the group.
     NoReplica(GroupId, u16),
@@ -126,7 +132,7 @@ pub enum Finding {
     Uncovered(String),
     /// Copies to the region fail.
     CopiesFail(u16),
-    /// No primary of the group reports on it.
+    /// The group's members or pending copies were not reported, for lack of a primary.
     GroupUnseen(GroupId),
     /// No node reports on the region's bucket.
     BucketUnseen(u16),
@@ -138,14 +144,14 @@ pub enum Finding {
     Applying,
     /// The region's bucket is new or lacks blobs, so its recorded copies do not count.
     BucketSuspect(u16),
-    /// The region lacks old contents.
+    /// The region lacks contents that it should have by now.
     CopiesOwed(u16),
-    /// The region's replicas of the group lack old names and small files.
+    /// The region's replicas of the group are far behind, and so lack old names and small files.
     LogOwed(GroupId, u16),
 }
 
 impl Finding {
-    /// What it makes of a promise.
+    /// The verdict on a promise whose worst finding this is.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         match self {
@@ -160,9 +166,10 @@ impl Finding {
     }
 }
 
-/// All that keeps a promise from being kept, the worst first.
+/// All reasons why a promise is not kept, the worst first; empty if it is kept.
 #[must_use]
 pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
+    // The policy is judged as it is in effect: without suspended regions, and with their substitutes.
     let promise = &Promise { policy: facts.suspensions.apply(&asked.policy), ..asked.clone() };
     let mut findings = BTreeSet::from_iter(match &promise.state {
         Some(IntentState::Applied) => None,
@@ -191,7 +198,8 @@ pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
 #[must_use]
 pub fn breach(promise: &Promise, before: &Facts, after: &Facts) -> Option<Finding> {
     let known = judge(promise, before);
-    // The copies would still count as the region's, but be lost with another.
+    // If a region's bucket moves to another host, its copies still count as the region's, but would be lost with that
+    // host.
     let host = |facts: &Facts, region: &u16| facts.regions.get(region).map(|known| known.bucket_host);
     let leaves = |region: &u16| host(before, region) == Some(*region) && host(after, region) != Some(*region);
     let moved = promise.policy.regions.iter().any(leaves).then_some(Finding::BucketsShared);
@@ -202,15 +210,17 @@ pub fn breach(promise: &Promise, before: &Facts, after: &Facts) -> Option<Findin
         .find(|finding| finding.verdict() == Verdict::Broken && !known.contains(finding))
 }
 
-/// Whether a force of `group` may discard something promised, if its replicas in `silent` regions besides the lost one
-/// cannot be compared. A writer has waited for so many regions as `sync` says, and those may be exactly the silent ones.
+/// Whether forcing `group` to continue without its quorum may discard something promised. `silent` is the number of
+/// regions, besides the lost one, whose replicas cannot be compared. A writer has waited for as many regions as `sync`
+/// says, and those may be exactly the silent ones.
 #[must_use]
 pub fn may_depend_on_silent(promise: &Promise, group: GroupId, silent: usize) -> bool {
     let confirmations = usize::from(promise.policy.sync).min(promise.policy.regions.len().saturating_sub(1));
     (promise.groups.contains(&group) || promise.groups_above.contains(&group)) && silent >= confirmations.max(1)
 }
 
-/// A promise holds without its suspended regions if it is left as many as it needs. A substitute gets no votes.
+/// The findings that come from failovers. A promise holds without its suspended regions if enough regions are left in
+/// effect. Survival does not, because a substitute gets copies but no votes.
 fn of_suspensions(asked: &Promise, in_effect: &InodePolicy, facts: &Facts) -> Vec<Finding> {
     let is_weakened = in_effect.regions.len() < buckets_needed(asked) || facts.suspensions.affect(&asked.survives);
     let gone = asked.policy.regions.iter().filter(|region| is_weakened && facts.suspensions.0.contains_key(region));
@@ -220,10 +230,13 @@ fn of_suspensions(asked: &Promise, in_effect: &InodePolicy, facts: &Facts) -> Ve
     gone.map(|region| Finding::RegionGone(*region)).chain(is_outdated.then_some(Finding::Applying)).collect()
 }
 
+/// The number of distinct buckets that a promise needs: the writer's and `sync` more, at least two, and one for each
+/// region of `survives`; but no more than the policy has regions.
 fn buckets_needed(Promise { policy, survives, .. }: &Promise) -> usize {
     (usize::from(policy.sync) + 1).max(2).max(survives.len()).min(policy.regions.len())
 }
 
+/// The findings on the health of the policy's buckets, and on whether enough of them are distinct.
 fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     let regions = &promise.policy.regions;
     let finding = |&number: &u16| match facts.regions.get(&number).map(|region| region.bucket) {
@@ -242,6 +255,7 @@ fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     regions.iter().filter_map(finding).chain((hosts.len() < needed).then_some(Finding::BucketsShared)).collect()
 }
 
+/// The finding, if any, on whether the metadata of one group are in the regions that the promise needs.
 fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Option<Finding> {
     if promise.policy.sync == 0 {
         let trailing = promise.policy.regions.iter().find(|region| group.trailing.contains(region));
@@ -260,7 +274,8 @@ fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Option<Fin
         }
     }
 
-    // The names above a tree need only be left somewhere. Its own updates wait for the regions of its policy.
+    // A group above the tree only needs replicas in more than `sync` regions, whichever those are. The tree's own
+    // groups need one in each region of the policy, because their updates wait for those regions.
     let live = BTreeSet::from_iter(group.members.iter().filter(|member| member.is_up).map(|member| member.region));
     if !promise.groups.contains(&id) && live.len() > promise.policy.sync.into() {
         return None;
@@ -272,19 +287,23 @@ fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Option<Fin
     })
 }
 
-/// A group does not know whose blobs it owes, so its debts to a region count against all its trees that name it.
+/// The findings on a group's pending copies, its *debts*. A group does not know which tree a blob belongs to, so its
+/// debts to a region count against all its trees whose policies name that region.
 fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
     if !promise.groups.contains(&id) {
         return Vec::new();
     }
     let Some(obligations) = &facts.groups[&id].obligations else { return vec![Finding::GroupUnseen(id)] };
 
-    // A synced blob counts on its original until all its copies are made, and that may be in any region.
+    // Under `sync`, a blob relies on its original until all its copies are made, and the original may be in any region.
+    // So no pending copy is excused while any bucket may have lost blobs.
     let has_lost = |region: &RegionFacts| !matches!(region.bucket, BucketHealth::Sound | BucketHealth::Unseen);
     let doubts_originals = promise.policy.sync > 0
         && (facts.regions.values().any(has_lost)
             || obligations.debts.iter().any(|debt| debt.is_backfill || debt.has_failed));
 
+    // A pending copy is excused only if it is newer than the promise and the last change of suspensions, and within the
+    // allowed lag.
     let due =
         promise.since.max(obligations.suspensions.since).max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
     let mut findings =

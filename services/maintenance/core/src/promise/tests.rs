@@ -9,6 +9,7 @@ use super::*;
 
 const HOME: GroupId = GroupId(1);
 
+/// A group with one running voter for each item of `regions`.
 fn voting_in(regions: &[u16]) -> GroupFacts {
     let member =
         |(node, region): (u32, &u16)| Member { node: ReplicaId(node), region: *region, is_voter: true, is_up: true };
@@ -19,6 +20,7 @@ fn voting_in(regions: &[u16]) -> GroupFacts {
     }
 }
 
+/// A promise to survive any of three regions, and facts under which it is kept.
 fn sound() -> (Promise, Facts) {
     let mut promise = Promise {
         survives: vec![0, 1, 2],
@@ -36,12 +38,14 @@ fn home(facts: &mut Facts) -> &mut GroupFacts {
     facts.groups.get_mut(&HOME).unwrap()
 }
 
+/// Adds a pending copy to region 2 that is within the allowed lag.
 fn owe(facts: &mut Facts) -> &mut Debt {
     let debts = &mut home(facts).obligations.as_mut().unwrap().debts;
     debts.push(Debt { target: 2, since: TimeNs(95), ..Debt::default() });
     &mut debts[0]
 }
 
+/// The findings after `damage` has changed the sound promise or its facts.
 fn after(damage: impl FnOnce(&mut Promise, &mut Facts)) -> Vec<Finding> {
     let (mut promise, mut facts) = sound();
     damage(&mut promise, &mut facts);
