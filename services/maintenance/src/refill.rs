@@ -1,4 +1,8 @@
-//! A bucket's warden scrubs it when the registry says that its copies no longer count. The replicators do the rest.
+//! Makes the copies in a bucket count again after the bucket was replaced or has lost blobs.
+//!
+//! The bucket's record in the registry then has `needs_scrub` set. The bucket's *warden*, the node that watches it,
+//! runs a *scrub*, which compares the bucket with the metadata and requests the missing copies. It then clears the
+//! flag, and the replicators make the copies. This module reads and writes the flag.
 
 use std::time::Duration;
 
@@ -11,19 +15,22 @@ use metadata::wire::registry::{BucketIncarnation, BucketRecord, CommandKind, Rec
 use crate::registry::is_running;
 use crate::replicator::age;
 
-/// A blob that went to the old bucket may be named by an update so much later, so a scrub that begins earlier is repeated.
+/// An update may refer to a blob in the old bucket this long after the record has changed. A scrub that begins earlier
+/// could miss that blob, and is repeated.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(10);
 
-/// A scrub that is owed.
+/// A scrub that a bucket's record asks for.
 pub(crate) struct RequestedScrub {
     record: BucketRecord,
+    /// The version of `record` in the registry. The flag is cleared only if the record still has this version.
     version: u64,
-    /// No further one is needed after a scrub that begins now.
+    /// The settling time has passed, so a scrub that begins now need not be repeated.
     pub is_final: bool,
 }
 
 impl RequestedScrub {
-    /// `None` also while `region set` runs, which scrubs by itself.
+    /// The scrub that the region's present bucket needs, if any. `None` also while `region set` runs, because that
+    /// command scrubs by itself.
     pub(crate) fn of(registry: &Registry, region: &Region) -> Option<RequestedScrub> {
         let subject = Subject::Bucket(region.number);
         let record = registry.bucket(region.number).filter(|record| record.needs_scrub)?.clone();
@@ -40,7 +47,7 @@ impl RequestedScrub {
     }
 }
 
-/// Has the warden scrub a bucket. Its copies do not count until then.
+/// Asks the warden to scrub a bucket. The bucket's copies do not count until that scrub has ended.
 pub async fn request_scrub(client: &Client, region: &Region) -> Result {
     let registry = client.registry().await.map_err(client_failure)?;
     let Some(known) = registry.bucket(region.number) else { return Ok(()) };
@@ -48,13 +55,14 @@ pub async fn request_scrub(client: &Client, region: &Region) -> Result {
     client.fs().trees().record(record, None).await.map(drop).map_err(client_failure)
 }
 
-/// Runs a whole scrub of a region's bucket, and records that the copies in that bucket count.
+/// Runs `scrub`, which must cover the region's whole bucket, and then records that the copies in that bucket count.
 pub async fn certifying(
     client: &Client,
     cluster: &Cluster,
     region: &Region,
     scrub: impl Future<Output = Result>,
 ) -> Result {
+    // The stamp is read first, so that a bucket that is replaced during the scrub is not recorded as scrubbed.
     let stamp = connect::open_bucket(cluster, region).await?.stamp_id(&cluster.owner_of_bucket(region)?).await?;
     scrub.await?;
 

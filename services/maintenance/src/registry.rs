@@ -1,4 +1,5 @@
-//! A node's copy of the registry, for its services.
+//! Keeps a node's copy of the *registry* up to date for its services. The registry is the rows of the group `global`
+//! that record the promises of trees, the state of buckets, and operators' unfinished commands.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +13,12 @@ use tokio::sync::watch;
 use crate::replicator::age;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A running command rewrites its record so often.
+/// A running command rewrites its record at this interval.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// One that has not for so long counts as interrupted.
+/// A command that has not rewritten its record for this long counts as interrupted.
 pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 
-/// The newest registry; `None` until it has been read, and below its level.
+/// The newest registry; `None` until it has been read, and while `global` is below the level that introduces it.
 pub type Feed = watch::Receiver<Option<Arc<Registry>>>;
 
 /// Polls the registry for ever.

@@ -1,8 +1,12 @@
-//! A node that was down or cut off during a restore or a failover may still have its quorum and its clients. Whatever it
-//! acknowledged then would be missing from the cluster that has continued.
+//! Stops a node from accepting updates after the cluster has continued without it, which would be a split brain.
 //!
-//! Both commands leave a mark in the buckets. A node looks for it before it starts, and again while it misses a peer
-//! or a bucket fails. Once it has seen the mark it refuses updates, also after a restart without any bucket.
+//! A node that was down or cut off during a restore or a failover may still have its quorum and its clients. Whatever
+//! it acknowledged then would be missing from its *successor*, the cluster that has continued.
+//!
+//! Both commands therefore leave a mark in the buckets: a restore takes over the object that names a bucket's owner,
+//! and a failover writes an object with the topology's new epoch. A node looks for the marks before it starts, and
+//! again while it misses a peer or a bucket fails. Once it has seen a mark it refuses updates. It saves what it has
+//! seen in its data directory, so that it also refuses after a restart without any bucket.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,18 +22,19 @@ use rand::seq::IndexedRandom;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-/// The file in a node's data directory.
+/// The file in a node's data directory that records its successor.
 const FILE_NAME: &str = "superseded";
-/// A node starts without the answer of a slower bucket.
+/// The limit for reading or writing the marks of one bucket. A node starts without the answer of a slower bucket.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What has continued without a node, the weaker reason first.
+/// What has continued without a node. A greater value overrides a lesser: a restore any failover, and a later failover
+/// an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Successor {
-    /// The other regions, from this epoch of the topology on.
+    /// The other regions have given up the node's region, in this epoch of the topology.
     Failover { epoch: u64 },
-    /// A cluster from the backup.
+    /// A cluster that was restored from the backup.
     Restore,
 }
 
@@ -38,6 +43,7 @@ enum Successor {
 pub struct Succession {
     node: Node,
     file: PathBuf,
+    /// The greatest successor that the node has seen a mark of.
     known: Option<Successor>,
 }
 
@@ -61,7 +67,8 @@ format!("{} records that the cluster has continued without this node, and cannot
     pub fn refusal(&self, cluster: &Cluster) -> Option<String> {
         let Node { name, region, .. } = &self.node;
         match self.known.filter(|_| Safeguard::Successors.is_on())? {
-            // Its topology then says which groups that concerns. It may still be needed as a voter of the others.
+            // The node's topology includes the failover, and so says which groups were taken from it. The node may
+            // still be needed as a voter of the other groups.
             Successor::Failover { epoch } if cluster.epoch >= epoch => None,
             Successor::Failover { .. } => Some(format!(
                 "{name} refuses updates, because its region was given up: reconnect it to the other regions, and run \
@@ -75,7 +82,8 @@ format!("{} records that the cluster has continued without this node, and cannot
         }
     }
 
-    /// The groups that a failover has taken from the node's region, each with an index before its fork.
+    /// The groups that a failover has forced to continue outside the node's region. Each comes with a log index before
+    /// the point at which its old and new logs fork.
     pub fn forced_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
         // Below the level of suspensions, replicas do not know where their generation began.
         let lost = cluster
@@ -87,17 +95,20 @@ format!("{} records that the cluster has continued without this node, and cannot
         logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed)))).collect()
     }
 
-    /// Looks into all buckets.
+    /// Looks for marks in all buckets.
     pub async fn check_all(&mut self, cluster: &Cluster) {
         self.check(cluster, cluster.regions.iter().collect()).await;
     }
 
-    /// Looks into the region's bucket and a random one, so that the cost does not grow with the cluster.
+    /// Looks for marks in the bucket of the node's region and in a random one, so that the cost does not grow with the
+    /// cluster.
     pub async fn check_some(&mut self, cluster: &Cluster) {
         let other = cluster.regions.choose(&mut rand::rng()).filter(|other| other.name != self.node.region);
         self.check(cluster, cluster.region(&self.node.region).into_iter().chain(other).collect()).await;
     }
 
+    /// Reads the marks in these regions' buckets, and saves a new successor if it makes the node refuse updates.
+    /// Buckets that fail are ignored.
     async fn check(&mut self, cluster: &Cluster, regions: Vec<&Region>) {
         let reads =
             regions.into_iter().map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
@@ -126,11 +137,12 @@ pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
     marks.into_iter().any(|mark| matches!(mark, Ok(Ok(()))))
 }
 
-/// The object that has the epoch of a region's last failover.
+/// The name of the object that holds the epoch of a region's last failover.
 fn mark_name(region: &str) -> String {
     format!("globalfs-given-up-{region}")
 }
 
+/// The successor that the bucket of `region` shows to a node of `own_region`, if any.
 async fn read_marks(cluster: &Cluster, region: &Region, own_region: &str) -> Result<Option<Successor>> {
     let bucket = open(region).await?;
     let owner = cluster.owner_of_bucket(region)?;
@@ -139,13 +151,13 @@ async fn read_marks(cluster: &Cluster, region: &Region, own_region: &str) -> Res
     }
 
     let Some(mark) = bucket.get_named(&mark_name(own_region)).await? else { return Ok(None) };
-    // This fails for another cluster's bucket.
+    // This fails for another cluster's bucket, whose mark must not stop this node.
     bucket.stamp_id(&owner).await?;
     Ok(String::from_utf8_lossy(&mark).trim().parse().ok().map(|epoch| Successor::Failover { epoch }))
 }
 
 async fn open(region: &Region) -> Result<Bucket> {
     let config = BucketConfig { create: false, ..region.bucket.clone() };
-    // A directory blocks for as long as its server is away.
+    // A directory on a network file system blocks for as long as its server is away.
     Ok(tokio::task::spawn_blocking(move || Bucket::configure(&config)).await??)
 }

@@ -1,4 +1,5 @@
-//! Looks for a few of the blobs that a bucket should have.
+//! Looks for a few of the blobs that a bucket should have. This notices an emptied or rolled-back bucket with a few
+//! requests, long before the next scrub compares all blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,13 +17,14 @@ use multicast::levels::REGISTRY_LEVEL;
 use rand::seq::SliceRandom;
 use tokio::time::timeout;
 
-/// Blobs of a sample that nobody has asked for: enough to notice an emptied bucket.
+/// The number of blobs in a periodic sample: enough to notice an emptied bucket.
 pub(super) const ROUTINE: usize = 4;
-/// Blobs of any other.
+/// The number of blobs in a sample that a client has asked for, or of a bucket that has no record yet.
 pub(super) const THOROUGH: usize = 64;
+/// A group that takes longer to answer is left out of the sample.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Some of a group's blobs of each origin; `None` if the group does not answer.
+/// A random sample of a group's blobs for each region of origin; `None` if the group does not answer.
 pub async fn draw(client: &Client, cluster: &Cluster, group: GroupId) -> Option<Vec<(u16, BlobSample)>> {
     let of_origin = async |region: &Region| {
         let op = ReadOp::BlobSample { origin: region.number, seed: rand::random() };
@@ -36,7 +38,7 @@ pub async fn draw(client: &Client, cluster: &Cluster, group: GroupId) -> Option<
     timeout(GROUP_TIMEOUT, drawing).await.ok()?
 }
 
-/// Whether the bucket lacks any of so many blobs that the groups count there.
+/// Checks up to `count` blobs that the groups have recorded in the bucket, and returns whether any is missing.
 pub(super) async fn lacks_any(
     client: &Client,
     cluster: &Cluster,
@@ -52,9 +54,11 @@ pub(super) async fn lacks_any(
     Ok(try_join_all(choose(expected, count).into_iter().map(exists)).await?.contains(&false))
 }
 
-/// Up to half are the newest of their writers, which a bucket loses first when it goes back to an earlier state.
+/// Picks up to `count` blobs. Up to half are the newest of their writers, which a bucket loses first when it is rolled
+/// back to an earlier state. The others are random.
 fn choose(mut blobs: Vec<BlobId>, count: usize) -> BTreeSet<BlobId> {
     blobs.sort_unstable();
+    // After the sort, each writer's newest blob comes last, and replaces its older ones in the map.
     let by_writer = BTreeMap::from_iter(blobs.iter().map(|blob| (blob.writer, *blob)));
     let mut newest = Vec::from_iter(by_writer.into_values());
     newest.shuffle(&mut rand::rng());

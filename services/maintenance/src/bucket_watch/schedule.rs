@@ -1,25 +1,28 @@
-//! How often buckets are probed. The intervals grow with the cluster, so that its requests per hour do not.
+//! How often buckets are probed. Every node probes every bucket, and requests to an object store cost money. So the
+//! intervals grow with the cluster, which keeps its requests per hour nearly constant.
 
 use std::time::Duration;
 
 use partition_replica::status::BucketReport;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// A warden's pause while something is wrong.
+/// The pause while something is wrong, for the bucket's warden and the other nodes of its region.
 const TROUBLE_PAUSE: Duration = Duration::from_secs(5);
-/// Requests to a directory cost nothing.
+/// The pause for a bucket that is a directory, whose requests cost nothing.
 const FOLDER_PAUSE: Duration = Duration::from_secs(30);
 
+/// The intervals of the checks of one bucket. Its *warden* is the node that watches it closely, and its *stamp* is the
+/// object that names its owner.
 pub(super) struct Schedule {
-    /// The warden reads the stamp.
+    /// How often the warden reads the stamp.
     stamp: Duration,
-    /// It writes, reads and deletes an object.
+    /// How often the warden writes, reads and deletes a test object.
     pub write: Duration,
-    /// It looks for some blobs.
+    /// How often the warden looks for a sample of the blobs.
     pub sample: Duration,
-    /// Each other node of the region reads the stamp.
+    /// How often each other node of the bucket's region reads the stamp.
     near: Duration,
-    /// Each node of another region does.
+    /// How often each node of another region reads the stamp.
     far: Duration,
 }
 
@@ -36,7 +39,7 @@ impl Schedule {
         }
     }
 
-    /// The time until the probe after this one.
+    /// The time from the probe that has produced `report` until the next.
     pub(super) fn pause(&self, report: &BucketReport, is_folder: bool, was_stamped: bool) -> Duration {
         match report.is_warden {
             true if report.problem.is_some() || (report.stamp.is_none() && was_stamped) => TROUBLE_PAUSE,

@@ -1,4 +1,8 @@
-//! Proves that a bucket is this cluster's before anything is deleted from it. [`maintenance_core::ownership`] decides.
+//! Proves that a bucket belongs to this cluster before anything is deleted from it.
+//!
+//! A node that is *founded* (started as a new cluster) a second time has the live cluster's name and certificates, but
+//! knows none of its blobs, and would delete them. So each founding has an id, and writes it into an object of each
+//! bucket, the *claim*. This module reads the nodes' ids and the claims, and [`maintenance_core::ownership`] decides.
 
 pub mod claimer;
 
@@ -23,11 +27,12 @@ use tokio::time::timeout;
 
 /// A node that takes longer to report counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit for the proof for one bucket.
+/// The time limit of the proof for one bucket.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(15);
-/// The blobs by which an unclaimed bucket is judged. Their shards are hashes, so the first ones are a fair sample.
+/// An unclaimed bucket is judged by this many objects. Their shards are hashes, so the first ones of a listing are a
+/// fair sample.
 const SAMPLE: usize = 256;
-/// The object by which a cluster's only node records that it has met its clone.
+/// The object by which a cluster's only node records that a clone of it has used the bucket.
 pub(crate) const CLONE_MARK: &str = "globalfs-cloned";
 
 /// The statuses of the nodes that answer.
@@ -52,6 +57,7 @@ fn founding_of<'a>(
     cluster: &Cluster,
     statuses: impl Iterator<Item = &'a NodeStatus>,
 ) -> std::result::Result<Founding, Doubt> {
+    // Ids from before the cluster's last restore do not count.
     let is_current = |id: &u64| founding_id::is_of(*id, cluster.volume.restored.unwrap_or_default());
     let report = |status: &NodeStatus| {
         let global = status.groups.iter().find(|replica| replica.group == GroupId::GLOBAL.0)?;
@@ -73,12 +79,12 @@ fn describe(doubt: &Doubt) -> String {
     }
 }
 
-/// The object with which a bucket is claimed.
+/// A handle of the object that holds a bucket's claim. The object need not exist.
 #[derive(Clone)]
 struct Claim {
     region: datastore::Region,
     bucket: Bucket,
-    /// It includes the authority, so a restored cluster finds its buckets unclaimed.
+    /// The object's name. It includes the certificate authority, so a restored cluster finds its buckets unclaimed.
     name: String,
 }
 
@@ -91,7 +97,8 @@ impl Claim {
         Ok(Claim { region: datastore::Region(region.number), bucket, name })
     }
 
-    /// Fails unless the founding may delete from the bucket: with [`ErrorKind::Conflict`] if that is another's.
+    /// Fails unless the founding may delete from the bucket. The error is [`ErrorKind::Conflict`] if the bucket belongs
+    /// to another founding, or a clone has used it.
     async fn prove(&self, founding: &Founding, client: &Client, cluster: &Cluster) -> Result {
         let objection = async {
             if cluster.nodes.len() == 1
@@ -145,6 +152,7 @@ impl Claim {
         self.bucket.get_named(&self.name).await.or_kind(ErrorKind::Unavailable)
     }
 
+    /// Whether a sample of the bucket has a blob from before `before_ms` that no group of this cluster knows.
     async fn has_unknown_blob(&self, before_ms: u64, client: &Client, cluster: &Cluster) -> Result<bool> {
         let Some(store) = store_of(std::slice::from_ref(self)) else { return Ok(true) };
         let listing = store.list(self.region, None).take(SAMPLE);
@@ -157,7 +165,7 @@ impl Claim {
         };
         let mut unknown: Vec<_> = sample.into_iter().filter_map(older).collect();
 
-        // The store's clock may be behind the nodes'.
+        // The store's clock may be behind the nodes', so this cluster's own blobs can look older than its founding.
         for group in &cluster.groups {
             if !unknown.is_empty()
                 && let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) = client
@@ -183,19 +191,21 @@ fn store_of(claims: &[Claim]) -> Option<BlobStore> {
     BlobStore::new(claims.first()?.region, buckets, None, Arc::new(Direct), StoreLimits::default()).ok()
 }
 
-/// The claims of all buckets, which keep their connections.
+/// A cache of the claims' handles by region number, so that repeated proofs reuse their connections.
 #[derive(Default)]
 pub(crate) struct Claims(Mutex<BTreeMap<u16, (BucketConfig, Claim)>>);
 
 /// Where blobs may be deleted.
 pub(crate) enum Proven {
+    /// In all buckets that were examined.
     Everywhere,
-    /// In the buckets of this store, while another does not answer.
+    /// Only in the buckets of this store. The failure says why another bucket could not be examined.
     Only(BlobStore, Failure),
 }
 
 impl Claims {
-    /// Examines the buckets of `store`. One that is another's shows that this cluster is the wrong one for all.
+    /// Examines the buckets of `store`. A conflict in any bucket fails the whole proof, because it shows that this
+    /// cluster is the wrong one for all of them.
     pub(crate) async fn prove(&self, client: &Client, cluster: &Cluster, store: &BlobStore) -> Result<Proven> {
         let founding = &founding(client, cluster).await?;
         let mut proofs = Vec::new();
@@ -226,7 +236,7 @@ impl Claims {
 
     fn of(&self, cluster: &Cluster, region: &Region) -> Result<Claim> {
         let mut all = self.0.lock();
-        // A directory has no connection, and may have become another disk.
+        // A directory is opened anew each time: it has no connection to keep, and may be on another disk by now.
         match all.get(&region.number).filter(|(config, _)| *config == region.bucket && !config.is_folder()) {
             Some((_, claim)) => Ok(claim.clone()),
             None => {
