@@ -1,4 +1,5 @@
-//! The nodes that this machine has last heard of. They lead to the cluster when all nodes of `cluster.toml` are gone.
+//! A machine finds its cluster through the nodes in its `cluster.toml`, but in time all of those may be removed or get
+//! new addresses. So the machine saves the nodes that it learns from the topology, and contacts them too.
 
 use net::Trust;
 use serde::{Deserialize, Serialize};
@@ -6,17 +7,19 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use super::topology::{NodeEntry, Topology};
 
-/// Beside the certificates.
+/// The file of the saved nodes, in the directory of the certificates.
 const FILE_NAME: &str = "nodes.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
-    /// The fingerprint of the cluster's authority, which a restore replaces.
+    /// The fingerprint of the cluster's certificate authority. A restore replaces the authority, and so voids the file.
     authority: String,
+    /// The rank (epoch and version) of the topology that `nodes` came from. Only a newer topology replaces them.
     rank: (u64, u64),
     nodes: Vec<NodeEntry>,
 }
 
+/// Reads the saved nodes. A file that is missing, unreadable or from another authority counts as empty.
 fn load(file: &Cluster) -> Saved {
     let authority =
         Trust::load(&file.authority_file()).map(|trust| trust.fingerprint().to_string()).unwrap_or_default();
@@ -24,12 +27,12 @@ fn load(file: &Cluster) -> Saved {
     saved.filter(|saved: &Saved| saved.authority == authority).unwrap_or(Saved { authority, ..Saved::default() })
 }
 
-/// Saves the nodes that the file lacks, or has at a former address.
+/// Saves the topology's nodes that `file`, the machine's `cluster.toml`, lacks or has at a former address.
 pub fn save(file: &Cluster, topology: &Topology) {
-    let is_news = |entry: &&NodeEntry| {
+    let is_missing_or_moved = |entry: &&NodeEntry| {
         !entry.removed && !file.node(&entry.name).is_ok_and(|own| !entry.former_addresses.contains(&own.address))
     };
-    let nodes = Vec::from_iter(topology.nodes.iter().filter(is_news).cloned());
+    let nodes = Vec::from_iter(topology.nodes.iter().filter(is_missing_or_moved).cloned());
     let saved = load(file);
     if nodes == saved.nodes || topology.rank() <= saved.rank {
         return;
@@ -42,7 +45,7 @@ pub fn save(file: &Cluster, topology: &Topology) {
     }
 }
 
-/// The file with the saved nodes, for asking the cluster.
+/// Returns the configuration `file` with the saved nodes merged in, for contacting the cluster.
 pub fn with_saved(file: &Cluster) -> Cluster {
     let mut known = file.clone();
     for entry in load(file).nodes {

@@ -6,16 +6,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The groups of which a region has a replica. Files write it as `false`, `true` or `"auto"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Follow {
-    /// Only those that an operator has put there.
+    /// Only the groups of which an operator has put a replica there.
     Nothing,
     /// Every group.
     All,
-    /// Those that the planner chooses.
+    /// The groups that the planner chooses.
     Auto,
 }
 
 impl Follow {
-    /// Its name on the command line.
+    /// The value's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Follow::Nothing => "false",

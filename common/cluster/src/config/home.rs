@@ -1,4 +1,10 @@
-//! The directory of a machine that `setup` or `join` has made. Its node, mounts and commands all write there, some as root.
+//! The *home*: the directory in which `setup` or `join` puts a machine's configuration, certificates and secrets.
+//!
+//! The machine's node, mounts and commands all write there, some as root. So each file is replaced atomically, and root
+//! gives what it writes to the directory's owner.
+//!
+//! A *secret* is a file of keys that machines pass to each other directly, never through a log. Each has a version, and
+//! an older version never replaces a newer one.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -14,16 +20,19 @@ use crate::error::{ErrorKind, Failure, OrKind, Result};
 
 /// The machine's [`Enrolment`]. It stands apart from `cluster.toml`, which may be copied to other machines.
 pub const ENROLMENT: &str = "machine.json";
-/// A secret for servers only.
+/// The private key of the cluster's certificate authority. Only servers get this secret.
 pub const AUTHORITY_KEY: &str = "tls/ca.key";
-/// The other one.
+/// The master keys for the encryption of file contents, one per line. Only servers get this secret.
 pub const MASTER_KEYS: &str = "tls/content.keys";
-/// By node: an address in `cluster.toml` that is newer than the topology, even if the node has had it before.
+/// Maps a node's name to an address in `cluster.toml` that is newer than the topology. Without this record, an address
+/// that the node has had before would be taken for outdated.
 pub const NEW_ADDRESSES: &str = "new-addresses.json";
+/// The prefix of the paths of the buckets' keys.
 const BUCKET_KEYS: &str = "keys/";
+/// The file with the version of each secret that this machine has.
 const VERSIONS: &str = "secrets.json";
 
-/// What a machine is in its cluster.
+/// A machine's identity and place in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     /// Its entry in the roster.
@@ -35,20 +44,20 @@ pub struct Enrolment {
 /// A file that machines pass to each other. It has no `Debug`, so that no log shows it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
-    /// Its path in the directory.
+    /// The file's path, relative to the home.
     pub path: String,
-    /// A higher one replaces it.
+    /// The file's version. A secret with the same path and a higher version replaces this one.
     pub version: u64,
     /// Its contents.
     pub bytes: Vec<u8>,
 }
 
-/// The path of the keys for a region's bucket, after so many changes of bucket.
+/// The path of the keys for a region's bucket. `generation` starts at 0, and grows when the bucket is changed.
 pub fn bucket_keys(region: &str, generation: usize) -> String {
     format!("{BUCKET_KEYS}{region}.{generation}")
 }
 
-/// Whether this path is that of a secret which such a machine gets.
+/// Whether `path` names a secret that a machine of this kind gets.
 pub fn is_for(kind: Kind, path: &str) -> bool {
     let is_of_bucket = path
         .strip_prefix(BUCKET_KEYS)
@@ -60,7 +69,7 @@ pub fn is_for(kind: Kind, path: &str) -> bool {
     }
 }
 
-/// The directory.
+/// A machine's home directory. The methods take paths relative to it.
 #[derive(Clone, Debug)]
 pub struct Home(pub PathBuf);
 
@@ -80,6 +89,7 @@ impl Home {
         let target = self.0.join(path);
         let write = || -> io::Result<()> {
             let top = fs::metadata(&self.0)?;
+            // A file that belonged to root could not be read by the processes of the directory's owner.
             let is_root = rustix::process::geteuid().is_root();
             let [user, group] = [top.uid(), top.gid()].map(|id| is_root.then_some(id));
 
@@ -105,14 +115,15 @@ impl Home {
         self.read(NEW_ADDRESSES).ok().flatten().unwrap_or_default()
     }
 
-    /// The versions of the secrets that are here. What is missing or unknown is fetched again.
+    /// The versions of the secrets that this machine has. A secret whose file is missing or whose version is unknown
+    /// is left out, so that it is fetched again.
     pub fn versions(&self) -> Versions {
         let mut versions: Versions = self.read(VERSIONS).ok().flatten().unwrap_or_default();
         versions.retain(|path, _| self.0.join(path).exists());
         versions
     }
 
-    /// The secrets for such a machine that are newer than `known`.
+    /// The secrets that a machine of this kind gets, and that are newer than its `known` versions.
     pub fn secrets(&self, kind: Kind, known: &Versions) -> Result<Vec<Secret>> {
         let wanted =
             self.versions().into_iter().filter(|(path, version)| is_for(kind, path) && known.get(path) < Some(version));
@@ -125,11 +136,13 @@ impl Home {
 
     /// Writes the secrets that are newer than those here. Master keys are only ever added, whatever their version.
     pub fn install(&self, secrets: &[Secret]) -> Result {
+        // Several processes may install at once, and each reads, changes and rewrites the file of versions.
         let lock = File::open(&self.0).and_then(|folder| folder.lock().map(|()| folder));
         let _lock = lock.with_context(|| self.0.display().to_string())?;
 
         let mut versions = self.versions();
         for Secret { path, version, bytes } in secrets {
+            // Servers get every secret, so this refuses exactly the paths that name no secret.
             if !is_for(Kind::Server, path) {
                 return Err(Failure::new(ErrorKind::InvalidInput, format!("{path:?} is not the name of a secret")));
             }
@@ -147,7 +160,7 @@ impl Home {
     }
 }
 
-/// The lines of two files, each once.
+/// The union of the lines of two files, in the order of their first appearance.
 fn united(old: &[u8], new: &[u8]) -> Vec<u8> {
     let mut lines = Vec::new();
     for line in [old, new].into_iter().flat_map(|text| text.split(|byte| *byte == b'\n')) {

@@ -1,7 +1,10 @@
-//! The roster: the part of the topology that only clusters of `globalfs setup` have.
+//! The roster: the machines and join tokens that a cluster accepts. It is a part of the topology, and only clusters of
+//! `globalfs setup` have it.
 //!
-//! Each of their servers can issue certificates, and a removed one keeps that ability. So a peer is accepted only with a
-//! key that is listed here. Tenants can read the topology, so the roster has no secret, and nothing that could prove one.
+//! Every server of such a cluster can issue certificates, and a removed server keeps that ability. A valid certificate
+//! therefore proves too little: a peer is accepted only if its key is listed here.
+//!
+//! Tenants can read the topology, so the roster has no secret, and nothing that could prove one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::TOOL_CLIENT;
 
-/// At up to 200 bytes each, they leave the topology room for everything else.
+/// Most machines on the roster. At up to 200 bytes each, they leave room in the topology for everything else.
 pub const MACHINES_MAX: usize = 1000;
-/// Tokens, including those that ended less than a day ago.
+/// Most tokens on the roster, including those that ended less than a day ago.
 pub const TOKENS_MAX: usize = 200;
 
 /// The version of each secret, by its path in a machine's directory.
@@ -23,18 +26,19 @@ pub type Versions = BTreeMap<String, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    /// By the [id](net::PublicKey::id) of their keys.
+    /// The machines, by the [id](net::PublicKey::id) of their keys.
     pub machines: BTreeMap<String, Machine>,
-    /// Likewise.
+    /// The tokens, by the id of their keys.
     pub tokens: BTreeMap<String, Token>,
-    /// A machine that has an older version fetches the secret.
+    /// The current version of each secret. A machine that has an older version fetches the secret.
     pub secrets: Versions,
-    /// By region: the checksums of keys that it has replaced, and that others may still use.
+    /// By region: the checksums of the bucket keys that the region has replaced, and that other regions may still use.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub retired_keys: BTreeMap<String, BTreeSet<u32>>,
     /// What the servers have yet to do for `setup` and `join`, in order.
     pub chores: Vec<Chore>,
-    /// The groups that are to move back, each with its returned region. Older programs would reject these as chores.
+    /// The groups that are to move back after a failover, each with the region that has returned. They are stored
+    /// apart from `chores`, where older programs would reject them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub displaced: BTreeMap<String, String>,
     /// The groups whose members an operator has chosen.
@@ -53,9 +57,9 @@ pub enum Kind {
     Server,
     /// A client. It gets the buckets' keys.
     Client,
-    /// A node or cache node whose files were copied by hand. It gets nothing.
+    /// A node or cache node whose files were copied by hand. It gets no secrets.
     IssuedNode,
-    /// Such a client.
+    /// A client whose files were copied by hand. It gets no secrets.
     IssuedClient,
 }
 
@@ -70,7 +74,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The holder of a key.
+/// A machine on the roster: the holder of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// The name in its certificates.
@@ -80,10 +84,10 @@ pub struct Machine {
     /// The [short id](short) of the token with which it has joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The region in which it has joined. It may only read while that is a mirror.
+    /// The region in which the machine has joined. While that region is a mirror, the machine may only read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// A client that has been gone for longer is taken off the roster.
+    /// A client that has been absent for more than this many seconds is taken off the roster. `None`: it never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence_max_s: Option<u64>,
 }
@@ -101,12 +105,12 @@ impl Machine {
     }
 }
 
-/// The right to join.
+/// The right to join the cluster, for a limited time and number of machines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// What its holders become.
+    /// The kind of machine that the token's holders become.
     pub kind: Kind,
-    /// Their region, unless they name one.
+    /// The region in which the holders join, unless they name another.
     pub region: String,
     /// The server that its holder replaces.
     pub replaces: Option<String>,
@@ -114,9 +118,9 @@ pub struct Token {
     pub expires_unix_s: u64,
     /// How many machines can still join with it.
     pub uses_left: u32,
-    /// How often it was shown. Each time has given the buckets' keys away.
+    /// How often the token was presented. Each attempt has received the buckets' keys, even if it did not join.
     pub attempts: u32,
-    /// `token revoke` has ended it.
+    /// Whether `token revoke` has ended the token.
     pub is_revoked: bool,
     /// See [`Machine::absence_max_s`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,7 +128,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// Why it opens nothing at this time, if so.
+    /// Why the token is no longer valid at this time, or `None` if it is valid.
     pub fn end(&self, now_unix_s: u64) -> Option<&'static str> {
         let ends = [
             (self.is_revoked, "revoked"),
@@ -134,7 +138,7 @@ impl Token {
         ends.into_iter().find_map(|(has_come, end)| has_come.then_some(end))
     }
 
-    /// The same as a message for its holder.
+    /// Why the token is no longer valid, as a message for its holder.
     pub fn refusal(&self, now_unix_s: u64) -> Option<String> {
         self.end(now_unix_s)
             .map(|end| format!("the token is {end}; `globalfs token {}` on a server makes a new one", self.kind))
@@ -146,7 +150,7 @@ impl Token {
     }
 }
 
-/// Work that outlasts the command which has asked for it.
+/// Work that a command leaves to the servers, because it outlasts the command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Chore {
@@ -200,12 +204,13 @@ impl Roster {
         }
     }
 
-    /// Whether a node is a full server.
+    /// Whether the node of this name is a full server, and not one whose files were copied by hand.
     pub fn is_server(&self, name: &str) -> bool {
         self.machines.values().any(|machine| machine.kind == Kind::Server && machine.name == name)
     }
 
-    /// The keys that endpoints accept. `revoked` may know of removals that a failover has lost.
+    /// The keys that endpoints accept. The machines' keys in `revoked` are left out even if the roster has them,
+    /// because a failover may have lost their removal.
     pub fn listed(&self, revoked: &BTreeSet<String>) -> Listed {
         let mut listed = Listed::default();
         for (id, machine) in &self.machines {
@@ -215,7 +220,7 @@ impl Roster {
         }
 
         for (id, token) in &self.tokens {
-            // Its time is checked with each request.
+            // Time 0 ignores the token's expiry, which is checked with each request instead.
             match token.refusal(0) {
                 Some(refusal) => listed.refusals.extend(id.parse().ok().map(|id| (id, refusal))),
                 None => listed.keys.entry(Token::peer()).or_default().extend(id.parse().ok()),
