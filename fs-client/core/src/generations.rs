@@ -1,11 +1,18 @@
-//! A forced group continues from a replica that may lack its last entries, and gives their indexes to new ones. A
-//! replica that has reached an update's index then need not have that update.
+//! Detects the updates of this session that a group has lost in a forced membership change.
 //!
-//! Nodes announce a [`Generation`] before any reply from it. When the session hears of a new one:
+//! A group without a quorum can be *forced* to continue from one replica. That replica may lack the last log entries,
+//! whose indexes then go to new entries. So a replica that has reached an update's index need not have that update.
+//! Each force begins a new *generation* of the log. The *fork* is the first index at which two generations may differ.
 //!
-//! 1. Its own updates from the fork on count as discarded, and the next wait for each of their inodes fails.
-//! 2. Its clock goes back to the fork, so that reads do not wait for entries that will never come.
-//! 3. It accepts no further reply from beyond the fork in an older generation.
+//! Nodes announce a [`Generation`] before any reply from it. When the session hears of a new generation:
+//!
+//! 1. The session's own updates from the fork on count as discarded. For each of their inodes, the next *wait* fails:
+//!    that is the wait for other regions, which `close` and `fsync` make under a data policy with `sync`.
+//! 2. The session's clock goes back to the fork, so that reads do not wait for entries that will never come.
+//! 3. The session accepts no further reply from beyond the fork in an older generation.
+//!
+//! To bound the memory, old updates are merged into one summary per group. If a summary reaches the fork, every inode
+//! in its range counts as having lost an update, so a wait may fail needlessly.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,12 +23,13 @@ use metadata::wire::types::{Attr, InodeId};
 use multicast::ids::{Generation, GroupId, LogIndex, ReplicaId};
 use parking_lot::Mutex;
 
-/// An update is remembered exactly until at least this many later ones have changed inodes with `sync`.
+/// An update is remembered individually until at least this many later ones have changed inodes with `sync`.
 const REMEMBERED_UPDATES: u64 = 1 << 15;
 
-/// What the nodes have announced.
+/// The generations that the nodes have announced.
 #[derive(Debug, Default)]
 pub(crate) struct Generations {
+    /// The newest known generation of each group.
     newest: BTreeMap<GroupId, Generation>,
     /// The number of each replica's generation. Nodes of older releases announce none.
     of_replicas: BTreeMap<(ReplicaId, GroupId), u64>,
@@ -35,6 +43,7 @@ impl Generations {
         *known = number.max(*known);
     }
 
+    /// False while the session knows only the group's members from before its latest force.
     pub(crate) fn knows_current_members(&self, group: GroupId) -> bool {
         self.newest.get(&group).is_none_or(|newest| newest.number <= self.of_members.get(&group).copied().unwrap_or(0))
     }
@@ -43,7 +52,8 @@ impl Generations {
         self.newest.iter().map(|(group, generation)| (*group, *generation))
     }
 
-    /// Of two inherited generations the older counts, because the clock may still be in that.
+    /// Takes over a generation from the mount's previous process. Of two such generations the older counts, because
+    /// the inherited clock may still belong to the older.
     pub(crate) fn inherit(&mut self, group: GroupId, generation: Generation) {
         let known = self.newest.entry(group).or_insert(generation);
         if generation.number < known.number {
@@ -51,7 +61,7 @@ impl Generations {
         }
     }
 
-    /// Returns the first index that is no longer valid, if this is a new generation.
+    /// Records a node's announcement. If the generation is new, returns the fork: the first index that is now invalid.
     pub(crate) fn learn(&mut self, node: ReplicaId, group: GroupId, generation: Generation) -> Option<LogIndex> {
         self.of_replicas.insert((node, group), generation.number);
         let newest = self.newest.entry(group).or_insert(generation);
@@ -73,12 +83,13 @@ pub struct UpdatePositions(Mutex<Positions>);
 
 #[derive(Debug, Default)]
 struct Positions {
+    /// The last update of each inode in each group, until it is merged into `summaries`.
     last_updates: BTreeMap<(InodeId, GroupId), LastUpdate>,
     /// The index of each group's last batch of journal entries.
     last_batches: BTreeMap<GroupId, LogIndex>,
-    /// The inodes that have lost an update, each with the time of its first report.
+    /// The inodes that have lost an update, each with the logical time of the first report; `None` until then.
     discarded: BTreeMap<InodeId, Option<u64>>,
-    /// What is left of each group's older updates: the range of their inodes, and their highest index.
+    /// The summary of each group's older updates: the range of their inodes, and their highest index.
     summaries: BTreeMap<GroupId, (RangeInclusive<InodeId>, LogIndex)>,
     /// Any inode in these ranges may have lost an update.
     doubtful: Vec<RangeInclusive<InodeId>>,
@@ -90,7 +101,7 @@ impl Positions {
     fn summarise_old_updates(&mut self) {
         let Positions { last_updates, last_batches, summaries, now, .. } = self;
         for ((ino, group), last) in last_updates.extract_if(.., |_, last| *now - last.at > REMEMBERED_UPDATES) {
-            // A journal holds far fewer entries, so this one is in a batch by now.
+            // A journal holds far fewer entries than `REMEMBERED_UPDATES`, so this update is in a batch by now.
             let batch = last_batches.get(&group).filter(|_| last.is_journaled).copied().unwrap_or_default();
             let (inodes, index) = summaries.entry(group).or_insert((ino..=ino, LogIndex::ZERO));
             *inodes = ino.min(*inodes.start())..=ino.max(*inodes.end());
@@ -98,6 +109,7 @@ impl Positions {
         }
     }
 
+    /// Makes the next wait of each of these inodes fail, even if an earlier loss of the inode has been reported.
     fn mark_discarded(&mut self, inodes: RangeInclusive<InodeId>) {
         if inodes.start() == inodes.end() {
             self.discarded.insert(*inodes.start(), None);
@@ -110,13 +122,15 @@ impl Positions {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LastUpdate {
+    /// The logical time (`Positions::now`) of the update.
     at: u64,
+    /// The highest log index at which an update of the inode is known to have executed.
     index: LogIndex,
-    /// A batch's outcome names no inodes, so any batch may have had an update of this one.
+    /// Whether a journal has updated the inode. A batch's outcome names no inodes, so any batch may hold that update.
     is_journaled: bool,
 }
 
-/// The start of a wait for other regions.
+/// The logical time at which a wait for other regions has started.
 #[derive(Clone, Copy, Debug)]
 pub struct WaitStart(u64);
 
@@ -153,7 +167,7 @@ impl UpdatePositions {
         }
     }
 
-    /// The group has lost its entries from `fork` on.
+    /// Marks the inodes whose updates may be lost, because the group has lost its entries from `fork` on.
     pub(crate) fn discard_from(&self, group: GroupId, fork: LogIndex) {
         let mut positions = self.0.lock();
         if let Some((inodes, index)) = positions.summaries.get(&group).cloned()
@@ -171,7 +185,7 @@ impl UpdatePositions {
         discarded.extend(lost.map(|((ino, _), _)| (ino, None)));
     }
 
-    /// The mount's previous process may have updated this inode, at this index or before.
+    /// Records that the mount's previous process may have updated this inode, at this index or before.
     pub fn inherit_update(&self, ino: InodeId, group: GroupId, index: LogIndex) {
         self.0.lock().last_updates.insert((ino, group), LastUpdate { index, ..LastUpdate::default() });
     }
@@ -203,7 +217,8 @@ impl UpdatePositions {
     }
 
     /// Whether the wait must fail. As with a failed write-back, each loss is reported to the first wait that ends
-    /// after it, and to all that were under way by then. `on_first` runs before any later wait can start.
+    /// after it, and to all waits that were under way by then. `on_first` runs at the first report of a loss, before
+    /// any later wait can start.
     pub fn report_loss(&self, ino: InodeId, start: WaitStart, on_first: impl FnOnce()) -> bool {
         let Positions { discarded, doubtful, now, .. } = &mut *self.0.lock();
         if doubtful.iter().any(|inodes| inodes.contains(&ino)) {
@@ -215,6 +230,7 @@ impl UpdatePositions {
             on_first();
         }
 
+        // The first report advances the time, so that exactly the waits that have started before it fail.
         let first_report = *reported.get_or_insert(*now + 1);
         *now = first_report.max(*now);
         start.0 < first_report

@@ -1,6 +1,12 @@
-//! What a command does to the [intents](Intent) of the trees that it reaches.
+//! The rules for what a command does to the [intents](Intent) of the trees that it reaches.
 //!
-//! A command that names a tree, or a part of it, may weaken it. One on a directory above never ends a tree's survival.
+//! An *intent* records the protection that was asked for a tree: a data policy, and perhaps *survival*, which means
+//! that the tree stays usable without any one region. It holds from the tree's *top* down to the next inode with an
+//! intent.
+//!
+//! Trees nest, so a command on one directory also reaches trees that its user may not have in mind. A command that
+//! names a tree, or a part of it, may weaken that tree. A command on a directory above never ends a survival that was
+//! asked for the tree itself: such a tree is *shielded*.
 
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::{Intent, IntentState, Survival};
@@ -22,8 +28,8 @@ pub fn inherited(top: NodeRef, path: &str, outer: Option<&Intent>) -> Intent {
     }
 }
 
-/// The intent of a tree that comes back from the past. It gains what was asked for while it was gone: `last` for its
-/// path, and `outer` for the tree around it.
+/// The intent of a tree that is restored from a past state. The tree gains the protection that was asked for while it
+/// was gone: `last` is the intent for its path, and `outer` that of the tree around it.
 #[must_use]
 pub fn revived(mut intent: Intent, last: Option<&Intent>, outer: Option<&Intent>) -> Intent {
     let around = inherited(intent.top, &intent.path, outer);
@@ -43,30 +49,32 @@ pub fn is_shielded(intent: &Intent) -> bool {
     intent.survival.as_ref().is_some_and(|survival| !survival.is_inherited)
 }
 
-/// The policy nearest to `old` under which files outlive any of these regions.
+/// The policy nearest to `old` under which files outlive the loss of any one of these regions.
 #[must_use]
 pub fn surviving_policy(old: &InodePolicy, regions: &[u16]) -> InodePolicy {
     let wide = old.union(&InodePolicy { regions: regions.to_vec(), sync: 1 });
-    // Writers must get by without one of them.
+    // `sync` counts regions other than the writer's, and writes must go on while one further region is lost.
     let sync_max = u8::try_from(wide.regions.len().saturating_sub(2)).unwrap_or(u8::MAX);
     InodePolicy { sync: wide.sync.min(sync_max).max(1), ..wide }
 }
 
-/// What a change from `old` to `new` comes to in a shielded tree: it may add regions, and drop lost ones.
+/// The policy that a shielded tree gets when a command asks to change `old` to `new`. The command may add regions, but
+/// drops only those that are no longer in use. `sync` stays, unless too few regions are left for it.
 #[must_use]
 pub fn shielded_policy(old: &InodePolicy, new: &InodePolicy, is_in_use: impl Fn(u16) -> bool) -> InodePolicy {
     let kept = old.filtered(is_in_use);
+    // `filtered` caps `sync` at the number of regions.
     InodePolicy { sync: old.sync, ..kept.union(new) }.filtered(|_| true)
 }
 
-/// The intent with another policy. Its survival ends unless that policy carries it.
+/// The intent with another policy. The tree's survival ends unless the new policy meets the needs of survival.
 #[must_use]
 pub fn with_policy(intent: &Intent, policy: InodePolicy) -> Intent {
     let survival = intent.survival.clone().filter(|survival| surviving_policy(&policy, &survival.regions) == policy);
     Intent { policy, survival, state: IntentState::Applying, ..intent.clone() }
 }
 
-/// The intent of a tree that is placed on `group`. Its survival ends unless that is its own group.
+/// The intent of a tree that is placed on `group`. The tree's survival ends unless `group` is the survival's group.
 #[must_use]
 pub fn placed_on(intent: &Intent, group: GroupId) -> Intent {
     let mut next = Intent { state: IntentState::Applying, ..intent.clone() };
@@ -75,7 +83,7 @@ pub fn placed_on(intent: &Intent, group: GroupId) -> Intent {
     next
 }
 
-/// Whether the tree loses anything by the change.
+/// Whether the change takes protection from the tree: a region, some of its `sync`, or its survival.
 #[must_use]
 pub fn is_weakened(old: &Intent, new: &Intent) -> bool {
     !new.policy.covers(&old.policy) || (old.survival.is_some() && new.survival.is_none())

@@ -1,26 +1,29 @@
+//! Decides which small new files go to the *log first*.
+//!
 //! A program that creates small files one after the other, as `tar` does, spends nearly all its time waiting for their
-//! puts. Such a file is durable sooner as a [tail](metadata::wire::compaction) in its group's log, and the mount uploads
-//! it afterwards.
+//! puts to the bucket. Such a file is durable sooner as a [tail](metadata::wire::compaction), that is as inline bytes
+//! in its group's log. The mount uploads it afterwards.
 //!
-//! Those bytes cross the line to every replica, so they have a budget. It covers the files that are not yet in their
-//! blobs, or not yet on all followers. It grows while the followers keep up, and is withdrawn for a while when they
-//! do not. Files beyond it wait for their puts.
+//! Bytes in the log cross the network to every replica, so they have a budget. The budget covers the files that are not
+//! yet in their blobs, or not yet on all followers. It grows while the followers keep up, and is suspended for a while
+//! when they do not. Files beyond the budget wait for their puts.
 //!
-//! History keeps the tail of a file that changes again before its upload. The budget is also withdrawn from a program
-//! that does so often.
+//! If a file changes again before its upload, history keeps its tail in the metadata. So the budget is also suspended
+//! when that happens often.
 
 use std::time::Duration;
 
-/// So many files of a series wait for their puts. Fewer would gain nothing that their program notices.
+/// This many files at the start of a series wait for their puts. A shorter series would gain nothing noticeable.
 const SERIES_MIN: u32 = 8;
 /// A longer pause between two files ends a series.
 const SERIES_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The budget at the start and after a setback, and its upper bound.
+/// The budget at the start and after a suspension.
 const BYTES_MIN: u64 = 1 << 20;
+/// The size up to which the budget grows.
 const BYTES_MAX: u64 = 8 << 20;
-/// No file goes into the log for so long after a setback.
+/// A suspension lasts this long. No file goes into the log meanwhile.
 const SUSPENSION: Duration = Duration::from_secs(30);
-/// Most bytes of files that change before their upload, within the time of one suspension.
+/// The budget is suspended if files of more bytes than this change before their upload, within one `SUSPENSION`.
 const CHANGED_BYTES_MAX: u64 = 256 << 10;
 
 /// One mount's budget. Times are durations since any fixed instant.
@@ -31,6 +34,7 @@ pub struct Budget {
     last_file_at: Duration,
     /// The bytes that were admitted and not released.
     used_bytes: u64,
+    /// The present size of the budget, from `BYTES_MIN` to `BYTES_MAX`.
     limit_bytes: u64,
     suspended_until: Duration,
     /// The bytes of the files that have changed before their upload, and the time since which they are counted.
@@ -67,7 +71,7 @@ impl Budget {
         is_admitted
     }
 
-    /// These bytes need no further work. The budget grows if they have taken a good part of it.
+    /// Returns admitted bytes to the budget. If they are at least a quarter of it, the budget doubles, up to its bound.
     pub fn release(&mut self, bytes: u64) {
         self.used_bytes = self.used_bytes.saturating_sub(bytes);
         if bytes >= self.limit_bytes / 4 {
@@ -75,7 +79,7 @@ impl Budget {
         }
     }
 
-    /// Admitted files of so many bytes were changed or removed before their upload.
+    /// Records that admitted files of this many bytes were changed or removed before their upload.
     pub fn note_changed(&mut self, bytes: u64, now: Duration) {
         if now.saturating_sub(self.changed_since) >= SUSPENSION {
             self.changed_bytes = 0;
@@ -88,7 +92,8 @@ impl Budget {
         }
     }
 
-    /// A follower lags, an upload has failed, or a group has refused a tail.
+    /// Admits nothing for a while, and shrinks the budget to its initial size. Call this when a follower lags, an
+    /// upload has failed, or a group has refused a tail.
     pub fn suspend(&mut self, now: Duration) {
         self.limit_bytes = BYTES_MIN;
         self.suspended_until = now + SUSPENSION;
