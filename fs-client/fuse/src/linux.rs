@@ -1,4 +1,4 @@
-//! What an old kernel lacks without saying so.
+//! Checks for features that the mount relies on, and that old Linux kernels lack without reporting an error.
 
 use std::path::Path;
 
@@ -17,7 +17,8 @@ pub fn check_nosymfollow(point: &Path) -> Result<()> {
     Err(Failure::new(ErrorKind::Config, problem))
 }
 
-/// A warning if an invalidation may not void a reply that is under way. `release` is that of uname(2).
+/// A warning for kernels before 5.8, which may apply a reply that was under way when its inode was invalidated, and so
+/// keep outdated attributes. `release` is the kernel's release as uname(2) reports it.
 pub(crate) fn invalidation_warning(release: &str) -> Option<String> {
     let version = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
     version.lt([5, 8]).then(|| {

@@ -1,11 +1,13 @@
 //! Tells the mount's own changes of a directory from those of other clients.
 //!
-//! A name is leased only if its directory has been unchanged for a while. So a program that unpacks a tree would pay a
-//! lookup for each component of each path, although only its own updates change those directories. Each added or removed
-//! name raises a directory's version by one: while the mount's own updates account for that, the directory counts as
-//! unchanged.
+//! The mount *leases* a name to the kernel, which may then use it without a lookup, only if the name's directory has
+//! been unchanged for a while. So a program that unpacks a tree would pay a lookup for each component of each path,
+//! although only its own updates change those directories.
 //!
-//! This is only a prediction of which leases will last. A wrong one costs a wait, and never gives a stale name.
+//! Each added or removed name raises a directory's version by one, and the mount counts its own updates. As long as
+//! they account for the rise of the version, the directory counts as unchanged.
+//!
+//! This only predicts which leases will last. A wrong prediction costs a wait, and never gives a stale name.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -17,9 +19,10 @@ use parking_lot::Mutex;
 
 use crate::convert::system_time;
 
-/// Directories with a record. At the bound all are dropped.
+/// Most directories with a record. At this bound all records are dropped.
 const DIRECTORIES_MAX: usize = 4096;
-/// Own updates that a version may lack. Failed ones never show in it, and must not hide others' changes for long.
+/// Most own updates that count as uncommitted in one directory. A failed update never raises the version, so it stays
+/// in the count and hides one change by another client. This bound keeps that from lasting long.
 const UNCOMMITTED_MAX: u64 = 64;
 
 /// The directories that the mount has changed, by their inode numbers.
@@ -30,14 +33,15 @@ pub(super) struct OwnChanges(Mutex<HashMap<u64, Record, BuildHasherDefault<InoHa
 struct Record {
     /// The directory's version before the latest own update.
     version: u64,
-    /// The own updates that this version lacks.
+    /// The number of the mount's own updates that `version` does not include.
     uncommitted: u64,
     /// The time of the last change by others.
     changed_by_others: SystemTime,
 }
 
 impl Record {
-    /// The record at the version of `dir`.
+    /// Brings `known` up to the version of `dir`. If the mount's own updates do not explain that version, the
+    /// directory's last modification counts as another client's.
     fn advanced(known: Option<&Record>, dir: &Attr) -> Record {
         let version = dir.data_version;
         let explained = known.and_then(|known| {
@@ -49,7 +53,7 @@ impl Record {
 }
 
 impl OwnChanges {
-    /// The mount has made this directory.
+    /// Records that the mount has created this directory, so no other client has changed it yet.
     pub(super) fn note_new(&self, dir: &Attr) {
         self.put(dir, |_| Record {
             version: dir.data_version,
@@ -58,7 +62,7 @@ impl OwnChanges {
         });
     }
 
-    /// The mount is about to add or remove one name in this directory.
+    /// Records that the mount is about to add or remove one name in this directory.
     pub(super) fn note_change(&self, dir: &Attr) {
         self.put(dir, |known| {
             let record = Record::advanced(known, dir);

@@ -1,10 +1,12 @@
-//! Finds out whether the kernel has applied the reply that introduces an inode.
+//! Finds out whether the kernel has applied the reply that first tells it of an inode.
 //!
-//! That reply may lease the inode's attributes, which saves `du` and `ls -l` a request per name. But the kernel ignores
-//! the invalidation of an inode that it does not know yet, and older kernels can lose one while they set the inode up.
-//! So such a lease is revoked only after the asking thread has applied the reply.
+//! That reply may lease the inode's attributes to the kernel, which saves `du` and `ls -l` a request per name. The
+//! mount revokes such a lease by an invalidation. But the kernel ignores the invalidation of an inode that it does not
+//! know yet, and older kernels can lose one while they set the inode up. So the lease is revoked only after the reply
+//! is applied, which the kernel does in the thread that asked.
 //!
-//! A thread that keeps computing gives no sign of that, and all replies wait for the revocation. So the wait is
+//! The mount knows that a thread has applied its reply once the thread makes another request, sleeps or is gone. A
+//! thread that keeps computing gives none of these signs, and all replies wait for the revocation. So the wait is
 //! limited, and the invalidation is then repeated before the thread's next request is answered.
 
 use std::time::Duration;
@@ -21,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(250);
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery {
     thread: Thread,
-    /// As [`Applying::serial`].
+    /// Tells this reply from the thread's later ones: see [`Applying::serial`].
     serial: u64,
     /// The group of the name's directory.
     pub home: GroupId,
@@ -30,7 +32,7 @@ pub struct Delivery {
 }
 
 impl Table {
-    /// The record of a reply, unless that is known to be applied.
+    /// The record of the delivery's reply, or `None` if the reply is known to be applied.
     fn pending(&mut self, delivery: Delivery) -> Option<&mut Applying> {
         self.applying
             .get_mut(&delivery.thread)
@@ -48,8 +50,9 @@ impl NameLeases {
         is_leased.then_some(Delivery { thread, serial, home: place.dir.home, name })
     }
 
-    /// Blocks until the reply is applied. If that is still unknown when the reply has the age `patience`, returns false,
-    /// and leaves the inode with this `number` to [`NameLeases::heard_from`].
+    /// Blocks until the reply is applied, and returns true. Gives up and returns false once the reply is `patience`
+    /// old. [`NameLeases::heard_from`] then returns the inode `number` at the thread's next request, so that the inode
+    /// is invalidated again.
     pub fn await_delivery(&self, delivery: Delivery, number: u64, patience: Duration) -> bool {
         while self.table.lock().pending(delivery).is_some() {
             self.check_on(vec![delivery.thread]);
