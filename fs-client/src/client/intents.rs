@@ -1,5 +1,8 @@
-//! Every change of a tree's policy or group goes through its intents: they are rewritten first, by the rules of
-//! [`client_core::intents`], and each loss is announced before it happens.
+//! Records the change of a tree's data policy or group in the registry, before the inodes change.
+//!
+//! An *intent* is the protection that was asked for a tree, and the *registry* in the global group stores all intents.
+//! Nodes make the inodes follow the intents, so every change of a tree rewrites its intents first, by the rules of
+//! [`client_core::intents`]. A `Watcher` is told of each loss of protection before it happens.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,19 +24,20 @@ use crate::error::Result;
 use crate::fs::Located;
 use crate::session::volume::Volume;
 
-/// A primary or a tree that takes longer to answer counts as down.
+/// The global group, or a group on the way to a tree, counts as down if it takes longer than this to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// A node that is applying an intent notices within this time that it has changed.
+/// A node that is applying an intent notices within this time that the intent has changed.
 const REPAIR_NOTICE: Duration = Duration::from_secs(2);
+/// Most trees that `TreeChange::nested` locates concurrently.
 const SEARCHES_AT_ONCE: usize = 256;
 
-/// Hears of each tree that is about to lose some protection, and knows the regions.
+/// Is told what a change does to the protection of trees, and says which regions are in use.
 #[doc(hidden)]
 pub trait Watcher: Sync {
-    /// Called before the change.
+    /// Called before a change that takes some protection from a tree.
     fn weakening(&self, old: &Intent, new: &Intent);
 
-    /// The change leaves this tree as protected as it is.
+    /// Called for a nested tree that the change spares, so that the tree keeps its protection.
     fn sparing(&self, _intent: &Intent) {}
 
     /// The global group has no quorum, so the change goes on without a record of this tree's new intent.
@@ -47,7 +51,7 @@ pub trait Watcher: Sync {
     }
 }
 
-/// The watcher of the library's callers.
+/// The watcher for the library's callers. It only logs warnings.
 pub(super) struct Log;
 
 impl Watcher for Log {
@@ -61,24 +65,27 @@ impl Watcher for Log {
 pub struct TreeChange<'a> {
     pub(super) client: &'a Client,
     pub(super) watcher: &'a dyn Watcher,
-    /// The tree.
+    /// The inode at the top of the tree.
     pub top: Located,
     /// The registry before the change.
     pub registry: Arc<Registry>,
-    /// The global group's primary has answered.
+    /// Whether the global group's primary answered when the change began.
     has_quorum: bool,
+    /// The tops of the intents that this change has written.
     rewritten: Mutex<BTreeSet<InodeId>>,
+    /// The regions that some inode's policy has lost, and the highest `sync` that was lowered.
     pub(super) dropped: Mutex<crate::InodePolicy>,
 }
 
 impl Client {
-    /// The registry, with all that its group has acknowledged unless that has no quorum; empty below its level.
+    /// The registry, read linearizably, or causally if the global group has no quorum. It is empty while that group's
+    /// level is too low to have a registry.
     #[doc(hidden)]
     pub async fn registry(&self) -> Result<Arc<Registry>> {
         Ok(self.registry_and_quorum().await?.0)
     }
 
-    /// Also returns whether the global group has a quorum.
+    /// Returns the registry, and whether the global group has a quorum.
     async fn registry_and_quorum(&self) -> Result<(Arc<Registry>, bool)> {
         let trees = self.fs.trees();
         if !self.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await? || !trees.has_registry() {
@@ -96,7 +103,8 @@ impl Client {
         self.fs.trees().registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op, REGISTRY_LEVEL)).await
     }
 
-    /// Waits until all that this client has done outlives so many of these regions, as `fsync` in `home` would.
+    /// Waits until all that this client has done would outlive the loss of `losses` of these regions, as `fsync` of a
+    /// file in the group `home` would.
     #[doc(hidden)]
     pub async fn await_regions(&self, regions: Vec<String>, losses: usize, home: GroupId) -> Result<()> {
         self.engine.await_regions(regions, losses, home).await
@@ -123,7 +131,7 @@ impl Client {
         })
     }
 
-    /// The same for the library's callers, who must own the tree's top.
+    /// Begins a change of a tree for a caller of the library, who must own the tree's top.
     pub(super) async fn change_own_tree(&self, path: &str) -> Result<TreeChange<'_>> {
         self.user.check_owner(&*self.walk(path).await?)?;
         self.change_tree(self.fs.trees().resolve(path.as_bytes()).await?, &Log).await
@@ -149,7 +157,8 @@ impl TreeChange<'_> {
         self.dropped.lock().clone()
     }
 
-    /// Runs a write to the registry. A region's own trees stay manageable while the global group has no quorum.
+    /// Runs a write to the registry. While the global group has no quorum, a failure is only reported to the watcher,
+    /// so that a region's own trees stay manageable. For an `intent` with survival the write must always succeed.
     pub(super) async fn record_if_possible(
         &self,
         intent: &Intent,
@@ -165,18 +174,21 @@ impl TreeChange<'_> {
         Ok(())
     }
 
-    /// Fails with `EBUSY` if another command has asked for something else since this one began.
+    /// Stores `new` by compare-and-swap, or erases the tree's intent if it needs none. Fails with `EBUSY` if another
+    /// command has asked for a different policy or survival since this one began.
     async fn replace(&self, new: &Intent) -> Result<()> {
         let trees = self.client.fs.trees();
         let top = new.top.ino;
         // An empty intent is only good for exempting a part of another tree.
         let is_exemption = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
         let is_needed = !new.policy.regions.is_empty() || is_exemption;
-        let wish = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
-        let harmless = [self.registry.intent(top).map(wish), is_needed.then(|| wish(new))];
+
+        // A concurrent write is no conflict if it leaves the policy and survival as they were, or as they are to be.
+        let protection = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
+        let harmless = [self.registry.intent(top).map(protection), is_needed.then(|| protection(new))];
 
         let mut present = self.registry.clone();
-        while harmless.contains(&present.intent(top).map(wish)) {
+        while harmless.contains(&present.intent(top).map(protection)) {
             let version = Some(present.version_of(Subject::Tree(top)));
             let is_written = match is_needed {
                 true => trees.record(Record::Tree(new.clone()), version).await?,
@@ -200,6 +212,7 @@ impl TreeChange<'_> {
 
         self.record_if_possible(if new.survival.is_some() { &new } else { old }, self.replace(&new)).await?;
 
+        // A node may still be applying the old intent, and would put back the protection that the caller removes next.
         let applied = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
         if is_weakened && applied.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;
@@ -207,7 +220,8 @@ impl TreeChange<'_> {
         Ok(())
     }
 
-    /// The trees with an intent below the top. One whose group is down is left out, unless it is to survive.
+    /// The trees with an intent below the top. A tree that cannot be located in time, as when its group is down, is
+    /// left out. For a tree with survival, the call fails instead.
     pub async fn nested(&self) -> Result<Vec<(Intent, Located)>> {
         let search = |intent: Intent| async move {
             let finding = self.client.fs.trees().find(intent.top, &intent.path);

@@ -1,6 +1,9 @@
 //! The channel on which machines join a cluster of `setup`, and keep their secrets and certificates up to date.
 //!
-//! It carries one request and one reply, in JSON as the topology is.
+//! *Secrets* are files of keys, and enter no log. The *roster*, the topology's list of accepted machines, has only
+//! their versions. A machine that finds its own version outdated fetches the secret from a server on this channel.
+//!
+//! Each use of the channel carries one request and one reply. Both are JSON, like the topology.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -17,32 +20,35 @@ use tokio::time::timeout;
 
 use super::ClientOptions;
 
-/// The channel.
+/// Identifies the enrolment channel on a connection.
 pub const CHANNEL: ChannelKind = ChannelKind::new(9, 1);
+/// The time that a server has to accept a connection and answer a quick request.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Half of a certificate's life.
+/// A certificate is renewed this long before it expires: half of its lifetime.
 const RENEWAL_LEAD: Duration = Duration::from_hours(net::pki::CERTIFICATE_YEARS as u64 * 365 * 24 / 2);
 
 /// The request of a machine that is on the roster.
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Asks for [`Files`]. The server remembers what the machine has.
+    /// Asks for [`Files`]: the secrets that are newer than `has`, and new certificates if `renews` is set. The server
+    /// remembers `has` for `Holders`.
     Fetch { has: Versions, renews: bool },
-    /// Gives another server secrets, unless its topology is so old that it might pass them to a removed machine.
+    /// Gives secrets to another server. The receiver accepts them only once its topology has reached
+    /// `topology_version`, because with an older roster it might pass them to a removed machine.
     Store { secrets: Vec<Secret>, topology_version: u64 },
     /// Asks which [`Versions`] each machine had at its last fetch, by its name.
     Holders,
     /// Has a server try a region's next bucket or keys, with its own rights and environment.
     Try { region: String, candidate: Box<BucketWithKeys>, is_same_bucket: bool },
-    /// A client that can expire is still there.
+    /// Says that the sender, a client that expires when it is absent for too long, is still there.
     Heartbeat,
-    /// Asks for how long each such client has been silent, by the id of its key.
+    /// Asks for how long each client that can expire has been silent, by the id of its key.
     Silences,
     /// The sender is a server, and has this address now.
     Moved { address: String },
 }
 
-/// A bucket that is not committed yet.
+/// A bucket that is proposed for a region, and not committed to the topology yet.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct BucketWithKeys {
     pub bucket: datastore::BucketConfig,
@@ -50,16 +56,16 @@ pub struct BucketWithKeys {
     pub keys: Option<String>,
 }
 
-/// What a machine lacks.
+/// The secrets and certificates that a server sends to a machine.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Files {
     pub secrets: Vec<Secret>,
-    /// As PEM, by the names in them.
+    /// The certificates as PEM, by the peer name in each.
     pub certificates: BTreeMap<String, String>,
 }
 
 impl Files {
-    /// Writes them into the machine's directory, where running processes notice them.
+    /// Writes the files into the machine's directory, where running processes notice them.
     pub fn install(&self, cluster: &Cluster) -> Result {
         for (peer, certificate) in &self.certificates {
             let PeerName { role, name } = peer.parse()?;
@@ -91,7 +97,7 @@ pub async fn ask<T: DeserializeOwned>(server: &Connection, request: &impl Serial
     serde_json::from_slice::<Reply<T>>(&frame)?.map_err(|(kind, message)| Failure::new(kind, message))
 }
 
-/// As [`ask`], on a connection of its own, for a request that takes no time.
+/// As [`ask`], on a new connection and with a short timeout. Only for requests that a server answers at once.
 pub async fn call<T: DeserializeOwned>(endpoint: &Endpoint, server: &Node, request: &Request) -> Result<T> {
     let calling = async {
         ask(&endpoint.dial(&server.address, &server.name).await.or_kind(ErrorKind::Unavailable)?, request).await
@@ -110,7 +116,7 @@ pub fn servers(cluster: &Cluster) -> Vec<&Node> {
     servers
 }
 
-/// A socket with this machine's own key.
+/// A network endpoint that authenticates with this machine's own key.
 pub fn endpoint(cluster: &Cluster) -> Result<Endpoint> {
     let options = ClientOptions::tool(cluster, None, SERVER_TIMEOUT)?;
     let options = ClientOptions { identity: cluster.mount_identity(&options.region), emulated: false, ..options };
@@ -124,6 +130,7 @@ pub fn lacks_secrets(cluster: &Cluster) -> bool {
     roster.secrets.iter().any(|(path, version)| home::is_for(own.machine.kind, path) && has.get(path) < Some(version))
 }
 
+/// Whether this machine's client certificate expires within `RENEWAL_LEAD`. False if it cannot be read.
 fn is_renewal_due(cluster: &Cluster) -> bool {
     let expiry = || {
         Some(
@@ -138,7 +145,8 @@ fn is_renewal_due(cluster: &Cluster) -> bool {
     expiry().is_some_and(|expiry| expiry < (UNIX_EPOCH.elapsed().unwrap_or_default() + RENEWAL_LEAD).as_secs())
 }
 
-/// Fetches the secrets and certificates that are due, if any. `cluster` has the topology.
+/// Fetches outdated secrets and renews the certificates, as far as needed, from one server after the other. `cluster`
+/// must include the topology, whose roster has the current versions.
 pub fn refresh(cluster: &Cluster) -> BoxFuture<'_, Result> {
     Box::pin(async move {
         let is_current = || !lacks_secrets(cluster) && !is_renewal_due(cluster);
@@ -155,6 +163,7 @@ pub fn refresh(cluster: &Cluster) -> BoxFuture<'_, Result> {
                 Err(error) => failure = error,
             }
             if is_current() {
+                // The server remembers the versions in a request, so a second fetch tells it that the secrets are here.
                 let _receipt = call::<Files>(&endpoint, server, &request()).await;
                 return Ok(());
             }

@@ -1,5 +1,7 @@
-//! A client that can expire tells the servers that it is still there. All its processes share one schedule: the time of a
-//! file in its directory.
+//! Heartbeats of a client machine that the servers take off the roster when it has been absent for too long.
+//!
+//! All processes of the machine share one schedule: the modification time of a file in its directory is the time of the
+//! last heartbeat that a server has answered.
 
 use std::time::Duration;
 
@@ -11,9 +13,10 @@ use futures::future::join_all;
 use super::enrolment::{self, Request};
 
 const FILE_NAME: &str = "heartbeat";
-/// Within the time after which the client would expire.
-const BEATS: u32 = 10;
+/// The number of heartbeats that are due within the time after which the client would expire.
+const HEARTBEATS: u32 = 10;
 
+/// The absence after which this machine expires, or `None` if it never does.
 fn absence_max(cluster: &Cluster) -> Option<Duration> {
     cluster.enrolment.as_ref()?.machine.absence_max_s.map(Duration::from_secs)
 }
@@ -24,13 +27,13 @@ fn silence(cluster: &Cluster) -> Option<Duration> {
 }
 
 /// Records that a server has answered.
-fn note(home: &Home) -> Result {
+fn record_answer(home: &Home) -> Result {
     home.write(FILE_NAME, "\n")
 }
 
-/// Tells all servers of the machine's region or, if none of those answers, all others.
+/// If a heartbeat is due, sends it to all servers of the machine's region or, if none of those answers, to all others.
 pub(super) async fn send_if_due(cluster: &Cluster) -> Result {
-    if absence_max(cluster).is_none_or(|max| silence(cluster).is_some_and(|silence| silence < max / BEATS)) {
+    if absence_max(cluster).is_none_or(|max| silence(cluster).is_some_and(|silence| silence < max / HEARTBEATS)) {
         return Ok(());
     }
 
@@ -44,7 +47,7 @@ pub(super) async fn send_if_due(cluster: &Cluster) -> Result {
         );
         for answer in join_all(calls).await {
             if answer.is_ok() {
-                let _may_be_read_only = note(&cluster.home());
+                let _may_be_read_only = record_answer(&cluster.home());
                 return answer;
             }
             result = answer;

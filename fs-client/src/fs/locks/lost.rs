@@ -1,7 +1,11 @@
-//! Locks that have ended with their session, and the handles that fail for that until they are closed.
+//! Lost locks: those that have ended because the mount's session has expired.
 //!
-//! Those are the handles through which the locks were taken, and all that could write to the file at the time. A lock
-//! of fcntl(2) covers all descriptors of its process, and a file has one buffer, which is dropped as a whole.
+//! The program still believes that it holds such a lock, while another client may have taken it. So the handles that
+//! relied on the lock fail with `EIO` until they are closed.
+//!
+//! These are the handles through which the locks were taken, and all handles that could write to the file at the time.
+//! The latter are included because a lock of fcntl(2) covers all descriptors of its process, and because a file has one
+//! write buffer, which is dropped as a whole.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +24,9 @@ use crate::handover::{Record, Recorded};
 pub(in crate::fs) struct LostLocks {
     /// The handles below this number were opened before the latest loss.
     opened_below: u64,
+    /// The handles through which the lost locks were taken.
     holders: BTreeSet<u64>,
+    /// The handover records that pass these losses on to the mount's next process.
     records: Vec<Recorded>,
 }
 
@@ -30,7 +36,8 @@ impl Locks<'_> {
         self.state.owners.fence(self.fs.node(ino).ino)
     }
 
-    /// Fails for a handle that has relied on a lost lock. Call it after [`Locks::fence`], or a loss in between is missed.
+    /// Fails with `EIO` for a handle that has relied on a lost lock. Call this after [`Locks::fence`], or a loss
+    /// between the two calls is missed.
     pub fn check_handle(self, ino: InodeId, handle: u64, may_write: bool) -> FsResult<()> {
         let fails = |lost: &LostLocks| lost.holders.contains(&handle) || (may_write && handle < lost.opened_below);
         if self.has_lost_where(ino, fails) { Err(Errno::EIO) } else { Ok(()) }
@@ -41,6 +48,7 @@ impl Locks<'_> {
         self.has_lost_where(ino, |lost| !lost.holders.is_empty())
     }
 
+    /// Whether the open file's lost locks satisfy `applies`. A mount that has never lost a lock skips the lookup.
     fn has_lost_where(self, ino: InodeId, applies: impl FnOnce(&LostLocks) -> bool) -> bool {
         self.state.is_any_lost.load(Ordering::Acquire)
             && self.fs.table.file(self.fs.node(ino).ino).is_some_and(|file| applies(&file.lost_locks.lock()))
@@ -57,6 +65,7 @@ impl Locks<'_> {
         self.note_expired();
     }
 
+    /// Records the loss of all locks whose fences have expired, and starts a flush of their files.
     pub(super) fn note_expired(self) {
         let opened_below = self.fs.next_handle().load(Ordering::Relaxed);
         let inodes = self.state.owners.take_expired(|ino, handle| self.note_lost(ino, handle, opened_below));
@@ -76,6 +85,7 @@ impl Locks<'_> {
         }
     }
 
+    /// Records that a lock of `handle` was lost. The writable handles below `opened_below` fail from now on, too.
     pub(in crate::fs) fn note_lost(self, ino: InodeId, handle: u64, opened_below: u64) {
         let Some(file) = self.fs.table.file(ino) else { return };
         let mut lost = file.lost_locks.lock();

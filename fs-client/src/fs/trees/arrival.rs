@@ -1,4 +1,18 @@
-//! What a rename or a link brings into a tree gets the tree's protection before the call returns.
+//! Admission: what a rename or a link brings into a tree gets the tree's protection before the call returns.
+//!
+//! A *data policy* names the regions that keep copies of a file's blobs. A new inode takes its directory's policy, but
+//! an inode that arrives from elsewhere has its old one. So before it sends the update, the mount adds two policies to
+//! the inode and to all below it:
+//!
+//! 1. The new directory's own policy. If that has `sync`, the mount also makes the copies that a writer waits for.
+//! 2. The policy of the new directory's group, if the inode is a *guest*: one that stays in another group, where that
+//!    policy does not reach it.
+//!
+//! A tenant may set no policy. Where one is lacking, its call fails with `EXDEV`, so that the program copies instead.
+//!
+//! The *registry* in the global group records the protection that was asked for each tree (its *intent*), and the
+//! groups that hold the tree's inodes. Admission updates those records too, but waits only briefly for such an update.
+//! The module `uncovered` has the step after the rename or link.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,16 +34,16 @@ use crate::errno::Errno;
 use crate::error::Result;
 use crate::fs::{FsResult, log_errno};
 
-/// Bytes of the files that are copied at once. A large file counts as half of that.
+/// Most bytes of the files that are copied to other regions at once. A file counts as at most half of this bound.
 const COPIED_BYTES_MAX: u32 = 64 << 20;
-/// The inodes whose policies a failed rename restores, at about 60 bytes each.
+/// Most inodes whose old policies a failed rename restores. Remembering them takes about 60 bytes each.
 const UNDONE_MAX: usize = 1 << 18;
-/// A rename does not wait longer for the global group. The next audit makes up for it.
+/// A rename waits this long for the registry in the global group. The steward's next audit makes up for a timeout.
 pub(super) const REGISTRY_PATIENCE: Duration = Duration::from_secs(2);
 
 impl<'a> Trees<'a> {
-    /// Prepares an inode for a name in the directory `to`. `from` is the directory that it leaves, and `replaced`
-    /// the inode that has the name now, if any.
+    /// Prepares an inode for a name in the directory `to`. `from` is the directory that it leaves, which only a rename
+    /// has. `replaced` is the inode that has the name now, if any.
     pub(in crate::fs) fn admit(
         self,
         node: NodeRef,
@@ -46,7 +60,7 @@ impl<'a> Trees<'a> {
 
             let admitted = async {
                 self.check_surviving_trees(node, to).await?;
-                self.adopt_own_policy(node, from, to, replaced).await?;
+                self.adopt_directory_policy(node, from, to, replaced).await?;
                 if self.becomes_guest(node, from, to).await? {
                     self.check_replaceable(node, replaced).await?;
                     self.adopt_group_policy(node, to.home).await?;
@@ -54,20 +68,22 @@ impl<'a> Trees<'a> {
                 Ok(())
             };
             match admitted.await.map_err(|error| log_errno(&error)) {
-                // The update itself finds out what has gone.
+                // An inode was removed meanwhile. The rename or link that follows finds that out by itself.
                 Err(Errno::ESTALE | Errno::ENOENT) => Ok(()),
                 admitted => admitted,
             }
         })
     }
 
-    /// Whether an inode is sure to stay outside the group of its new directory. A file may also do so for its size.
+    /// Whether the inode is sure to become a guest, that is to stay outside the group of its new directory. A large
+    /// file stays outside too, but that is known only after the rename.
     async fn becomes_guest(self, node: NodeRef, from: Option<NodeRef>, to: NodeRef) -> Result<bool> {
         if node.home == to.home || from.is_some_and(|from| from.home == to.home) {
             return Ok(false);
         }
 
         let attr = self.fs.attrs().attr(node).await?;
+        // The label is the number of the inode's subvolume. Only a subvolume's root may enter another subvolume.
         let may_enter = attr.label() == self.fs.attrs().attr(to).await?.label() || attr.is_subvolume_root();
         Ok(may_enter && (node.kind == FileKind::Directory || from.is_none() || attr.nlink > 1))
     }
@@ -91,18 +107,20 @@ impl<'a> Trees<'a> {
         Ok(super::Located { above: self.ancestors(&attr).await?, attr, path: String::new() })
     }
 
-    /// Refuses to put a surviving tree below a directory that is down with one region.
+    /// Fails with `EPERM` if `node` is or contains a tree that must survive the loss of any region, while `to` or a
+    /// directory above it would be unavailable after the loss of one region.
     async fn check_surviving_trees(self, node: NodeRef, to: NodeRef) -> Result<()> {
-        let is_spread = |group| self.fs.volume.outlives_any_region(group);
+        let survives = |group| self.fs.volume.outlives_any_region(group);
         if node.kind != FileKind::Directory
             || !self.fs.names().has_surviving_groups()
-            || !is_spread(node.home)
+            || !survives(node.home)
             || !self.has_registry()
         {
             return Ok(());
         }
+
         let target = self.fs.attrs().attr(to).await?;
-        if is_spread(target.home) && self.ancestors(&target).await?.iter().all(|dir| is_spread(dir.home)) {
+        if survives(target.home) && self.ancestors(&target).await?.iter().all(|dir| survives(dir.home)) {
             return Ok(());
         }
 
@@ -122,7 +140,8 @@ impl<'a> Trees<'a> {
         Ok(())
     }
 
-    /// The contents must not be copied to other regions for a rename that is bound to fail.
+    /// Fails as the rename would if `node` cannot replace `replaced`. The contents must not be copied to other regions
+    /// for a rename that is bound to fail.
     async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
         let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else { return Ok(()) };
         match (node.kind == FileKind::Directory, replaced.kind == FileKind::Directory) {
@@ -133,7 +152,9 @@ impl<'a> Trees<'a> {
         }
     }
 
-    async fn adopt_own_policy(
+    /// Adds the own policy of the directory `to` to `node` and all below it, and records their groups in the intent of
+    /// the tree around `to`.
+    async fn adopt_directory_policy(
         self,
         node: NodeRef,
         from: Option<NodeRef>,
@@ -145,16 +166,18 @@ impl<'a> Trees<'a> {
         if wanted.regions.is_empty() {
             return Ok(());
         }
-        // The inode's own policy may be the work of an attempt that has failed halfway.
+
+        // The inode's policy alone says nothing about the inodes below: it may be left from an attempt that has failed
+        // halfway. So the directory that the inode leaves must have the wanted policy too.
         let is_covered = writes.inode_policy(node).await?.covers(&wanted)
             && writes.inode_policy(from.unwrap_or(to)).await?.covers(&wanted);
         let attr = self.fs.attrs().attr(node).await?;
         if attr.label() != self.fs.attrs().attr(to).await?.label() && !attr.is_subvolume_root() {
-            // The group refuses to cross a subvolume's border.
+            // The group will refuse the update, because it crosses a subvolume's border.
             return Ok(());
         }
 
-        // A part of another tree may have exemptions, and reach into further groups.
+        // A directory from another tree is always walked: it may contain exempted parts, and inodes of further groups.
         let is_covered =
             is_covered && !(node.kind == FileKind::Directory && self.are_in_two_trees([from.unwrap_or(to), to]).await);
         let groups = match (is_covered, &self.fs.tenancy) {
@@ -173,17 +196,20 @@ impl<'a> Trees<'a> {
     }
 
     /// Widens the policy of all that is at or below `top`, and makes the copies for which a writer would wait. Returns
-    /// the groups of those inodes.
+    /// the groups of those inodes. After a failure, it tries to restore the old policies.
     pub(super) async fn extend_policies(self, top: NodeRef, wanted: &InodePolicy) -> Result<BTreeSet<GroupId>> {
         let groups = &Mutex::new(BTreeSet::new());
+        // The inodes whose policies were widened, each with its old policy.
         let widened = &Mutex::new(Vec::new());
+        // The visited inodes that have an intent of their own.
         let nested = &Mutex::new(Vec::new());
-        let room = &Semaphore::new(COPIED_BYTES_MAX as usize);
+        let copy_budget = &Semaphore::new(COPIED_BYTES_MAX as usize);
         let registry = &tokio::time::timeout(REGISTRY_PATIENCE, self.registry())
             .await
             .ok()
             .and_then(Result::ok)
             .unwrap_or_default();
+
         let extend = |Visit { node, .. }| async move {
             if wanted.sync > 0 && !groups.lock().contains(&node.home) {
                 self.check_replicas(node.home, wanted).await?;
@@ -197,9 +223,10 @@ impl<'a> Trees<'a> {
             if !old.covers(wanted) && widened.lock().len() < UNDONE_MAX {
                 widened.lock().push((node, old));
             }
+
             if wanted.sync > 0 && node.kind == FileKind::File {
                 let size = self.fs.attrs().attr(node).await?.size;
-                let _room = room.acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32).await;
+                let _permit = copy_budget.acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32).await;
                 writes.copy_whole_file(node).await?;
             }
             Ok(Some(()))
@@ -239,7 +266,8 @@ impl<'a> Trees<'a> {
             .await
     }
 
-    /// An intent that has come along would otherwise exempt its tree from the new one's.
+    /// Adds `wanted` to the intent at `top`, which lies in the arriving tree. An inode follows only its nearest intent,
+    /// so that one would otherwise exempt its inodes from the policy of the tree that they enter.
     async fn widen_intent(self, top: InodeId, wanted: &InodePolicy) -> Result<()> {
         loop {
             let registry = self.registry().await?;
@@ -252,7 +280,8 @@ impl<'a> Trees<'a> {
         }
     }
 
-    /// Files in a group that a region does not follow could never be synced there, so the program has to copy them.
+    /// Fails with `EXDEV` if a region of the policy has no replica of `group`. The group's files could never be synced
+    /// to that region, so the program has to copy them.
     async fn check_replicas(self, group: GroupId, policy: &InodePolicy) -> Result<()> {
         for number in &self.fs.writes().in_effect(policy.clone(), group).await?.regions {
             if let Some(region) = self.fs.blobs.as_ref().and_then(|blobs| blobs.store.region_name(Region(*number)))
@@ -264,7 +293,8 @@ impl<'a> Trees<'a> {
         Ok(())
     }
 
-    /// Records that the tree around a directory reaches into these groups, for the judge and the backup.
+    /// Records in the intent that governs `dir` that its tree has inodes in these groups. The backup and the judge,
+    /// which checks whether promises are kept, rely on that list.
     pub async fn note_groups(self, dir: NodeRef, groups: &BTreeSet<GroupId>) -> Result<()> {
         if !self.has_registry() {
             return Ok(());
@@ -296,7 +326,8 @@ impl<'a> Trees<'a> {
         Ok(status.policy.unwrap_or_default().regions)
     }
 
-    /// Records a group's policy and further guests. `ETIMEDOUT` if the global group does not answer at once.
+    /// Records a group's policy in the registry, and adds `guests`: the other groups that hold inodes below its
+    /// directories. Fails with `ETIMEDOUT` if the global group does not answer promptly.
     pub async fn note_group_policy(self, group: GroupId, regions: &[u16], guests: &BTreeSet<GroupId>) -> Result<()> {
         self.note_group(group, |old| GroupIntent {
             regions: regions.to_vec(),
@@ -306,7 +337,8 @@ impl<'a> Trees<'a> {
         .await
     }
 
-    /// Changes the record of a group, likewise.
+    /// Changes a group's record in the registry by compare-and-swap. Fails with `ETIMEDOUT` if the global group does
+    /// not answer promptly.
     pub async fn note_group(self, group: GroupId, change: impl Fn(&GroupIntent) -> GroupIntent) -> Result<()> {
         let noting = async {
             loop {
@@ -325,7 +357,8 @@ impl<'a> Trees<'a> {
         tokio::time::timeout(REGISTRY_PATIENCE, noting).await.unwrap_or(Err(Errno::ETIMEDOUT.into()))
     }
 
-    /// A tree that lives in another group than its new directory gets the regions of that directory's group as its own.
+    /// Adds the regions of the policy of `group` to the own policies of `top` and all below it. `group` is that of the
+    /// tree's new directory, and its policy does not reach inodes that live in other groups.
     pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if top.home == group || self.fs.volume.level(group) < REGISTRY_LEVEL || !(Walk::CONTENTS.wants)(top.kind) {

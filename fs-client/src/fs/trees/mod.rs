@@ -1,4 +1,9 @@
-//! Whole trees: walking them, their recorded intents, and what hangs on a directory.
+//! Operations on whole directory trees, and the settings that are attached to a directory.
+//!
+//! * `walk` visits all inodes of a tree.
+//! * `registry` reads and writes the *intents*, which record the protection that was asked for trees.
+//! * `arrival` gives a tree's data policy to an inode before a rename or a link brings it in.
+//! * `uncovered` repairs the inodes that have entered without that policy.
 
 mod arrival;
 mod registry;
@@ -27,24 +32,24 @@ impl Fs {
     }
 }
 
-/// Everything that hangs on a directory's inode, and that a new directory of the same name would lack. Code that
+/// A setting that is attached to a directory's inode, and that a new directory of the same name would lack. Code that
 /// removes or replaces a directory which the user has not named must spare each of these, pass it on, or report it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
-    /// It is a subvolume's root, with the quota, the encryption and the tenants' rights.
+    /// The directory is a subvolume's root, with the quota, the encryption and the tenants' rights.
     Subvolume,
-    /// Its entries live in another group than its parent's.
+    /// The directory's entries live in another group than its parent's.
     Placement,
-    /// Its data policy is not its parent's.
+    /// The directory's data policy is not its parent's.
     Policy,
-    /// It has a rule of `place auto`.
+    /// The directory has a rule of `place auto`.
     Rule,
-    /// The registry has an intent for it.
+    /// The registry has an intent for the directory.
     Intent,
 }
 
 impl Setting {
-    /// Its name in messages.
+    /// The setting's name in messages.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,7 +63,7 @@ impl Setting {
 }
 
 impl Trees<'_> {
-    /// What hangs on a directory. A tenant knows no rules and no intents.
+    /// The settings that `dir` has. A tenant sees no rules and no intents.
     pub async fn settings(self, dir: &Attr, parent: &Attr) -> FsResult<Vec<Setting>> {
         let writes = self.fs.writes();
         let policy = writes.inode_policy(dir.node()).await?;

@@ -1,4 +1,10 @@
 //! Reads and writes the [registry](metadata::wire::registry), and finds the trees that it names.
+//!
+//! The registry is a set of rows in the global group. Among them are the *intents*, which record the protection that
+//! was asked for trees. Each entry has a version, so that writers can compare and swap.
+//!
+//! An intent is keyed by the inode at its tree's top. Renames and moves between groups do not update it, so its path
+//! and its group are only hints. A search tries the path first, and otherwise finds the inode and climbs its parents.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,12 +22,13 @@ use super::Trees;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 
-/// Forwarding rows that are followed from each group.
+/// A search for a moved inode takes at most this many steps per group of the cluster. A step follows a forwarding row,
+/// which the inode has left in a former group, or tries another group.
 const HOPS_MAX: usize = 16;
-/// Parents that were read at different times may form a loop.
+/// Most ancestors of a directory. Parents that were read at different times may form a loop, which this bound ends.
 const DEPTH_MAX: usize = 4096;
 
-/// The search for a path starts over when a rename has disturbed it.
+/// Most attempts to find an inode's path. The search starts over when a rename has disturbed it.
 const PATH_ATTEMPTS_MAX: usize = 8;
 
 /// An inode, and where it is.
@@ -29,38 +36,39 @@ const PATH_ATTEMPTS_MAX: usize = 8;
 pub struct Located {
     /// The inode.
     pub attr: Arc<Attr>,
-    /// The directories above it, the root first. None for a file that was renamed: a file does not know its directory.
+    /// The directories above the inode, the root first. Empty for a renamed file: a file does not know its directory.
     pub above: Vec<Arc<Attr>>,
-    /// Its path; of such a file the old one.
+    /// The inode's path. For a renamed file, this is the old path.
     pub path: String,
 }
 
 impl Located {
-    /// The groups of the directories above it.
+    /// The groups of the directories above the inode.
     #[must_use]
     pub fn groups_above(&self) -> BTreeSet<GroupId> {
         self.above.iter().map(|dir| dir.home).collect()
     }
 
-    /// True for a file that no longer has its path. One whose path is not UTF-8 is never found by it.
+    /// True for a file that is no longer at its recorded path. A path that is not UTF-8 is recorded lossily and never
+    /// leads to its file, so such a file does not count.
     #[must_use]
     pub fn is_misplaced(&self) -> bool {
         self.above.is_empty() && self.attr.kind == FileKind::File && !self.path.contains(char::REPLACEMENT_CHARACTER)
     }
 
-    /// Whether it is somewhere below that directory.
+    /// Whether the inode is somewhere below `dir`.
     #[must_use]
     pub fn is_below(&self, dir: InodeId) -> bool {
         self.above.iter().any(|above| above.ino == dir)
     }
 
-    /// The nearest intent above it.
+    /// The nearest intent above the inode.
     #[must_use]
     pub fn outer<'r>(&self, registry: &'r Registry) -> Option<&'r Intent> {
         self.above.iter().rev().find_map(|dir| registry.intent(dir.ino))
     }
 
-    /// Its own intent, or else the nearest above it.
+    /// The inode's own intent, or else the nearest intent above it.
     #[must_use]
     pub fn governing<'r>(&self, registry: &'r Registry) -> Option<&'r Intent> {
         registry.intent(self.attr.ino).or_else(|| self.outer(registry))
@@ -68,7 +76,8 @@ impl Located {
 }
 
 impl Trees<'_> {
-    /// False for a tenant, and until the cluster is known to have the level.
+    /// Whether this client can use the registry. False for a tenant, and until the global group is known to have
+    /// `REGISTRY_LEVEL`.
     #[must_use]
     pub fn has_registry(self) -> bool {
         self.fs.tenancy.is_none() && self.fs.volume.level(GroupId::GLOBAL) >= REGISTRY_LEVEL
@@ -86,7 +95,8 @@ impl Trees<'_> {
         self.registry_by(|op| self.fs.volume.read(GroupId::GLOBAL, op)).await
     }
 
-    /// The registry, from whichever replica `read` asks.
+    /// Reads the registry page by page, from whichever replica `read` asks. Returns the cached copy if the first page
+    /// shows that its version is unchanged.
     pub(crate) async fn registry_by<F: Future<Output = Result<ReadResult>>>(
         self,
         read: impl Fn(ReadOp) -> F,
@@ -103,6 +113,7 @@ impl Trees<'_> {
             let Ok(ReadAnswer::Registry(page)) = read(op).await? else { return Err(Errno::EIO.into()) };
             match after {
                 None if page.version == known.version => return Ok(known),
+                // The copy keeps the first page's version, so a change between pages makes the next call read anew.
                 None => registry.version = page.version,
                 Some(_) => {}
             }
@@ -122,7 +133,7 @@ impl Trees<'_> {
         self.register(RegistryChange { subject: record.subject(), expected, next: Some(record) }).await
     }
 
-    /// Deletes a record, likewise.
+    /// Deletes a record, if there is a registry. False if its entry no longer has the version `expected`.
     pub async fn erase(self, subject: Subject, expected: Option<u64>) -> Result<bool> {
         self.register(RegistryChange { subject, expected, next: None }).await
     }
@@ -157,7 +168,7 @@ impl Trees<'_> {
         Ok(Located { attr, above, path: format!("/{}", String::from_utf8_lossy(&names.join(&b'/'))) })
     }
 
-    /// An inode that was last seen at `path`; `None` if it has been removed.
+    /// Locates an inode that was last seen at `path`; `None` if it has been removed.
     pub async fn find(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
         match self.resolve(path.as_bytes()).await {
             Ok(found) if found.attr.ino == node.ino => return Ok(Some(found)),
@@ -174,7 +185,8 @@ impl Trees<'_> {
         self.find_by_parents(node, path).await
     }
 
-    /// Fails if a directory on the way changes its parent meanwhile.
+    /// Locates an inode by climbing its parents, and builds its path from their listings. Fails if a directory on the
+    /// way changes its parent meanwhile.
     async fn find_by_parents(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
         let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else { return Ok(None) };
         let above = self.ancestors(&attr).await?;
@@ -206,8 +218,8 @@ impl Trees<'_> {
         Ok(entries.into_iter().find(|entry| entry.dirent.ino == ino).ok_or(Errno::EAGAIN)?.name)
     }
 
-    /// An inode that once lived in `node.home`. A deleted group has taken its forwarding rows along, so the others are
-    /// asked in turn.
+    /// The attributes of an inode that once lived in `node.home`, found by following forwarding rows; `None` if the
+    /// inode is gone. If the way leads to a deleted group, whose forwarding rows are lost, all groups are asked.
     pub async fn follow(self, node: NodeRef) -> Result<Option<Arc<Attr>>> {
         let groups = self.fs.volume.groups();
         let mut unasked = groups.clone();

@@ -1,8 +1,10 @@
-//! [Admission](super::arrival) works from the mount's view, which may lack a new policy. The group then records the inode
-//! as [`Uncovered`].
+//! Repairs *uncovered* inodes: those that have got a name in a directory while they lacked its data policy.
 //!
-//! The outcome of the update brings the view up to date. Where `fsync` would rely on the policy, the caller mends the
-//! inode before it returns. The steward mends all others.
+//! [Admission](super::arrival) gives an inode the policy before a rename or a link. But it works from the mount's
+//! cached view, which may lack a new policy. The directory's group then records the inode as [`Uncovered`].
+//!
+//! The outcome of that update brings the mount's view up to date. Where `fsync` would rely on the policy, the mount
+//! repairs the inode before the call returns. The *steward*, the nodes' task that repairs promises, does all others.
 
 use std::time::{Duration, Instant};
 
@@ -21,11 +23,12 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::{FsResult, log_errno};
 
+/// How often a tenant checks whether the steward has set an inode's policy.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<'a> Trees<'a> {
-    /// The step after an inode has got a name in `to`. `directories` are those of the update's outcome. After an error
-    /// the inode has its name, but not its protection yet.
+    /// Gives an inode the protection that admission has missed, after the inode has got a name in `to`. `directories`
+    /// are those of the update's outcome. After an error the inode has its name, but not its protection yet.
     pub(in crate::fs) fn confirm_arrival(
         self,
         node: NodeRef,
@@ -34,7 +37,7 @@ impl<'a> Trees<'a> {
         directories: &[Attr],
     ) -> BoxFuture<'a, FsResult<()>> {
         let may_wait = directories.iter().find(|dir| dir.ino == to.ino).is_none_or(Attr::waits_for_copies);
-        // Only now is it known whether a renamed file has moved to its directory's group.
+        // Only now is it known whether a renamed file has moved to its directory's group, or is a guest that stays out.
         let is_guest =
             node.kind == FileKind::File && node.home != to.home && from.is_some_and(|from| from.home != to.home);
         let entry = Uncovered { node, parent: to, is_guest };
@@ -44,30 +47,34 @@ impl<'a> Trees<'a> {
             if !is_concerned || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
                 return Ok(());
             }
-            let mending = async {
+
+            let repairing = async {
                 if may_wait && Safeguard::LatePolicies.is_on() && self.lacks_policy(&entry).await? {
-                    return self.mend(entry).await;
+                    return self.repair(entry).await;
                 }
                 // Nothing waits for a group's policy, so the call need not fail for that.
                 if is_guest
                     && self.fs.tenancy.is_none()
-                    && let Err(error) = self.mend_guest(entry).await
+                    && let Err(error) = self.repair_guest(entry).await
                 {
                     tracing::warn!(ino = node.ino.0, %error, "a renamed file lacks the copies of its new place; see `globalfs doctor`");
                 }
                 Ok(())
             };
-            // Any other code would tell the program that the name has not changed.
-            unless_gone(mending.await).inspect_err(|error| _ = log_errno(error)).map_err(|_| Errno::EIO)
+            // Any error code other than `EIO` would tell the program that the name has not changed.
+            unless_gone(repairing.await).inspect_err(|error| _ = log_errno(error)).map_err(|_| Errno::EIO)
         })
     }
 
+    /// Whether the inode's own policy asks for less than its directory's.
     async fn lacks_policy(self, entry: &Uncovered) -> Result<bool> {
         let wanted = self.fs.writes().inode_policy(entry.parent).await?;
         Ok(!wanted.regions.is_empty() && !self.fs.writes().inode_policy(entry.node).await?.covers(&wanted))
     }
 
-    async fn mend(self, entry: Uncovered) -> Result<()> {
+    /// Gives an uncovered inode its policies, and then removes the group's record of it. A tenant only waits for the
+    /// policy, and then makes a file's copies.
+    async fn repair(self, entry: Uncovered) -> Result<()> {
         if self.fs.tenancy.is_none() {
             let is_complete = self.cover(&entry).await?.is_ok();
             return if is_complete { self.clear(entry.parent.home, vec![entry]).await } else { Ok(()) };
@@ -87,12 +94,15 @@ impl<'a> Trees<'a> {
         }
     }
 
-    async fn mend_guest(self, entry: Uncovered) -> Result<()> {
-        if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.mend(entry).await }
+    /// Repairs a file that has stayed outside its directory's group, if that group has a policy.
+    async fn repair_guest(self, entry: Uncovered) -> Result<()> {
+        if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.repair(entry).await }
     }
 
-    /// Gives an inode, with all below it, the policies that its directory has now. The inner error is why the
-    /// registry has not learned of its groups: the entry must then stay, because the judge would not look at those.
+    /// Gives an inode, with all below it, the policies that its directory has now.
+    ///
+    /// An inner error means that the policies are set, but the registry has not learned of the inodes' groups. The
+    /// inode must then stay recorded as uncovered, because the judge of promises would not look at those groups.
     async fn cover(self, &Uncovered { node, parent, is_guest }: &Uncovered) -> Result<Result<()>> {
         let wanted = self.fs.writes().inode_policy(parent).await?;
         let mut registered = Ok(());
@@ -108,6 +118,7 @@ impl<'a> Trees<'a> {
         Ok(registered)
     }
 
+    /// Removes these entries from the uncovered inodes that the group `home` has recorded.
     async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
         if self.fs.volume.level(home) >= ENFORCEMENT_LEVEL {
             let outcome = self.fs.volume.update(FsOp::Policy { home, change: PolicyChange::Covered(entries) }).await?;
@@ -116,7 +127,8 @@ impl<'a> Trees<'a> {
         Ok(())
     }
 
-    /// Mends all inodes that a group has recorded as uncovered. One that fails holds up no other of its page.
+    /// Repairs all inodes that a group has recorded as uncovered, page by page. If one inode fails, the others of its
+    /// page are still repaired and cleared before the error is returned.
     pub fn cover_recorded(self, group: GroupId) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             loop {
@@ -142,7 +154,7 @@ impl<'a> Trees<'a> {
     }
 }
 
-/// What was removed meanwhile needs no policy.
+/// Treats "not found" as success: an inode that was removed meanwhile needs no policy.
 fn unless_gone(result: Result<()>) -> Result<()> {
     match result {
         Err(Error::Posix(Errno::ESTALE | Errno::ENOENT)) => Ok(()),

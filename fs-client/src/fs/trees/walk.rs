@@ -1,7 +1,9 @@
-//! The walk through a live tree. It goes deep first and lists page by page, so its memory does not grow with the tree.
+//! A concurrent walk through a tree that others may change meanwhile. It goes depth first and lists directories page by
+//! page, so its memory does not grow with the tree.
 //!
-//! A directory is listed after its visit, so what the listing misses was created under the visit's changes, or was
-//! renamed meanwhile. What others remove meanwhile is skipped.
+//! A directory is listed only after its visit. So an entry that the listing misses was either renamed meanwhile, or
+//! created after the visit, when the visit's changes (such as a new data policy) already applied to it. Inodes that
+//! others remove meanwhile are skipped.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -14,7 +16,7 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::names::PAGE_ENTRIES;
 
-/// Pages that are read at once.
+/// Most pages of listings that are read concurrently.
 const LISTINGS_MAX: usize = 16;
 
 /// How to walk.
@@ -22,7 +24,7 @@ const LISTINGS_MAX: usize = 16;
 pub struct Walk {
     /// The kinds of inodes to visit.
     pub wants: fn(FileKind) -> bool,
-    /// Visits under way.
+    /// Most visits that run concurrently.
     pub at_once: usize,
 }
 
@@ -43,14 +45,14 @@ pub struct Visit<C> {
     pub attr: Option<Box<Attr>>,
     /// Its name; empty for the top.
     pub name: Bytes,
-    /// Zero for the top.
+    /// The number of levels below the top; zero for the top itself.
     pub depth: usize,
-    /// What the visit of its directory has returned.
+    /// The context that the visit of its directory has returned. The top gets the caller's.
     pub above: C,
 }
 
 impl<C> Visit<C> {
-    /// Its path for messages, given that of its directory. The top has that very path.
+    /// The inode's path for messages, given the path `dir` of its directory. For the top, this is `dir` itself.
     pub fn path_in(&self, dir: &str) -> String {
         match self.depth {
             0 => dir.into(),
@@ -59,19 +61,21 @@ impl<C> Visit<C> {
     }
 }
 
-/// The rest of a directory.
+/// The part of a directory that is still to be listed.
 struct Listing<C> {
     dir: NodeRef,
     depth: usize,
     context: C,
+    /// The cookie after which the next page begins.
     after: u64,
-    /// Known after the first page. Without it a fast writer could keep the walk in its directory.
+    /// The directory's last cookie, read after the first page. The listing ends once it gets there, or else a fast
+    /// writer could keep the walk in this directory for ever.
     last: Option<u64>,
 }
 
 impl Trees<'_> {
     /// Visits `top` and what is below it. A visit returns the context for the directory's entries, or `None` to leave
-    /// them out. `report` gets the visits done and found so far. Returns their number.
+    /// them out. `report` gets the numbers of inodes visited and found so far. Returns the number of visits.
     pub async fn walk<C: Clone, F: Future<Output = Result<Option<C>>>>(
         self,
         how: Walk,
@@ -89,8 +93,10 @@ impl Trees<'_> {
             while visits.len() < how.at_once
                 && let Some(next) = unvisited.pop()
             {
-                visits.push(entered(next.node, next.depth, visit(next)));
+                visits.push(run_visit(next.node, next.depth, visit(next)));
             }
+
+            // Further pages are read only while few entries wait for their visit. This bounds the memory.
             while unvisited.len() < PAGE_ENTRIES as usize
                 && listings.len() < LISTINGS_MAX
                 && let Some(next) = unlisted.pop()
@@ -115,6 +121,7 @@ impl Trees<'_> {
         }
     }
 
+    /// Reads one page of a directory. Returns the entries to visit, and the rest of the listing if there is any.
     async fn next_page<C: Clone>(
         self,
         mut listing: Listing<C>,
@@ -140,7 +147,8 @@ impl Trees<'_> {
     }
 }
 
-async fn entered<C>(
+/// Runs an inode's visit. Returns the listing to begin, if the visit of a directory has returned a context.
+async fn run_visit<C>(
     dir: NodeRef,
     depth: usize,
     visit: impl Future<Output = Result<Option<C>>>,
@@ -149,6 +157,7 @@ async fn entered<C>(
     Ok(context.map(|context| Listing { dir, depth, context, after: 0, last: None }))
 }
 
+/// Turns the error for a removed inode into an empty result.
 fn unless_gone<T: Default>(result: Result<T>) -> Result<T> {
     match result {
         Err(Error::Posix(Errno::ENOENT | Errno::ESTALE)) => Ok(T::default()),

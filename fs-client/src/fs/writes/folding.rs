@@ -1,8 +1,10 @@
-//! Uploads files that went to the [log first](super::log_first), for their mount or for a node's compactor.
+//! *Folding*: moves files that went to the [log first](super::log_first) from the metadata into blobs. Such a file was
+//! committed as one *tail*, a range of inline bytes. Its mount folds it, or else a node's compactor does.
 //!
-//! One update per file would cost what the log has saved, so one moves many files to their blobs. A file leaves the
-//! metadata only when all its buckets have it. A bucket that does not answer therefore costs a timeout, and after the
-//! first the other files with the same policies are left for later.
+//! One update per file would cost what going to the log first has saved, so one update moves many files to their blobs.
+//!
+//! A file leaves the metadata only when all its buckets have its blob. A bucket that does not answer would therefore
+//! cost a timeout per file. So after the first failure, the other files with the same policies are left for later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +24,7 @@ use super::compaction::{Compaction, Upload};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 
-/// Files that are being uploaded.
+/// Most files that are uploaded concurrently.
 const FILES_AT_ONCE: usize = 32;
 
 /// Where files that went to the log first were written.
@@ -30,7 +32,7 @@ const FILES_AT_ONCE: usize = 32;
 pub struct Origin {
     /// Their writer's region.
     pub region: u16,
-    /// The region that a failover has named in its place, and that gets the writer's copy.
+    /// The region that a failover has named in place of `region`. It then gets the writer's copy.
     pub substitute: Option<u16>,
 }
 
@@ -45,7 +47,7 @@ pub struct Folded {
     pub error: Option<Error>,
 }
 
-/// What the files of one call share.
+/// The state that the files of one call of `fold_files` share.
 struct Round<'a> {
     origin: Origin,
     how: Compaction<'a>,
@@ -53,13 +55,13 @@ struct Round<'a> {
     failing: Mutex<BTreeSet<Vec<u16>>>,
 }
 
-/// How far a file has come before the common update.
+/// A file's state after its upload, before the `RewriteMany` update that it shares with other files.
 enum Step {
-    /// Its only tail has been put, or that has been tried.
+    /// The put of the file's only tail has ended, with or without success.
     Uploaded(Upload),
-    /// It needs no part in that update.
+    /// The file needs no part in the shared update: it is busy, has nothing to move, or was rewritten on its own.
     Finished,
-    /// It was not tried, because a file with the same policies has failed.
+    /// The file was not tried, because a file with the same policies has failed.
     Skipped,
 }
 
@@ -71,7 +73,7 @@ impl Folded {
 }
 
 impl<'a> Writes<'a> {
-    /// Moves the tails of files of one origin into blobs. Goes on after a failure.
+    /// Moves the tails of files of one origin into blobs. A failure of one file does not stop the call.
     pub fn fold_files(
         self,
         files: Vec<NodeRef>,
@@ -89,6 +91,7 @@ impl<'a> Writes<'a> {
             while let Some((ino, step)) = steps.next().await {
                 match step {
                     Ok(Step::Uploaded(Upload { rewrite, stored })) => {
+                        // The rewrite is sent even if a put has failed. It then only discards the blob.
                         by_group.entry(rewrite.node.home).or_default().push(rewrite);
                         stored.unwrap_or_else(|error| folded.note_failure([ino], error));
                     }
@@ -112,6 +115,7 @@ impl<'a> Writes<'a> {
         })
     }
 
+    /// Uploads one file, unless it is busy or a file with the same policies has failed in this round.
     async fn upload_file(self, mut node: NodeRef, round: &Round<'_>) -> Result<Step> {
         let layout = self.layout(&mut node, 0).await?;
         if layout.is_busy {
@@ -128,7 +132,8 @@ impl<'a> Writes<'a> {
         step
     }
 
-    /// A file that has got further pieces is rewritten at once, by updates of its own.
+    /// Uploads the tail of a file that has only one piece. A file that has got further pieces, or whose group is below
+    /// `LOG_FIRST_LEVEL`, is instead compacted at once, by updates of its own.
     async fn upload_tails(self, node: NodeRef, layout: &Layout, round: &Round<'_>) -> Result<Step> {
         if layout.pieces.len() > 1 || self.fs.volume.level(node.home) < LOG_FIRST_LEVEL {
             self.compact_from(node, &round.how, Some(round.origin)).await?;

@@ -1,10 +1,12 @@
-//! Commits a small new file as a tail, so that its program waits for the log and not for a put, and uploads it
-//! afterwards. [`client_core::log_first`] decides which files take this way.
+//! *Log first*: commits a small new file as a *tail*, that is as inline bytes in its group's log, and uploads it
+//! afterwards. The program then waits for the log, and not for a put to the bucket. [`client_core::log_first`] has the
+//! budget that decides which files take this way.
 //!
-//! A file is durable from its commit on, and only its number is queued here. Whatever this mount fails to upload stays
-//! readable in the metadata, until a node's compactor moves it.
+//! A file is durable from its commit on, so the upload queue holds only its inode and no data. Whatever this mount
+//! fails to upload stays readable in the metadata, until a node's compactor moves it.
 //!
-//! Files of far groups wait for their puts. That adds little to their round trip, and their bytes stay off the line.
+//! Files of a group whose primary is in another region wait for their puts. That adds little to their round trip, and
+//! keeps their bytes off the link between the regions.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -24,13 +26,14 @@ use super::folding::Origin;
 use super::state::Delivery;
 use crate::fs::file::OpenFile;
 
-/// The time in which files gather for one update.
-const GATHERING: Duration = Duration::from_millis(100);
+/// The uploader waits this long before each round, so that many files share one update.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A follower that takes longer to get the files' entries is lagging. Far above any round trip.
 const FOLLOWER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The files of one mount that are in the log, and not in their blobs yet.
 pub(super) struct LogFirst {
+    /// The instant from which the budget's times are counted.
     started: Instant,
     budget: Mutex<Budget>,
     queue: Mutex<Queue>,
@@ -38,9 +41,9 @@ pub(super) struct LogFirst {
 
 #[derive(Default)]
 struct Queue {
-    /// Each with the bytes that it takes from the budget.
+    /// The files that wait for their upload, each with the bytes that it takes from the budget.
     files: Vec<(NodeRef, u64)>,
-    /// A task is running, and ends only when `files` is empty.
+    /// Whether an uploader task is running. That task ends only when `files` is empty.
     has_uploader: bool,
 }
 
@@ -53,7 +56,7 @@ impl LogFirst {
         self.budget.lock().suspend(self.started.elapsed());
     }
 
-    /// The queued files. Without any, the uploader must end.
+    /// Takes the queued files. If there are none, the uploader counts as ended, and must return.
     fn take_files(&self) -> Vec<(NodeRef, u64)> {
         let mut queue = self.queue.lock();
         queue.has_uploader = !queue.files.is_empty();
@@ -62,8 +65,10 @@ impl LogFirst {
 }
 
 impl Writes<'_> {
-    /// The change with which the delivery goes to the log first, if it may. The caller must then call
-    /// [`Writes::upload_later`], whatever becomes of its update. The group checks again what a promise depends on.
+    /// Returns the change that commits the delivery's data as a tail, if the file may go to the log first. The caller
+    /// must then call [`Writes::upload_later`], whatever becomes of its update, or the bytes stay reserved.
+    ///
+    /// The checks here use cached state. The group repeats those on which a promise depends.
     pub(super) fn admit_to_log(self, file: &OpenFile, delivery: &Delivery) -> Option<Change> {
         let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else { return None };
         let Data::Frozen { bytes, .. } = &segment.data else { return None };
@@ -75,6 +80,7 @@ impl Writes<'_> {
 
         let holder = self.policy_holder(file);
         let is_empty = || self.fs.volume.cache().attr_hint(holder.home, holder.ino).is_some_and(|attr| attr.size == 0);
+        // The budget is asked last, because it counts the file and reserves its bytes.
         let is_admitted = (file.draft().is_some() || is_empty())
             && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
             && self.fs.volume.has_local_primary(holder.home)
@@ -85,7 +91,8 @@ impl Writes<'_> {
         is_admitted.then(|| Change::LogFirst { origin, offset: 0, bytes: bytes.clone() })
     }
 
-    /// Queues an admitted file for its upload. `is_refused`: its group has not taken the tail.
+    /// Queues an admitted file for its upload. If its group has refused the tail (`is_refused`), releases the file's
+    /// bytes and suspends the budget instead.
     pub(super) fn upload_later(self, file: &OpenFile, bytes: u64, is_refused: bool) {
         let Some(log_first) = &self.state.log_first else { return };
         if is_refused {
@@ -101,12 +108,14 @@ impl Writes<'_> {
         }
     }
 
+    /// The uploader task: moves the queued files into blobs, round by round, until the queue is empty.
     async fn upload_queued(self) {
         let (Some(log_first), Ok(origin)) = (&self.state.log_first, self.local_region()) else { return };
         let is_in_use = |region| !self.state.suspensions.read().affect(&[region]);
+        // `finish_folds` waits for this guard.
         let _folding = self.state.folds.read().await;
         loop {
-            sleep(GATHERING).await;
+            sleep(BATCH_DELAY).await;
             let files = log_first.take_files();
             if files.is_empty() {
                 return;
@@ -118,10 +127,12 @@ impl Writes<'_> {
             let folding = self.fold_files(nodes, Origin { region: origin, substitute: None }, &is_in_use);
             let (folded, followed) = tokio::join!(folding, timeout(FOLLOWER_PATIENCE, followers));
 
+            // The bytes return to the budget only now, because it also covers what the followers still lack.
             let bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
             log_first.budget.lock().release(bytes);
             match &folded.error {
                 None => {
+                    // Without an error, the bytes that were not folded are those of changed or removed files.
                     let changed_bytes = bytes.saturating_sub(folded.bytes);
                     log_first.budget.lock().note_changed(changed_bytes, log_first.started.elapsed());
                 }

@@ -1,3 +1,7 @@
+//! Tests of files that go to the log first, on a cluster and a bucket in memory.
+//!
+//! The first 8 files of a series always wait for their puts, so at most `FILES - 8` become tails.
+
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -12,7 +16,9 @@ use crate::fs::Fs;
 use crate::fs::tests::{ROOT, make_file, write};
 use crate::testing::MemCluster;
 
+/// The number of files in a series.
 const FILES: usize = 40;
+/// The bytes of each file: above the inline limit, and small enough for a tail.
 const LEN: usize = 20_000;
 
 struct World {
@@ -46,6 +52,7 @@ impl World {
     }
 }
 
+/// Creates and flushes a series of small files, one after the other, as `tar` does.
 async fn unpack(fs: &Arc<Fs>) -> Vec<NodeRef> {
     let mut files = Vec::new();
     for number in 0..FILES {
