@@ -89,7 +89,8 @@ pub struct NodeStatus {
     /// The last clone of each node that this one has refused since its start.
     #[serde(default)]
     pub refused_clones: Vec<RefusedClone>,
-    /// The [founding ids](crate::founding_id) in its replica of `global`, in hexadecimal. Older versions omit them.
+    /// The [founding ids](crate::compatibility::founding_id) in its replica of `global`, in hexadecimal. Older versions
+    /// omit them.
     #[serde(default)]
     pub founding_ids: Option<Vec<String>>,
     /// When the disk was formatted, in Unix time. Unknown if an older version did that.

@@ -77,7 +77,8 @@ impl NodeContext {
 
     fn founding_ids(&self) -> Option<Vec<String>> {
         let global = self.replicas.get(GroupId::GLOBAL).filter(|global| !global.view.is_closed())?;
-        Some(global.view.with_state(crate::founding_id::read)?.iter().map(|id| format!("{id:x}")).collect())
+        let ids = global.view.with_state(crate::compatibility::founding_id::read)?;
+        Some(ids.iter().map(|id| format!("{id:x}")).collect())
     }
 
     /// The placeholder status of a replica that did not report in time.

@@ -20,8 +20,9 @@ use net::{ChannelKind, LinkReceiver, PeerLink};
 use parking_lot::{Mutex, RwLock};
 use replica::identity::Mark;
 
-use self::marks::{Held, MARK, NOTICE};
+use self::marks::{Held, NOTICE};
 use crate::clock::Clock;
+use crate::compatibility::peer_messages::{MARK, encode_mark};
 use crate::group::mailbox::{Burst, Input, Mailbox};
 use crate::identity::Identities;
 use crate::members::Members;
@@ -231,7 +232,7 @@ impl Router {
         if let Some(mark) = self.identities.as_ref().map(|identities| identities.mark())
             && entry.mark.replace(mark) != Some(mark)
         {
-            put_message(frame, MARK, outbox.from, &marks::message(mark));
+            put_message(frame, MARK, outbox.from, &encode_mark(mark));
         }
         put_message(frame, group, outbox.from, &message);
         if frame.len() > FRAME_BYTES_ENOUGH {

@@ -1,18 +1,12 @@
 //! Compares this node's clock with those of all other nodes, whichever groups they host.
-//!
-//! Questions and answers are [`Message::Clock`]s, addressed to numbers that no group can have. A node of an older
-//! release ignores them, as it does for any group that it does not know.
 
 use multicast::Time;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::message::Message;
 
 use super::{Outbox, Router};
+use crate::compatibility::peer_messages::{CLOCK_ANSWER, CLOCK_QUESTION};
 use crate::group::mailbox::Input;
-
-/// The time in a question is not used: it may have waited for a connection.
-const QUESTION: GroupId = GroupId(u16::MAX);
-const ANSWER: GroupId = GroupId(u16::MAX - 1);
 
 impl Router {
     /// What this node's replicas must add to its time: see [`multicast::node_clocks::NodeClocks::correction_ns`].
@@ -36,14 +30,14 @@ impl Router {
 
     /// Asks a node for its time, as soon as it is connected.
     pub(super) fn ask_for_clock(&self, node: ReplicaId) {
-        self.send_clock(QUESTION, node);
+        self.send_clock(CLOCK_QUESTION, node);
     }
 
     /// Handles a question or an answer. False for any other message.
     pub(super) fn handle_clock(&self, from: ReplicaId, to: GroupId, message: &Message) -> bool {
         match (to, message) {
-            (QUESTION, Message::Clock { .. }) => self.send_clock(ANSWER, from),
-            (ANSWER, &Message::Clock { now_ns }) => self.learn_clock(from, Time(now_ns)),
+            (CLOCK_QUESTION, Message::Clock { .. }) => self.send_clock(CLOCK_ANSWER, from),
+            (CLOCK_ANSWER, &Message::Clock { now_ns }) => self.learn_clock(from, Time(now_ns)),
             _ => return false,
         }
         true

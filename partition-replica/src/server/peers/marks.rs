@@ -1,56 +1,63 @@
 //! Keeps the messages of a cloned node from the replicas.
 //!
-//! Each frame begins with its sender's [`Mark`], and repeats it when it has changed. Frames may be queued before the
-//! peer's dialect is known, so a mark is a [`Message::Digest`] for a number that no group can have, which older releases
-//! ignore. A [`Notice`] only ever answers a mark or another notice, so they get none.
+//! Two processes that were started from copies of one disk have the same certificate, and could vote twice. So each
+//! frame begins with its sender's *mark*: the id of the process, and the number of batches in its log. The mark is
+//! repeated in the frame when it has changed. Messages are delivered only if this node has registered that process.
+//!
+//! A process normally registers when it starts. If this node was unreachable then, it holds the process's frames, and
+//! exchanges [`Notice`]s with it to register it now. A notice only ever answers a mark or another notice, so older
+//! releases, which send no marks, get none.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use multicast::ids::{GroupId, LogIndex, ReplicaId};
+use multicast::ids::ReplicaId;
 use multicast::message::Message;
-use replica::identity::{Mark, Question, Refusal, Starts};
+use replica::identity::{Question, Refusal, Starts};
 use serde::{Deserialize, Serialize};
 
 use super::Router;
+use crate::compatibility::peer_messages::{MARK, decode_mark};
 
-pub(super) const MARK: GroupId = GroupId(u16::MAX - 2);
 /// The first byte of a frame that holds a [`Notice`].
 pub(super) const NOTICE: u8 = 2;
-/// Bytes that wait for their sender's registration. The protocol sends the rest again.
+/// The most bytes of one link that wait for their sender's registration. The oldest frames are dropped beyond that,
+/// which is safe because the protocol repeats what is lost.
 const HELD_BYTES_MAX: usize = 256 << 10;
+/// The least time between two questions to an unregistered process.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Registers a process that this node has not answered at its start.
 #[derive(Serialize, Deserialize)]
 enum Notice {
+    /// Asks the process for the record of its disk's starts.
     AskStarts,
+    /// The answer, by which the asking node decides whether the process is a clone.
     Starts(Starts),
+    /// Tells the process with this id that it was not registered.
     Refused { process: u64, refusal: Refusal },
 }
 
 /// One link's frames from a process that is not registered.
 #[derive(Default)]
 pub(super) struct Held {
+    /// The oldest first.
     frames: VecDeque<Bytes>,
+    /// The total length of `frames`.
     bytes: usize,
+    /// When the sender was last asked to register.
     asked: Option<Instant>,
-}
-
-pub(super) fn message(mark: Mark) -> Message {
-    Message::Digest { index: LogIndex(mark.batches), digest: mark.process.into() }
 }
 
 impl Router {
     /// True if the messages after this mark may be delivered.
     pub(super) fn hear_mark(&self, from: ReplicaId, message: &Message) -> bool {
-        let &Message::Digest { index, digest } = message else { return false };
-        let mark = Mark { process: digest as u64, batches: index.0 };
+        let Some(mark) = decode_mark(message) else { return false };
         self.identities.as_ref().is_none_or(|identities| identities.hear(from, mark))
     }
 
-    /// Keeps a frame, and asks who has sent it.
+    /// Keeps a frame of an unregistered process, and asks that process to register.
     pub(super) fn hold(&self, from: ReplicaId, frame: Bytes, held: &mut Held) {
         held.bytes += frame.len();
         held.frames.push_back(frame);
@@ -66,7 +73,7 @@ impl Router {
         }
     }
 
-    /// Returns the held frames if their sender is now registered.
+    /// Handles a step of a registration. Returns the held frames if their sender is now registered.
     pub(super) async fn handle_notice(
         &self,
         from: ReplicaId,
@@ -84,7 +91,7 @@ impl Router {
             Notice::Refused { process, refusal } if process == identities.starts().process() => {
                 identities.give_up(&name, refusal);
             }
-            // The link has gone back from a clone to this process.
+            // The refusal is for a clone of this node, which had the link before this process.
             Notice::Refused { .. } => {}
         }
         None

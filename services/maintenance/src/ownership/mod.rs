@@ -21,8 +21,9 @@ use maintenance_core::ownership::{Doubt, Founding, Report, Title};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
+use partition_replica::NodeStatus;
+use partition_replica::compatibility::founding_id;
 use partition_replica::status::ReplicaRole;
-use partition_replica::{NodeStatus, founding_id};
 use tokio::time::timeout;
 
 /// A node that takes longer to report counts as down.

@@ -1,7 +1,10 @@
 //! The random number that tells two clusters apart that were founded from the same files and certificates.
 //!
-//! A file may found a cluster at any level, so the id has no row of its own. It is a writer of blobs that `global` has
-//! retired, in a region that cannot exist. Every level keeps those for ever, and shows them to no mount.
+//! A `cluster.toml` may found a cluster at any level, so the id cannot have a row of its own. It is stored as the number
+//! of a retired writer of blobs, in a region that cannot exist: `global` records such a writer when it is told that one
+//! of its blobs was deleted. Every level keeps these rows for ever, and shows them to no mount.
+//!
+//! An id has 24 bits that are all set, the low 8 bits of the number of the cluster's restore, and 32 random bits.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,9 @@ use multicast::ids::GroupId;
 
 /// The kind of the rows of retired writers, and the first bytes of every id.
 const KEY_PREFIX: [u8; 4] = [0x13, 0xff, 0xff, 0xff];
+/// The origin of the blob whose deletion stores an id.
 const NO_REGION: u16 = u16::MAX;
+/// The most ids that are read. Each founding and each restore adds about one.
 const IDS_MAX: usize = 1024;
 
 /// A restored cluster inherits its predecessor's ids, so the number of the restore says which are its own.
