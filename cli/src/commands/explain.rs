@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use admin::explain::Report;
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
@@ -10,6 +9,7 @@ use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions};
+use health::explain::Report;
 
 use crate::args::Globals;
 use crate::exit::Exit;

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use admin::info::{self, Info, Piece};
 use clap::Args;
 use cluster::error::Result;
 use cluster::process;
 use cluster::text::{counted, plain};
 use cluster::units::TimeSpan;
 use fs_client::connect::ClientOptions;
+use health::info::{self, Info, Piece};
 use serde_json::json;
 
 use crate::args::Globals;

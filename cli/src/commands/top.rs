@@ -3,7 +3,6 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use admin::top::{Frame, Totals};
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -13,6 +12,7 @@ use cluster::units::TimeSpan;
 use daemons::mount::observe;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
+use health::top::{Frame, Totals};
 
 use indicatif::HumanBytes;
 use serde_json::Value;

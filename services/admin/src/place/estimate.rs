@@ -5,11 +5,10 @@ use std::time::Duration;
 use cluster::config::{Cluster, Group};
 use cluster::error::Result;
 use fs_client::{Client, connect};
+use health::explain::Distances;
 use health::status;
 use metadata::wire::types::{Attr, FileKind};
 use serde::Serialize;
-
-use crate::explain::Distances;
 
 const INODES_PER_SECOND: f64 = 3000.0;
 /// The updates that the move of an empty directory takes, one after the other, and those for each further level.

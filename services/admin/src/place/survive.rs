@@ -12,6 +12,7 @@ use cluster::text::plain;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{InodePolicy, TreeChange, Watcher};
+use health::explain::Distances;
 use health::status;
 use metadata::wire::registry::{CommandKind, Intent, IntentState, Survival};
 use multicast::Membership;
@@ -21,7 +22,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::estimate::{self, Estimate, NODE_TIMEOUT};
-use crate::explain::Distances;
 use crate::group::founding;
 use crate::operator::Operator;
 use crate::promises::{Enforcer, shown};

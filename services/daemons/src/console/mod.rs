@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use admin::history::{self, snapshots};
 use admin::place::advise;
-use admin::{explain, subvolume};
+use admin::subvolume;
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
@@ -17,7 +17,7 @@ use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::renewal::{CertificateWatcher, Stamps};
 use fs_client::connect::{self, ClientOptions};
-use health::status;
+use health::{explain, status};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};

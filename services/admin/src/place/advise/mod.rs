@@ -1,5 +1,5 @@
 //! Who updates which trees, and the moves that would save waiting. It rests on the [counts](metadata::wire::writers) that
-//! clients report, and prices each update as [`explain`](crate::explain) does, with measured round trips.
+//! clients report, and prices each update as [`explain`](health::explain) does, with measured round trips.
 
 mod choice;
 
@@ -13,6 +13,7 @@ use cluster::text::shell_word;
 use fs_client::Client;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
+use health::explain::Distances;
 use health::names::directory_path;
 use health::promises::{Assessment, Holder, Judged};
 use health::status::{self, NodeReport};
@@ -25,7 +26,6 @@ use tokio::time::timeout;
 use self::choice::{Counts, Tree, add};
 use super::auto::own_group;
 use super::estimate::{self, Estimate, NODE_TIMEOUT};
-use crate::explain::Distances;
 use crate::spread::vital_region;
 
 /// `status` and the console point out a move that saves so much waiting in an hour.

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use cluster::config::Cluster;
 use fs_client::connect::members::Members;
-use health::status::NodeReport;
 use maintenance_core::promise::Fate;
 use multicast::ids::{GroupId, ReplicaId};
 use net::wan::Matrix;
+
+use crate::status::NodeReport;
 
 /// Log entries of a multi-group command in each group.
 const ENTRIES: f64 = 3.0;
@@ -109,7 +110,7 @@ impl<'a> Distances<'a> {
 
     /// What becomes of a group without a region.
     pub fn fate(&self, group: GroupId, lost: &str) -> Fate {
-        health::promises::fate_without(&self.members, group, lost)
+        crate::promises::fate_without(&self.members, group, lost)
     }
 
     /// From the primary to the last voter that makes a quorum with it.

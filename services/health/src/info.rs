@@ -6,11 +6,12 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
 use fs_client::{Client, blob_ids, connect};
-use health::names::region_name;
 use metadata::wire::copies::StoredBlob;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, BlobId, Content, FileKind};
 use serde::Serialize;
+
+use crate::names::region_name;
 
 /// A range of a file's contents.
 #[derive(Default, Serialize)]

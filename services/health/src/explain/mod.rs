@@ -7,16 +7,17 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use fs_client::connect::members::Members;
 use fs_client::{Client, Explanation};
-use health::names::region_name;
-use health::promises::{self, Assessment};
-use health::status;
 use maintenance_core::promise::{BucketHealth, Fate};
 use multicast::ids::GroupId;
 use net::wan;
 use serde_json::{Value, json};
 
+use crate::names::region_name;
+use crate::promises::{self, Assessment};
+use crate::status;
+
 pub use cost::Cost;
-pub(crate) use cost::Distances;
+pub use cost::Distances;
 
 /// The document that `--json` prints.
 pub fn document<'a>(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Value {
