@@ -15,9 +15,7 @@ use cluster::process;
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::connect::ClientOptions;
 use health::promises::Assessment;
-use health::status::{
-    self, GroupView, NodeReport, alarms, clocks, copies, entries_behind, halts, lag, metrics, primary_name,
-};
+use health::status::{self, GroupView, NodeReport, alarms, copies, entries_behind, lag, metrics, primary_name};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::UnfinishedStatus;
@@ -109,10 +107,9 @@ fn as_tables(
     let mut text = nodes_table(nodes).render();
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
-    text.push_str(&remarks::single_voters(cluster, groups));
     text.push_str(&remarks::following_regions(cluster, groups));
     text.push_str(&remarks::used_and_stored(nodes, groups));
-    text.push_str(&remarks::backup(cluster, nodes, groups));
+    text.push_str(&remarks::backup(cluster, groups));
     let (outage, mut lags) = (status::outage::Outage::of(cluster, nodes, groups), lag::all(cluster, nodes, groups));
     lags.retain(|lag| !outage.has_region(lag.region) && !outage.has_stopped(lag.group));
     text.push_str(&remarks::lags(cluster, &lags));
@@ -129,42 +126,9 @@ fn as_tables(
     text.push_str(&lines_table(nodes).map(|table| format!("\n{}", table.render())).unwrap_or_default());
     text.push_str(&remarks::silences(cluster, groups));
     text.push_str(&remarks::transfers(cluster, nodes));
-    text.push_str(&remarks::connectivity(nodes));
+    text.push_str(&remarks::no_answer(nodes));
     text.push_str(&remarks::of_nodes(nodes));
-    for alarm in outage.alarms(cluster) {
-        text.push_str(&format!("\n{}\n{}\n", red(&alarm.what), alarm.action));
-    }
-    for node in nodes.iter().filter(|node| node.answer.is_err() && !outage.has_region(node.region)) {
-        text.push_str(&format!(
-            "\n{}\n{}\n",
-            red(&format!("node {} is down", node.name)),
-            alarms::down_action(cluster)
-        ));
-    }
-    let clones = status::clones::alarms(cluster, nodes);
-    for alarm in alarms::missing_keys(nodes)
-        .into_iter()
-        .chain(alarms::superseded(nodes))
-        .chain(clones)
-        .chain(alarms::unusable_buckets(nodes))
-        .chain(status::certificates::alarms(cluster, nodes))
-        .chain(status::voters::pairs(cluster, groups))
-    {
-        let colour = if alarm.is_problem { red } else { yellow };
-        text.push_str(&format!("\n{}\n{}\n", colour(&alarm.what), alarm.action));
-    }
-    for (what, action) in halts::findings(nodes) {
-        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
-    }
-    for (what, action) in clocks::problems(nodes) {
-        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
-    }
-    for (what, action) in clocks::warnings(nodes, groups) {
-        text.push_str(&format!("\n{}\n{action}\n", yellow(&what)));
-    }
-    for view in groups.iter().filter(|view| !view.digests_agree) {
-        text.push_str(&red(&format!("group {}: the voters' states differ\n", view.group.name)));
-    }
+    text.push_str(&remarks::alarms(&alarms::for_terminal(cluster, nodes, groups)));
     text
 }
 

@@ -1,4 +1,4 @@
-//! The lines that `globalfs status` prints below its tables.
+//! The lines that `globalfs status` prints below its tables: details that are no alarms, and then the alarms of `health`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +11,7 @@ use health::names::{node_name, region_name};
 use health::promises::Verdict;
 use health::status::alarms::Alarm;
 use health::status::lag::Lag;
-use health::status::{
-    GroupView, NodeReport, backup, broken_buckets, copies, following, links, quarantined, space, voters,
-};
+use health::status::{GroupView, NodeReport, backup, copies, following, space};
 use indicatif::HumanBytes;
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
@@ -62,24 +60,18 @@ pub fn transfers(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
     text
 }
 
-/// Reports unreachable nodes, broken links between nodes or regions, and failing buckets.
-pub fn connectivity(nodes: &[NodeReport<'_>]) -> String {
-    let mut text = String::new();
-    if nodes.iter().all(|node| node.answer.is_err()) {
-        let hint = "no node answers: check that the nodes run, and that UDP passes in both directions between this \
-                    machine and their ports";
-        text.push_str(&format!("\n{}\n", yellow(hint)));
+/// A hint if no node answers at all.
+pub fn no_answer(nodes: &[NodeReport<'_>]) -> String {
+    if nodes.iter().any(|node| node.answer.is_ok()) {
+        return String::new();
     }
-    for sentence in links::describe(&links::broken(nodes), nodes) {
-        text.push_str(&format!("\n{}\n", red(&sentence)));
-    }
-    for (region, problem) in broken_buckets(nodes) {
-        text.push_str(&format!("\n{}\n", red(&format!("the bucket of region {region} does not work: {problem}"))));
-    }
-    text
+
+    let hint = "no node answers: check that the nodes run, and that UDP passes in both directions between this machine \
+                and their ports";
+    format!("\n{}\n", yellow(hint))
 }
 
-/// Reports late or quarantined replicas, storage problems and pending garbage.
+/// Reports late replicas, postponed compaction and pending garbage.
 pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
@@ -91,17 +83,7 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
                 node.name
             )));
         }
-        for (group, why) in quarantined(node) {
-            text.push_str(&red(&format!("\n{}: the replica of group {group} is quarantined: {why}\n", node.name)));
-        }
         let Ok(status) = &node.answer else { continue };
-        if status.storage.state_stalled {
-            let stalled = "the disk is too slow for the state store: all groups on this node wait until it catches up";
-            text.push_str(&format!("\n{}: {}\n", node.name, yellow(stalled)));
-        }
-        if let Some(problem) = &status.storage.log_problem {
-            text.push_str(&format!("\n{}: {}\n", node.name, yellow(problem)));
-        }
         if let Some(problem) = &status.compactor.problem {
             let postponed = status.compactor.postponed;
             text.push_str(&yellow(&format!("\n{}: the compaction of {postponed} files waits: {problem}\n", node.name)));
@@ -114,9 +96,6 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
                 node.name,
                 counted(waiting, "blob")
             ));
-        }
-        if let Some(problem) = &collector.problem {
-            text.push_str(&yellow(&format!("{}: blob collection: {problem}\n", node.name)));
         }
     }
     text
@@ -133,16 +112,14 @@ pub fn used_and_stored(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> St
     format!("\nfiles use {}; at their latest sweep the buckets stored {}\n", HumanBytes(used), stored.join(", "))
 }
 
-/// The age of the backup, and what keeps nodes from writing it.
-pub fn backup(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
-    let mut text = match (backup::delay(cluster, groups), backup::age(groups)) {
-        (Some(delay), _) => format!("\n{}\n", red(&delay)),
-        (None, Some(age)) => format!("\n{}\n", backup::describe(age)),
-        (None, None) if cluster.backup_key.is_some() || cluster.is_topology_unknown => String::new(),
-        (None, None) => "\nthe backup is off: see `globalfs backup on`\n".to_owned(),
-    };
-    text.extend(backup::failures(nodes).map(|failure| yellow(&format!("{failure}\n"))));
-    text
+/// The age of the backup, unless an alarm gives it.
+pub fn backup(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
+    match backup::age(groups) {
+        _ if backup::delay(cluster, groups).is_some() => String::new(),
+        Some(age) => format!("\n{}\n", backup::describe(age)),
+        None if cluster.backup_key.is_some() || cluster.is_topology_unknown => String::new(),
+        None => "\nthe backup is off: see `globalfs backup on`\n".to_owned(),
+    }
 }
 
 /// One line for each region that lacks copies of a group, and for each scrub that has something to say.
@@ -194,20 +171,14 @@ pub fn following_regions(cluster: &Cluster, groups: &[GroupView<'_>]) -> String 
     text
 }
 
-/// One line for each lag that people would notice, and for each region that was given up.
+/// One line for each lag that people would notice, and that is too short for an alarm.
 pub fn lags(cluster: &Cluster, lags: &[Lag<'_>]) -> String {
     let line = |Lag { group, region, time }: &Lag<'_>| {
-        let colour = if *time > cluster.timeouts.lag { red } else { yellow };
-        colour(&format!("{region} is {} s behind group {group}\n", time.as_secs()))
+        yellow(&format!("{region} is {} s behind group {group}\n", time.as_secs()))
     };
-    let lost = cluster.regions.iter().filter(|region| region.lost.is_some()).map(|region| {
-        red(&format!(
-            "{0} was given up: no blob is deleted until `globalfs region return {0}` or `region remove`\n",
-            region.name
-        ))
-    });
-    let lines: String =
-        lags.iter().filter(|lag| lag.time >= LAG_SHOWN_MIN.min(cluster.timeouts.lag)).map(line).chain(lost).collect();
+    let shown = lags.iter().filter(|lag| (LAG_SHOWN_MIN..=cluster.timeouts.lag).contains(&lag.time));
+
+    let lines: String = shown.map(line).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
@@ -222,17 +193,17 @@ pub fn misplaced(moves: &[Move]) -> String {
     if moves.is_empty() { String::new() } else { String::from_iter(moves.iter().map(line)) + "\n" }
 }
 
-/// One line that names the groups with a single voter.
-pub fn single_voters(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
-    let Some(Alarm { is_problem, what, action }) = voters::summary(cluster, groups) else { return String::new() };
-    let colour = if is_problem { red } else { yellow };
-    format!("\n{}\n", colour(&format!("{what}. {action}")))
+/// Each alarm with its remedy.
+pub fn alarms(alarms: &[Alarm]) -> String {
+    let lines = |Alarm { is_problem, what, action }: &Alarm| {
+        let colour = if *is_problem { red } else { yellow };
+        format!("\n{}\n{action}\n", colour(what))
+    };
+    alarms.iter().map(lines).collect()
 }
+
 /// The promises that are not kept, the unfinished commands, and a summary.
 pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
-    let alarm = |Alarm { is_problem, what, action }| {
-        format!("\n{}\n{action}\n", if is_problem { red(&what) } else { yellow(&what) })
-    };
     let kept = assessment.promises.iter().filter(|one| one.findings.is_empty()).count();
     let repairing = assessment.promises.iter().filter(|one| Verdict::of(&one.findings) == Verdict::Repairing).count();
     let summary = match assessment.promises.len() {
@@ -243,7 +214,7 @@ pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
         }
         all => format!("{kept} of {all} promises are kept"),
     };
-    String::from_iter(assessment.alarms().into_iter().map(alarm)) + &format!("\n{summary}: see `globalfs doctor`\n")
+    alarms(&assessment.alarms()) + &format!("\n{summary}: see `globalfs doctor`\n")
 }
 
 pub fn since(elapsed_ms: u64) -> String {

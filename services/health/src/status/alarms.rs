@@ -52,7 +52,7 @@ pub fn all(
 }
 
 /// The nodes that refuse updates, because a restore or a failover has continued without them.
-pub fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
+fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let reasons =
         nodes.iter().flat_map(|node| &node.answer).filter_map(|status| status.observations.superseded.clone());
     reasons
@@ -66,6 +66,19 @@ pub fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
 
 /// The findings that are not about promises.
 pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
+    list(cluster, nodes, groups, voters::alarms(cluster, groups))
+}
+
+/// The findings that are not about promises, as `status` prints them: it also names the groups whose one or two voters
+/// raise no alarm.
+pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
+    let of_voters = voters::summary(cluster, groups).into_iter().chain(voters::pairs(cluster, groups));
+    let mut alarms = list(cluster, nodes, groups, of_voters.collect());
+    alarms.sort_by_key(|alarm| !alarm.is_problem);
+    alarms
+}
+
+fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], of_voters: Vec<Alarm>) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
     let outage = Outage::of(cluster, nodes, groups);
     let problems = problems(cluster, nodes, groups, &outage).into_iter().map(alarm(true));
@@ -78,7 +91,7 @@ pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &
         .chain(halts)
         .chain(problems)
         .chain(clones::alarms(cluster, nodes))
-        .chain(voters::alarms(cluster, groups))
+        .chain(of_voters)
         .chain(missing_keys(nodes))
         .chain(unusable_buckets(nodes))
         .chain(certificates::alarms(cluster, nodes))
@@ -87,7 +100,7 @@ pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &
 }
 
 /// The buckets that work, but not for all nodes. It is a problem if one of those is in the bucket's region.
-pub fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
+fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let mut failures: BTreeMap<&str, Vec<(&str, &BucketReport)>> = BTreeMap::new();
     for status in nodes.iter().flat_map(|node| &node.answer) {
         for report in status.observations.buckets.iter().filter(|report| report.problem.is_some()) {
