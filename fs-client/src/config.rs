@@ -157,6 +157,55 @@ pub struct SessionResume {
     pub(crate) next: u64,
 }
 
+/// The behaviour that a client's user can choose. Most fields are mount options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientSettings {
+    /// How fresh answers must be.
+    pub consistency: Consistency,
+    /// The behaviour of operations that need an unreachable group.
+    pub on_cut: OnCut,
+    /// When new files are created in the metadata.
+    pub creation: Creation,
+    /// When changes are committed.
+    pub durability: Durability,
+    /// Files that are read get a new time of access, as `relatime` has it.
+    pub access_times: bool,
+    /// Whether metadata are prefetched for programs that walk through directories.
+    pub prefetch: bool,
+    /// Whether a series of small new files is committed to the log first, and uploaded afterwards. A client of
+    /// a cluster ignores this if no compactor runs, or if its region's bucket is a directory.
+    pub log_first: bool,
+    /// Whether a file's handles go on working after its lock has expired.
+    pub ignores_lost_locks: bool,
+    /// The client is a mount of a read-only mirror: it has no sessions, and its locks are its machine's own.
+    pub is_mirror: bool,
+    /// Whether directories have `.snapshots`.
+    pub snapshots: bool,
+    /// The client shows this past directory instead of the present root, and is read-only.
+    pub root: Option<PastDirectory>,
+    /// The local user and group that stand for a tenant's fixed owner.
+    pub as_user: Option<(u32, u32)>,
+}
+
+impl Default for ClientSettings {
+    fn default() -> ClientSettings {
+        ClientSettings {
+            consistency: Consistency::default(),
+            on_cut: OnCut::default(),
+            creation: Creation::default(),
+            durability: Durability::default(),
+            access_times: false,
+            prefetch: true,
+            log_first: false,
+            ignores_lost_locks: false,
+            is_mirror: false,
+            snapshots: true,
+            root: None,
+            as_user: None,
+        }
+    }
+}
+
 /// A client's view of the cluster and its bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
@@ -172,34 +221,12 @@ pub struct ClientConfig {
     pub limits: Limits,
     /// Times.
     pub timeouts: Timeouts,
-    /// How fresh answers must be.
-    pub consistency: Consistency,
-    /// The behaviour of operations that need an unreachable group.
-    pub on_cut: OnCut,
-    /// When new files are created in the metadata.
-    pub creation: Creation,
-    /// When changes are committed.
-    pub durability: Durability,
-    /// Files that are read get a new time of access, as `relatime` has it.
-    pub access_times: bool,
-    /// Whether metadata are prefetched for programs that walk through directories.
-    pub prefetch: bool,
-    /// Whether a series of small new files is committed to the log first, and uploaded afterwards.
-    pub log_first: bool,
-    /// Whether a file's handles go on working after its lock has expired.
-    pub ignores_lost_locks: bool,
-    /// The client is a mount of a read-only mirror: it has no sessions, and its locks are its machine's own.
-    pub is_mirror: bool,
-    /// Whether directories have `.snapshots`.
-    pub snapshots: bool,
-    /// The client shows this past directory instead of the present root, and is read-only.
-    pub root: Option<PastDirectory>,
+    /// What the user has chosen.
+    pub settings: ClientSettings,
     /// The session to go on with; a new one if there is none.
     pub past: Option<SessionResume>,
     /// Present for a tenant's client.
     pub tenancy: Option<Arc<Tenancy>>,
-    /// The local user and group that stand for a tenant's fixed owner.
-    pub as_user: Option<(u32, u32)>,
     /// The state that a mount passes from one process to the next.
     pub handover: Handover,
 }
@@ -215,20 +242,9 @@ impl ClientConfig {
             label: String::new(),
             limits: Limits::default(),
             timeouts: Timeouts::default(),
-            consistency: Consistency::default(),
-            on_cut: OnCut::default(),
-            creation: Creation::default(),
-            durability: Durability::default(),
-            access_times: false,
-            prefetch: true,
-            log_first: false,
-            ignores_lost_locks: false,
-            is_mirror: false,
-            snapshots: true,
-            root: None,
+            settings: ClientSettings::default(),
             past: None,
             tenancy: None,
-            as_user: None,
             handover: Handover::default(),
         }
     }
@@ -236,13 +252,13 @@ impl ClientConfig {
     /// True if the client can never make updates.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.is_mirror || self.root.is_some()
+        self.settings.is_mirror || self.settings.root.is_some()
     }
 
     /// How long an operation of an application may wait for groups.
     #[must_use]
     pub fn patience(&self) -> Duration {
-        match self.on_cut {
+        match self.settings.on_cut {
             OnCut::Block => FOREVER,
             OnCut::Error => self.timeouts.deadline,
         }
@@ -267,7 +283,7 @@ impl ClientConfig {
         if !ids.contains(&GroupId::GLOBAL) {
             return fail("the configuration has no group 0, which holds the root directory".into());
         }
-        if self.durability == Durability::Fsync && self.consistency == Consistency::Linearizable {
+        if self.settings.durability == Durability::Fsync && self.settings.consistency == Consistency::Linearizable {
             return fail("a linearizable client cannot answer updates before they are committed".into());
         }
         if self.limits.dirty_bytes_max < 2 * metadata::wire::types::BLOB_BYTES_MAX as usize {

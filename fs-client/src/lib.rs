@@ -61,7 +61,8 @@ pub use client::{
 };
 #[doc(hidden)]
 pub use config::{
-    ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,
+    ClientConfig, ClientSettings, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume,
+    Timeouts,
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};

@@ -170,9 +170,9 @@ impl MemCluster {
         config.timeouts.close = HANG;
         // However slowly a test runs, only what it does itself flushes its files.
         config.timeouts.flush_after = 2 * HANG;
-        config.consistency = *self.consistency.lock();
-        config.creation = *self.creation.lock();
-        config.durability = *self.durability.lock();
+        config.settings.consistency = *self.consistency.lock();
+        config.settings.creation = *self.creation.lock();
+        config.settings.durability = *self.durability.lock();
         config
     }
 

@@ -205,11 +205,8 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
                        consistency=linearizable forbid: leave out one of the two options";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
-    let client_options = ClientOptions {
-        role: net::Role::Client,
-        identity: settings.identity.unwrap_or_else(|| file.mount_identity(&region)),
-        label: format!("{host_name}:{} pid {}", point.display(), std::process::id()),
-        deadline,
+
+    let client_settings = fs_client::ClientSettings {
         on_cut: settings.on_cut.map(Into::into).unwrap_or_default(),
         consistency,
         durability,
@@ -226,6 +223,14 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         snapshots: settings.snapshots != Some(Snapshots::Off),
         root: settings.snapshot,
         as_user: settings.as_user,
+        is_mirror,
+    };
+    let client_options = ClientOptions {
+        role: net::Role::Client,
+        identity: settings.identity.unwrap_or_else(|| file.mount_identity(&region)),
+        label: format!("{host_name}:{} pid {}", point.display(), std::process::id()),
+        deadline,
+        settings: client_settings,
         handover: Handover::default(),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
@@ -234,7 +239,6 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             .map(|place| (place, cache_size)),
         region,
         emulated: true,
-        is_mirror,
     };
     let default = MountOptions::default();
     let is_private_by_default = !list.only_me && !list.allow_other && !host::may_allow_other();

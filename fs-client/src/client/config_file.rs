@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::Client;
-use crate::config::{Consistency, FOREVER};
+use crate::config::{ClientSettings, Consistency, FOREVER};
 use crate::connect::attachment::Attachment;
 use crate::connect::renewal::CertificateWatcher;
 use crate::connect::{ClientOptions, topology};
@@ -92,7 +92,7 @@ impl ConnectOptions {
             identity: self.identity.unwrap_or_else(|| file.program_identity(&self.region)),
             region: self.region,
             label: format!("{host}:{} pid {}", self.program, std::process::id()),
-            consistency: self.consistency,
+            settings: ClientSettings { consistency: self.consistency, ..ClientSettings::default() },
             memory: self.memory.map_or(file.limits.client_memory, ByteSize),
             cache: self.disk_cache.map(|(directory, bytes)| (directory, Some(ByteSize(bytes)))),
             ..ClientOptions::tool(file, None, self.deadline.unwrap_or(file.timeouts.deadline))?
@@ -168,13 +168,13 @@ impl Client {
                 let problem = format!("region {} has failed over or is being removed; use another region", region.name);
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
-            options.is_mirror = region.is_read_only();
+            options.settings.is_mirror = region.is_read_only();
             let (attachment, warnings) = Attachment::connect(&cluster, &options).await?;
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
             let client = attachment.client.clone();
-            client.set_read_only(options.is_mirror);
+            client.set_read_only(options.settings.is_mirror);
             let task = tokio::spawn(async move {
                 let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
                 let is_removed = Notify::new();

@@ -70,7 +70,7 @@ impl Client {
             engine.spawn_traffic_reporter(&fs);
         }
         engine.resume();
-        if config.is_mirror && config.tenancy.is_none() {
+        if config.settings.is_mirror && config.tenancy.is_none() {
             mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
         }
         Ok(Client { fs, engine, user: Arc::new(User::ROOT), follower: None })

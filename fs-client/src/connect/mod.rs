@@ -29,9 +29,8 @@ use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
 use self::own_bucket::OwnBucket;
-use crate::bookmark::PastDirectory;
 use crate::handover::Handover;
-use crate::{Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts};
+use crate::{Client, ClientConfig, ClientSettings, GroupInfo, Limits, NodeInfo, Timeouts};
 
 /// Size of one entry of the metadata cache.
 const CACHE_ENTRY_BYTES: u64 = 300;
@@ -42,7 +41,7 @@ const NODE_MEMORY: ByteSize = ByteSize(8 << 20);
 /// Keep-alives per session timeout, so that a lost one does no harm.
 const KEEP_ALIVES_PER_SESSION: u32 = 5;
 
-/// Per-client settings on top of the cluster's configuration.
+/// What a client needs beside the cluster's configuration: its identity, its resources and its settings.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// The client's region.
@@ -55,22 +54,8 @@ pub struct ClientOptions {
     pub label: String,
     /// How long a call may wait.
     pub deadline: Duration,
-    /// Behaviour of calls that need an unreachable region.
-    pub on_cut: OnCut,
-    /// Consistency of reads.
-    pub consistency: Consistency,
-    /// When new files are created.
-    pub creation: Creation,
-    /// When changes are committed.
-    pub durability: Durability,
-    /// Whether reads update access times.
-    pub access_times: bool,
-    /// Whether metadata are prefetched for programs that walk through directories.
-    pub prefetch: bool,
-    /// See [`ClientConfig::log_first`]. It has no effect if the region's bucket is a directory.
-    pub log_first: bool,
-    /// See [`ClientConfig::ignores_lost_locks`].
-    pub ignores_lost_locks: bool,
+    /// What the user has chosen.
+    pub settings: ClientSettings,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
     /// Directory and size of the disk cache for blobs. One without a size follows its disk.
@@ -79,14 +64,6 @@ pub struct ClientOptions {
     pub default_cache: Option<(PathBuf, Option<ByteSize>)>,
     /// Whether emulated delays and cuts apply to this client.
     pub emulated: bool,
-    /// Whether this is a mount of a read-only region.
-    pub is_mirror: bool,
-    /// Whether directories have `.snapshots`.
-    pub snapshots: bool,
-    /// A past directory to show instead of the present root.
-    pub root: Option<PastDirectory>,
-    /// See [`ClientConfig::as_user`].
-    pub as_user: Option<(u32, u32)>,
     /// See [`ClientConfig::handover`].
     pub handover: Handover,
 }
@@ -108,23 +85,12 @@ impl ClientOptions {
             role: Role::Client,
             label: format!("globalfs tool, pid {}", std::process::id()),
             deadline,
-            on_cut: OnCut::default(),
-            consistency: Consistency::default(),
-            creation: Creation::default(),
-            durability: Durability::default(),
-            access_times: false,
-            prefetch: true,
-            log_first: false,
-            ignores_lost_locks: false,
-            snapshots: true,
-            root: None,
-            as_user: None,
+            settings: ClientSettings::default(),
             handover: Handover::default(),
             memory: ByteSize(32 << 20),
             cache: None,
             default_cache: None,
             emulated: true,
-            is_mirror: false,
         })
     }
 
@@ -149,23 +115,12 @@ impl ClientOptions {
             role: Role::Node,
             label: format!("{part} of node {}", node.name),
             deadline,
-            on_cut: OnCut::default(),
-            consistency: Consistency::default(),
-            creation: Creation::default(),
-            durability: Durability::default(),
-            access_times: false,
-            prefetch: true,
-            log_first: false,
-            ignores_lost_locks: false,
-            snapshots: true,
-            root: None,
-            as_user: None,
+            settings: ClientSettings::default(),
             handover: Handover::default(),
             memory: NODE_MEMORY,
             cache: None,
             default_cache: None,
             emulated: true,
-            is_mirror: false,
         }
     }
 }
@@ -283,6 +238,12 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
     let (default_limits, default_times) = (Limits::default(), Timeouts::default());
     let dirty = (client_options.memory.0 / 4).clamp(8 << 20, 2 << 30);
     let entries = (client_options.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
+
+    let mut settings = client_options.settings.clone();
+    // Only a compactor uploads the files of a dead mount. A put into a directory takes no longer than a commit.
+    settings.log_first &= cluster.limits.compact.0 > 0
+        && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder());
+
     ClientConfig {
         label: client_options.label.clone(),
         limits: Limits {
@@ -299,21 +260,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
             close: CLOSE_TIMEOUT,
             ..default_times
         },
-        on_cut: client_options.on_cut,
-        consistency: client_options.consistency,
-        creation: client_options.creation,
-        durability: client_options.durability,
-        access_times: client_options.access_times,
-        prefetch: client_options.prefetch,
-        // Only a compactor uploads the files of a dead mount. A put into a directory takes no longer than a commit.
-        log_first: client_options.log_first
-            && cluster.limits.compact.0 > 0
-            && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder()),
-        ignores_lost_locks: client_options.ignores_lost_locks,
-        snapshots: client_options.snapshots,
-        root: client_options.root.clone(),
-        as_user: client_options.as_user,
-        is_mirror: client_options.is_mirror,
+        settings,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }
 }

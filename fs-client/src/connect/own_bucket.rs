@@ -45,7 +45,7 @@ pub fn open<'a>(
 /// As [`open`], but a full bucket is usable, and one that is down is no failure if there are copies.
 pub async fn open_for_mount(cluster: &Cluster, client_options: &ClientOptions) -> Result<OwnBucket> {
     let region = cluster.region(&client_options.region)?;
-    if client_options.is_mirror {
+    if client_options.settings.is_mirror {
         return open_for_mirror(cluster, region).await;
     }
     let mut opening = pin!(open(cluster, region, true));

@@ -128,7 +128,7 @@ impl Fs {
         let blobs = store.map(|store| Blobs::new(store, config));
         let (alive, ended) = watch::channel(());
         let names = names::State::new(config);
-        let journaling = (config.durability == Durability::Fsync).then(|| {
+        let journaling = (config.settings.durability == Durability::Fsync).then(|| {
             let (on_loss, uploader) = (names.on_loss(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
             Journaling::start(volume.clone(), config, move |loss| {
                 on_loss();
@@ -144,14 +144,14 @@ impl Fs {
             traffic: Arc::default(),
             timeouts: Timeouts { deadline: config.patience(), ..config.timeouts.clone() },
             deadline: config.timeouts.deadline,
-            consistency: config.consistency,
+            consistency: config.settings.consistency,
             blobs,
             keys: encryption::Keys::default(),
             tenancy: config.tenancy.clone(),
-            as_user: config.as_user,
+            as_user: config.settings.as_user,
             top_path: OnceLock::new(),
-            is_mirror: config.is_mirror,
-            is_snapshot: config.root.is_some(),
+            is_mirror: config.settings.is_mirror,
+            is_snapshot: config.settings.root.is_some(),
             unregistered: Arc::default(),
             names,
             attrs: attrs::State::new(config),

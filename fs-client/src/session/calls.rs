@@ -60,7 +60,7 @@ impl Engine {
         op: ReadOp,
         behind: Option<&VectorClock>,
     ) -> Result<ReadResult> {
-        let purpose = match self.config.consistency {
+        let purpose = match self.config.settings.consistency {
             Consistency::Causal | Consistency::CloseToOpen => Purpose::Read,
             Consistency::Linearizable => Purpose::Quorum,
         };

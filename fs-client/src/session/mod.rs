@@ -119,7 +119,7 @@ fn new_session(config: &ClientConfig) -> Session {
         id: config.tenancy.as_ref().map_or(session, |tenancy| tenancy.welcome().session),
         first_sequence: next,
         cache_entries_max: config.limits.cache_entries_max,
-        answers_from_cache: config.consistency != Consistency::Linearizable,
+        answers_from_cache: config.settings.consistency != Consistency::Linearizable,
         silence_max_ms: keep_alive::silence_max_ms(&config.timeouts),
     };
     Session::new(settings, groups.collect(), keep_alive::now_ms())
@@ -152,7 +152,7 @@ impl Engine {
         engine.inherit_fences();
         engine.spawn_keep_alive();
         engine.spawn_directory();
-        if engine.config.on_cut == OnCut::Error {
+        if engine.config.settings.on_cut == OnCut::Error {
             engine.spawn_prober();
         }
         Ok(engine)
@@ -362,7 +362,7 @@ impl Volume for Engine {
     }
 
     fn fences(&self) -> Option<&Fences> {
-        (!self.config.ignores_lost_locks).then(|| self.core().fences())
+        (!self.config.settings.ignores_lost_locks).then(|| self.core().fences())
     }
 
     fn note_discard_reported(&self, ino: InodeId) {

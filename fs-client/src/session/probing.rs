@@ -57,7 +57,7 @@ impl Engine {
         purpose: Purpose,
         asking: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        if self.config.on_cut == OnCut::Block {
+        if self.config.settings.on_cut == OnCut::Block {
             return asking.await;
         }
         // Silence counts from the start of the system call, so its next request fails at once after a timeout.

@@ -143,7 +143,7 @@ impl Engine {
 
     async fn resume_in(&self, home: GroupId) -> Result<()> {
         self.open_session(home).await?;
-        if self.config.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
+        if self.config.settings.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
             let _ =
                 self.update(FsOp::Batch(Journals::closing_batch(home, self.config.handover.first_number()))).await?;
         }

@@ -507,7 +507,7 @@ async fn read_is_cached_until_the_stream_says_otherwise_or_breaks() {
     };
     world.node(1, "here", Box::new(script));
     // A client that is to wait sends no probes, which the script would count.
-    let engine = world.client_with(HANG, |config| config.on_cut = OnCut::Block);
+    let engine = world.client_with(HANG, |config| config.settings.on_cut = OnCut::Block);
     let cached = || engine.cache().dirent(G, DIR.ino, b"x");
     engine.read(G, lookup()).await.unwrap().unwrap();
     assert_eq!(cached(), Some(None), "the subscription goes before the first read");
@@ -743,9 +743,9 @@ async fn linearizable_read_goes_to_the_primary_and_is_asked_each_time() {
     };
     world.node(2, "there", Box::new(primary));
     let engine = world.client_with(HANG, |config| {
-        config.consistency = Consistency::Linearizable;
+        config.settings.consistency = Consistency::Linearizable;
         // A client that is to wait sends no probes, which the script would count.
-        config.on_cut = OnCut::Block;
+        config.settings.on_cut = OnCut::Block;
     });
     for _ in 0..3 {
         let before = engine.clock().index(G);
@@ -841,7 +841,7 @@ async fn all_steps_of_a_call_share_one_deadline() {
 async fn who_is_to_wait_waits_beyond_the_deadline_and_then_goes_on() {
     let mut world = World::new();
     let sulks = sulking(&mut world);
-    let engine = world.client_with(Duration::from_millis(400), |config| config.on_cut = OnCut::Block);
+    let engine = world.client_with(Duration::from_millis(400), |config| config.settings.on_cut = OnCut::Block);
     let heal = async {
         tokio::time::sleep(Duration::from_millis(1500)).await;
         sulks.store(false, Ordering::Relaxed);

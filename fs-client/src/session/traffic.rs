@@ -70,7 +70,8 @@ impl Engine {
                 let [read_bytes, written_bytes] =
                     [&traffic.read, &traffic.written].map(|count| count.swap(0, Ordering::Relaxed));
                 // Nothing else tells the nodes that a mount of a mirror exists.
-                let is_due = config.is_mirror && reported.is_none_or(|at| at.elapsed() >= config.timeouts.keep_alive);
+                let is_due =
+                    config.settings.is_mirror && reported.is_none_or(|at| at.elapsed() >= config.timeouts.keep_alive);
                 if read_bytes == 0 && written_bytes == 0 && !is_due {
                     continue;
                 }

@@ -142,8 +142,8 @@ impl Schedule {
         findings: &mut Findings,
         saved: &mut Saved,
     ) -> Result {
-        let client_options = ClientOptions::of_node(&self.node, "scrub", cluster.timeouts.deadline);
-        let client_options = &ClientOptions { consistency: Consistency::Linearizable, ..client_options };
+        let client_options = &mut ClientOptions::of_node(&self.node, "scrub", cluster.timeouts.deadline);
+        client_options.settings.consistency = Consistency::Linearizable;
         let store = &connect::store_unchecked(cluster, client_options, cluster.watch_wan()?)?;
         connect::with_client(cluster, client_options, async |client| {
             let counter = Counter::default();

@@ -12,7 +12,7 @@ use cluster::config::Cluster;
 use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{ClientOptions, client_failure};
-use fs_client::{Client, Durability, Errno, Error, FileKind, OpenOptions, Result};
+use fs_client::{Client, ClientSettings, Durability, Errno, Error, FileKind, OpenOptions, Result};
 use metadata::wire::op::FsOp;
 use sim_machine::kernel::{self, Process};
 use tokio::runtime::Handle;
@@ -242,9 +242,7 @@ fn serve(
     let options = ClientOptions {
         identity: file.mount_identity(region),
         label: host.name.clone(),
-        durability,
-        log_first,
-        is_mirror: location.is_mirror,
+        settings: ClientSettings { durability, log_first, is_mirror: location.is_mirror, ..ClientSettings::default() },
         ..ClientOptions::tool(&location.cluster, Some(region), file.timeouts.deadline)?
     };
 

@@ -102,7 +102,10 @@ doubling intervals of up to an hour.")]
 pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     let runtime = process::runtime()?;
     // A replica that lags could call copies complete that are not.
-    let at_primaries = |options| ClientOptions { consistency: Consistency::Linearizable, ..options };
+    let at_primaries = |mut options: ClientOptions| {
+        options.settings.consistency = Consistency::Linearizable;
+        options
+    };
     if let Action::Set(set_args) = &args.action {
         let target = Target::find(globals, &set_args.path)?;
         let options = at_primaries(ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?);

@@ -202,7 +202,7 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     if matches!(args.action, Action::Return(_) | Action::Set(_)) {
         // An old replica that has not heard of its removal would answer with the very updates that the others lack. A
         // scrub needs the newest state too.
-        client_options.consistency = fs_client::Consistency::Linearizable;
+        client_options.settings.consistency = fs_client::Consistency::Linearizable;
     }
     let progress = on_terminal(!args.action.is_json());
     let work = async |client: &fs_client::Client| {

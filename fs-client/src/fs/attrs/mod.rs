@@ -43,7 +43,7 @@ impl State {
         State {
             attr_flights: single_flight::SingleFlight::default(),
             changed_files: Arc::default(),
-            keeps_access_times: config.access_times,
+            keeps_access_times: config.settings.access_times,
             accessed: Arc::default(),
             usage: Mutex::default(),
             accounts: Mutex::default(),

@@ -61,7 +61,7 @@ impl State {
             removals: removals::Removals::default(),
             walks: newest::Walks::default(),
             catch_ups: newest::CatchUps::default(),
-            prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
+            prefetcher: prefetch::Prefetcher::new(&config.limits, config.settings.prefetch),
             unit_rules: Mutex::default(),
             surviving_groups: Mutex::default(),
             registry: Mutex::default(),

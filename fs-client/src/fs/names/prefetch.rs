@@ -196,7 +196,6 @@ mod tests {
     use metadata::wire::op::NewNode;
 
     use super::*;
-    use crate::config::ClientConfig;
     use crate::fs::Directory;
     use crate::fs::Fs;
     use crate::fs::tests::{ROOT, make, make_file, node, until, write};
@@ -297,7 +296,8 @@ mod tests {
             writer.writes().flush(&file).await.unwrap();
         }
         for prefetch in [true, false] {
-            let config = ClientConfig { prefetch, ..cluster.config() };
+            let mut config = cluster.config();
+            config.settings.prefetch = prefetch;
             let reader = Fs::start(cluster.client(), &config, Some(store(folder.path()).await));
             let (contents, misses) = walk(&reader, ROOT).await;
             assert_eq!(contents, [1; 20]);

@@ -28,7 +28,7 @@ impl State {
     pub(super) fn new(config: &ClientConfig) -> State {
         State {
             missed: content::FailedFetches::default(),
-            scans: config.prefetch.then(ahead::Scans::new),
+            scans: config.settings.prefetch.then(ahead::Scans::new),
             backoff: Default::default(),
         }
     }

@@ -69,10 +69,10 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(config: &ClientConfig, journaling: Option<Arc<Journaling>>) -> State {
         // A journal answers every create at once, so drafts would add nothing.
-        let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
+        let creation = if journaling.is_some() { Creation::Immediate } else { config.settings.creation };
         let drafts = Arc::new(drafts::Drafts::new(creation));
         // A journal does not wait for puts, and a tenant cannot rewrite files.
-        let is_log_first = config.log_first && journaling.is_none() && config.tenancy.is_none();
+        let is_log_first = config.settings.log_first && journaling.is_none() && config.tenancy.is_none();
         State {
             log_first: (is_log_first && config.limits.inline_bytes_max > 0).then(log_first::LogFirst::new),
             journaling,

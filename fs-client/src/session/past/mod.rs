@@ -75,7 +75,10 @@ fn directory(ino: InodeId, home: GroupId) -> NodeRef {
 impl Engine {
     /// See [`Volume::snapshots_of`](super::Volume::snapshots_of).
     pub(super) async fn snapshots_directory(&self, dir: NodeRef) -> Result<Option<Attr>> {
-        if !self.config.snapshots || self.is_past_inode(dir.ino) || self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL {
+        if !self.config.settings.snapshots
+            || self.is_past_inode(dir.ino)
+            || self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL
+        {
             return Ok(None);
         }
         let is_on = self.past.recent.lock().is_on() || {
@@ -89,7 +92,7 @@ impl Engine {
 
     /// True for an inode below `.snapshots`, and for the root of a mounted snapshot.
     pub(super) fn is_past_inode(&self, ino: InodeId) -> bool {
-        is_past(ino) || (ino == InodeId::ROOT && self.config.root.is_some())
+        is_past(ino) || (ino == InodeId::ROOT && self.config.settings.root.is_some())
     }
 
     /// The number that an inode has in its group. Those below `.snapshots` differ from client to client.
@@ -99,7 +102,7 @@ impl Engine {
 
     /// Answers a read whose subject [is past](Engine::is_past_inode).
     pub(super) async fn read_past(&self, subject: InodeId, mut op: ReadOp) -> Result<ReadResult> {
-        let found = match &self.config.root {
+        let found = match &self.config.settings.root {
             Some(root) if subject == InodeId::ROOT => {
                 let record = |root: &PastInode| self.config.handover.record_permanently(root.record(None));
                 self.past.root.get_or_try_init(|| async { self.find_root(root).await.inspect(record) }).await?.clone()
@@ -124,7 +127,7 @@ impl Engine {
         let mut result = self.read_then(found.home, view.moment, &op).await?;
         if let Ok(ReadAnswer::Attr(top)) = &mut result
             && top.ino == view.top
-            && self.config.root.is_none()
+            && self.config.settings.root.is_none()
         {
             self.guard_past_top(top, view.moment).await;
         }
@@ -223,7 +226,7 @@ impl Engine {
     }
 
     fn issue(&self, view: Option<&Arc<View>>, real: NodeRef) -> Result<NodeRef> {
-        if self.config.root.is_some() && view.is_some_and(|view| view.top == real.ino) {
+        if self.config.settings.root.is_some() && view.is_some_and(|view| view.top == real.ino) {
             return Ok(directory(InodeId::ROOT, GroupId::RESERVED));
         }
         Ok(self.past.numbers.lock().issue(view, real).ok_or(Errno::ENOSPC)?)

@@ -129,7 +129,7 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
 pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program) -> Result {
     let is_successor = worker.handover.is_successor();
     plan.client_options.handover = worker.handover;
-    plan.client_options.is_mirror = worker.is_mirror(plan.client_options.is_mirror);
+    plan.client_options.settings.is_mirror = worker.is_mirror(plan.client_options.settings.is_mirror);
     worker.bind_to_cluster(plan.fingerprint()?, plan.cluster.volume.restored)?;
     if !is_successor {
         fs_fuse::check_mountpoint(&plan.point)?;
@@ -157,7 +157,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             }
         };
         // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
-        let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
+        let has_journals = plan.client_options.settings.durability == fs_client::Durability::Fsync;
         if has_journals
             && !is_successor
             && let Ok(unfinished) = mounts::note_unfinished(&plan.point)
@@ -272,7 +272,7 @@ async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<S
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (attachment, warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
     certificates.follow(attachment.endpoint.clone())?;
-    if plan.client_options.as_user.is_some() && attachment.client.fs().owners() == Owners::Any {
+    if plan.client_options.settings.as_user.is_some() && attachment.client.fs().owners() == Owners::Any {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
             "as_user= needs a tenant with a fixed owner or a squashed root: leave it out",
@@ -293,10 +293,12 @@ async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<S
     }
     if let Err(error) = mount.client().ready().await {
         let failure = match error {
-            fs_client::Error::Posix(fs_client::Errno::ENOENT) if plan.client_options.root.is_some() => Failure::new(
-                ErrorKind::InvalidInput,
-                "the option snapshot= names no snapshot or time of the window that has this directory: see `globalfs snapshot list` and `globalfs history status`",
-            ),
+            fs_client::Error::Posix(fs_client::Errno::ENOENT) if plan.client_options.settings.root.is_some() => {
+                Failure::new(
+                    ErrorKind::InvalidInput,
+                    "the option snapshot= names no snapshot or time of the window that has this directory: see `globalfs snapshot list` and `globalfs history status`",
+                )
+            }
             error => connect::diagnose_silence(mount.client(), connect::client_failure(error)),
         };
         let unmounted = mount.unmount().await;

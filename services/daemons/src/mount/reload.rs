@@ -78,7 +78,7 @@ pub fn check(plan: &Plan, format: u32) -> Result {
         return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
     }
     // Earlier releases have ignored the variable, and the new worker would inherit it.
-    if plan.client_options.root.is_some() && !may_show_snapshot(&mounts::ours_at(&plan.point)?, format) {
+    if plan.client_options.settings.root.is_some() && !may_show_snapshot(&mounts::ours_at(&plan.point)?, format) {
         let problem = "it shows the live volume, but was started with GLOBALFS_SNAPSHOT; unmount and mount again";
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }

@@ -11,7 +11,6 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::*;
-use crate::config::ClientConfig;
 use crate::fs::tests::{ROOT, make, make_file, node, write};
 use crate::fs::{Directory, Fs};
 use crate::testing::MemCluster;
@@ -50,7 +49,9 @@ impl Volume {
     fn mount(&self, prefetch: bool) -> Arc<Fs> {
         let buckets = [(Region(0), self.bucket.clone())];
         let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), StoreLimits::default()).unwrap();
-        Fs::start(self.cluster.client(), &ClientConfig { prefetch, ..self.cluster.config() }, Some(store))
+        let mut config = self.cluster.config();
+        config.settings.prefetch = prefetch;
+        Fs::start(self.cluster.client(), &config, Some(store))
     }
 }
 

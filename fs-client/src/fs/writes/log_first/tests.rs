@@ -11,7 +11,6 @@ use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{BlobStore, Bucket, Direct, Region, StoreLimits};
 
 use super::*;
-use crate::config::ClientConfig;
 use crate::fs::Fs;
 use crate::fs::tests::{ROOT, make_file, write};
 use crate::testing::MemCluster;
@@ -36,7 +35,9 @@ impl World {
     fn mount(&self, log_first: bool) -> Arc<Fs> {
         let buckets = [(Region(0), self.bucket.clone())];
         let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), StoreLimits::default()).unwrap();
-        Fs::start(self.cluster.client(), &ClientConfig { log_first, ..self.cluster.config() }, Some(store))
+        let mut config = self.cluster.config();
+        config.settings.log_first = log_first;
+        Fs::start(self.cluster.client(), &config, Some(store))
     }
 
     /// Reads all files through a new mount, and counts those that are tails.
