@@ -1,4 +1,4 @@
-//! The options that every command has.
+//! The options that every command has, and `--json`, which most have.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -36,6 +36,14 @@ pub struct Globals {
         help_heading = COMMON
     )]
     pub log_format: LogFormat,
+}
+
+// No doc comment: clap would take it for the description of a command that has none after it.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct OutputArgs {
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// How log lines are written.

@@ -12,6 +12,7 @@ use geo_bench::fs::{self, Plan, Report, Workload};
 use serde_json::json;
 
 use super::{bench_geo, bench_multicast};
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{DEV_BUILD_NOTE, Table, bold, say, say_all, tell};
 use crate::progress;
@@ -80,9 +81,8 @@ struct FsArgs {
     /// Load all directories at the same time, such as the mounts of several regions
     #[arg(long)]
     together: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     /// Do not show progress
     #[arg(long)]
     quiet: bool,
@@ -108,7 +108,7 @@ pub fn run(args: &BenchArgs) -> Result<Exit> {
 fn run_fs(args: &FsArgs) -> Result<Exit> {
     let plan = plan(args)?;
     let report = fs::run(&plan, &progress::on_terminal(plan.is_verbose))?;
-    if args.json {
+    if args.output.json {
         say!("{}", as_json(args, &report));
     } else {
         say_all(&as_text(&report));
@@ -152,7 +152,7 @@ fn plan(args: &FsArgs) -> Result<Plan> {
         size: args.size.0.max(1),
         workloads,
         together: args.together,
-        is_verbose: !args.quiet && !args.json && std::io::stderr().is_terminal(),
+        is_verbose: !args.quiet && !args.output.json && std::io::stderr().is_terminal(),
     })
 }
 

@@ -15,6 +15,7 @@ use geo_bench::geo::{self, GeoPlan};
 use geo_bench::report::{MEDIAN_TOLERANCE, Report, Section, Validation, compare, scaling};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::progress;
@@ -166,9 +167,8 @@ pub struct ReportArgs {
     a: PathBuf,
     /// The second run
     b: PathBuf,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs experiments and writes the report.
@@ -389,7 +389,7 @@ pub fn report(args: &ReportArgs) -> Result<Exit> {
     if lines.is_empty() {
         return Err(Failure::new(ErrorKind::Damaged, "the two reports have no settings in common"));
     }
-    if args.json {
+    if args.output.json {
         say!("{}", serde_json::json!({ "schema": 1, "lines": lines }));
         return Ok(Exit::Done);
     }

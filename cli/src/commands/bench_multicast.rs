@@ -10,6 +10,7 @@ use geo_bench::multicast::series::{self, Plan, Report, median};
 use geo_bench::multicast::{Figures, Latency, Point, run_member};
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::progress;
@@ -76,9 +77,8 @@ pub struct MulticastArgs {
     /// Directory for the logs during the benchmark [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs one replica process.
@@ -95,9 +95,9 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
     let points = points(args);
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let plan = Plan { points: &points, runs: args.runs, member_args: &MEMBER, dir: &dir };
-    let progress = if args.json { Progress::default() } else { progress::on_terminal(false) };
+    let progress = if args.output.json { Progress::default() } else { progress::on_terminal(false) };
     let Report { figures, load_before, load_after } = series::run(&plan, &progress)?;
-    if args.json {
+    if args.output.json {
         let rows: Vec<_> = points
             .iter()
             .zip(&figures)

@@ -17,7 +17,7 @@ use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::service::{self, Parent};
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, green, red, say, say_all};
 use crate::{find, tool};
@@ -78,9 +78,8 @@ Requires ca.key and client.admin.key. Copy node.NAME.crt and .key to the cache n
         /// The cache node's share of the blobs, relative to the region's other cache nodes
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         weight: u32,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Remove a cache node from its region; the other cache nodes take over its share
     #[command(after_help = "Examples:\n  globalfs cache remove ap-c1
@@ -90,18 +89,16 @@ the earlier ones.")]
     Remove {
         /// The cache node
         name: String,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Show the cache nodes with their contents and hits
     #[command(after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
 
 The exit code is 5 if a cache node is down.")]
     List {
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 
@@ -138,13 +135,13 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
     };
     let client_options = ClientOptions { emulated: false, ..client_options };
     let work = async |client: &Client| match action {
-        Action::Add { name, region, address, weight, json } => {
+        Action::Add { name, region, address, weight, output } => {
             let entry =
                 CacheEntry { name: name.clone(), region: region.clone(), address: address.clone(), weight: *weight };
-            add(client, &file, &cluster, &entry, *json).await
+            add(client, &file, &cluster, &entry, output.json).await
         }
-        Action::Remove { name, json } => remove(client, &file, name, *json).await,
-        Action::List { json } => list(&cluster, &client_options, *json).await,
+        Action::Remove { name, output } => remove(client, &file, name, output.json).await,
+        Action::List { output } => list(&cluster, &client_options, output.json).await,
     };
     process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
 }

@@ -8,6 +8,7 @@ use daemons::mount::sync;
 use fs_client::ClockToken;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::say;
 
@@ -31,9 +32,8 @@ enum Action {
     Get {
         /// Any path in the mount
         path: PathBuf,
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Wait until a mount shows all that a token stands for
     #[command(after_help = "Examples:
@@ -51,8 +51,8 @@ The command fails at the mount's deadline if the changes cannot reach the mount'
 /// Prints a token, or waits for one.
 pub fn run(args: &ClockArgs) -> Result<Exit> {
     match &args.action {
-        Action::Get { path, json: false } => say!("{}", sync::clock_token(path)?),
-        Action::Get { path, json: true } => {
+        Action::Get { path, output } if !output.json => say!("{}", sync::clock_token(path)?),
+        Action::Get { path, .. } => {
             say!("{}", json!({ "schema": 1, "token": sync::clock_token(path)?.to_string() }))
         }
         Action::Wait { path, token } => sync::await_token(path, token)?,

@@ -13,7 +13,7 @@ use indicatif::HumanBytes;
 use maintenance::compactor;
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 use crate::progress::on_terminal;
@@ -37,9 +37,8 @@ pub struct CompactArgs {
     /// Only report what would be rewritten
     #[arg(long)]
     dry_run: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     /// How long to wait for nodes and buckets
     #[arg(long, value_name = "TIME", default_value = "30s")]
     deadline: TimeSpan,
@@ -54,9 +53,9 @@ pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
     let Report { files, compacted_files, pieces, blobs, bytes, problems } = process::runtime()?.block_on(async {
         let (client, _) = compactor::connect(cluster, &options)?;
         target.await_seen(&client).await;
-        connect::finish(&client, compact::run(&client, cluster, &plan, &on_terminal(!args.json)).await).await
+        connect::finish(&client, compact::run(&client, cluster, &plan, &on_terminal(!args.output.json)).await).await
     })?;
-    if args.json {
+    if args.output.json {
         say!(
             "{}",
             json!({

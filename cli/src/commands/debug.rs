@@ -8,7 +8,7 @@ use cluster::error::Result;
 use daemons::mount::{host, observe};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::say;
@@ -30,9 +30,8 @@ pub struct DebugArgs {
     /// An additional log to include
     #[arg(long, value_name = "FILE")]
     log: Vec<PathBuf>,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    report: OutputArgs,
 }
 
 /// Writes the archive.
@@ -45,8 +44,8 @@ pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
         mount_logs,
         logs: args.log.clone(),
     };
-    let Archive { path, parts } = debug::write(&cluster, plan, &on_terminal(!args.json))?;
-    match args.json {
+    let Archive { path, parts } = debug::write(&cluster, plan, &on_terminal(!args.report.json))?;
+    match args.report.json {
         true => say!("{}", json!({ "schema": 1, "archive": path.display().to_string(), "parts": parts })),
         false => say!("{} has {} files; review it before you send it", path.display(), parts.len()),
     }

@@ -11,7 +11,7 @@ use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions};
 use health::explain::Report;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, bold, green, red, say, say_all};
 use crate::target::Target;
@@ -28,9 +28,8 @@ processing come on top. Each group is assumed to be led by its preferred primary
 pub struct ExplainArgs {
     /// A path in a mount, or an absolute path in the volume; it need not exist
     path: PathBuf,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     /// How long to wait for nodes
     #[arg(long, value_name = "TIME", default_value = "30s")]
     deadline: TimeSpan,
@@ -46,7 +45,7 @@ pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
         let facts = client.explain(&target.path).await.map_err(|error| connect::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;
         let report = Report::new(&target.cluster, &target.path, facts, members).judged(client).await;
-        match args.json {
+        match args.output.json {
             true => say!("{}", report.as_json()),
             false => say_all(&as_text(&report)),
         }

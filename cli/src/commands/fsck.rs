@@ -7,7 +7,7 @@ use cluster::text::{counted, plain};
 use cluster::units::{ByteSize, TimeSpan};
 use daemons::node;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{bold, green, red, say, yellow};
@@ -41,9 +41,8 @@ pub struct FsckArgs {
     /// Check a running cluster instead of the data directories of stopped nodes
     #[arg(long)]
     online: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     /// Only this node's data directory; may be repeated [default: all that are on this machine]
     #[arg(long, value_name = "NAME", conflicts_with = "online")]
     node: Vec<String>,
@@ -76,7 +75,7 @@ pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
     } else {
         fsck::check_offline(&cluster, &args.node, |stopped| node::config_of(&cluster, stopped), progress)?
     };
-    show(&report, args.json);
+    show(&report, args.output.json);
     Ok(verdict(&report))
 }
 

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::copy::memory;
 use super::service::{self, Parent};
-use crate::args::{Globals, parse_owner};
+use crate::args::{Globals, OutputArgs, parse_owner};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{Table, say, say_all};
@@ -136,16 +136,14 @@ enum KeyAction {
         /// Limit it to these buckets
         #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = bucket_name)]
         buckets: Option<Vec<String>>,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// List the keys, without their secrets
     #[command(after_help = "Examples:\n  globalfs gateway key list --keys gateway.keys")]
     List {
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Remove a key, which also ends its presigned URLs
     #[command(after_help = "Examples:\n  globalfs gateway key remove ci --keys gateway.keys")]
@@ -232,11 +230,11 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
 
 fn manage(file: &std::path::Path, action: KeyAction) -> Result {
     match action {
-        KeyAction::Add { name, owner, tenant, read_only, buckets, json } => {
+        KeyAction::Add { name, owner, tenant, read_only, buckets, output } => {
             let mut key = Key { read_only, buckets, tenant, ..Key::generate(&name) };
             (key.uid, key.gid) = owner.unwrap_or((key.uid, key.gid));
             keys::add(file, &key)?;
-            match json {
+            match output.json {
                 true => say!(
                     "{}",
                     json!({ "schema": 1, "name": name, "access_key": key.access_key, "secret_key": key.secret_key })
@@ -244,7 +242,7 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
                 false => say!("AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}", key.access_key, key.secret_key),
             }
         }
-        KeyAction::List { json } => {
+        KeyAction::List { output } => {
             let (mut table, mut rows) =
                 (Table::new(["name", "access key", "owner", "rights", "buckets", "tenant"]), Vec::new());
             for Key { name, access_key, uid, gid, read_only, buckets, tenant, .. } in keys::load(file)? {
@@ -263,7 +261,7 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
                     tenant.unwrap_or_default(),
                 ]);
             }
-            say_all(&if json { format!("{}\n", json!({ "schema": 1, "keys": rows })) } else { table.render() });
+            say_all(&if output.json { format!("{}\n", json!({ "schema": 1, "keys": rows })) } else { table.render() });
         }
         KeyAction::Remove { name } => {
             keys::remove(file, &name)?;

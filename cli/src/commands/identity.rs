@@ -9,7 +9,7 @@ use cluster::error::Result;
 use net::{CertificateInfo, CertificateStatus, Fingerprint};
 use serde_json::{Value, json};
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{Table, green, red, say, say_all, yellow};
@@ -39,9 +39,8 @@ enum Action {
 
 Exit code 5 if a certificate that is in use here is not valid.")]
     List {
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Issue a client certificate and key
     #[command(after_help = "Examples:
@@ -52,9 +51,8 @@ For nodes, use `globalfs node add`.")]
     Issue {
         /// The client's name: lower-case letters, digits and hyphens
         name: String,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Issue new certificates and keys for existing members
     #[command(after_help = "Examples:
@@ -69,9 +67,8 @@ The old certificates stay valid until they are revoked.")]
         /// Renew all certificates on this machine
         #[arg(long)]
         all: bool,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Revoke certificates
     #[command(after_help = "Examples:
@@ -89,9 +86,8 @@ repeat it later, or copy the file `revoked` to every machine.")]
         /// Only certificates replaced by a renewal; those of all members if none is named
         #[arg(long)]
         replaced: bool,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Replace the authority that issues certificates
     #[command(
@@ -121,10 +117,10 @@ The cluster stays available throughout. All nodes and mounts must run this versi
 pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     match &args.action {
-        Action::List { json } => list(&cluster, *json),
-        Action::Issue { name, json } => issue(&cluster, name, *json),
-        Action::Renew { members, all, json } => renew(&cluster, members, *all, *json),
-        Action::Revoke { what, replaced, json } => revoke(&cluster, what, *replaced, *json),
+        Action::List { output } => list(&cluster, output.json),
+        Action::Issue { name, output } => issue(&cluster, name, output.json),
+        Action::Renew { members, all, output } => renew(&cluster, members, *all, output.json),
+        Action::Revoke { what, replaced, output } => revoke(&cluster, what, *replaced, output.json),
         Action::Authority(Authority::New) => new_authority(&cluster),
         Action::Authority(Authority::Drop) => drop_authority(&cluster),
     }

@@ -11,7 +11,7 @@ use fs_client::connect::ClientOptions;
 use health::info::{self, Info, Piece};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, bold, say, say_all};
 use crate::target::Target;
@@ -28,9 +28,8 @@ An object has the same name in each bucket that has it. Parts of a file that no 
 pub struct InfoArgs {
     /// A path in a mount, or an absolute path in the volume
     path: PathBuf,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     /// How long to wait for nodes
     #[arg(long, value_name = "TIME", default_value = "30s")]
     deadline: TimeSpan,
@@ -45,7 +44,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
         target.await_seen(client).await;
         let Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes } =
             info::of(client, cluster, path).await?;
-        if args.json {
+        if args.output.json {
             say!(
                 "{}",
                 json!({

@@ -8,6 +8,7 @@ use cluster::config::template;
 use cluster::error::Result;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::args::list_item;
 use crate::exit::Exit;
 use crate::output::{say, tell};
@@ -50,9 +51,8 @@ pub struct InitArgs {
     /// Encrypt the contents of all files, which are then lost without tls/content.keys
     #[arg(long)]
     encrypt: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Writes the files and prints the next steps.
@@ -78,7 +78,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     {
         tell!("globalfs: nodes and mounts refuse an http:// endpoint: add `allow_http = true` in cluster.toml");
     }
-    if args.json {
+    if args.output.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
         say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));
         return Ok(Exit::Done);

@@ -73,7 +73,7 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     let Some(token) = &token else { return join_tenant(&args, &Invitation::parse(&text)?, name) };
 
     let launch = args.site.launch(token.kind == Kind::Server)?;
-    let progress = &args.consent.progress(!args.site.json);
+    let progress = &args.consent.progress(!args.site.output.json);
     let plan = Plan {
         site,
         token,
@@ -97,7 +97,7 @@ fn join_tenant(JoinArgs { site: args, deadline, .. }: &JoinArgs, token: &Invitat
 
     let cluster = process::runtime()?.block_on(join(token, machine, args.dir.clone(), deadline.0))?;
     let (tenant, regions) = (cluster.tenant.as_deref().unwrap_or_default(), cluster.region_names());
-    if args.json {
+    if args.output.json {
         say!(
             "{}",
             json!({ "schema": 1, "tenant": tenant, "machine": machine, "config": cluster.file, "regions": regions })

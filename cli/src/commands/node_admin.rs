@@ -13,7 +13,7 @@ use cluster::units::TimeSpan;
 use fs_client::connect::{ClientOptions, topology};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::on_terminal;
@@ -71,9 +71,8 @@ pub struct AddArgs {
     /// The node's data directory [default: nodes/NAME]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -86,9 +85,8 @@ pub struct SetArgs {
     /// The address to bind, if that changes too
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -104,9 +102,8 @@ pub struct DrainArgs {
     /// How long to wait for each replica to catch up
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: TimeSpan,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -116,9 +113,8 @@ pub struct RemoveArgs {
     /// The node is permanently down: check only that no group still needs it as a member
     #[arg(long)]
     lost: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs the subcommand.
@@ -131,10 +127,10 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
             nodes::publish_topology(&file, &args.node, &on_terminal(false))?;
             Ok(Exit::Done)
         }
-        NodeAction::Set(SetArgs { node, address, listen, json }) => {
-            with_operator(&cluster, TimeSpan(ANSWER_TIMEOUT), !json, async |operator| {
+        NodeAction::Set(SetArgs { node, address, listen, output }) => {
+            with_operator(&cluster, TimeSpan(ANSWER_TIMEOUT), !output.json, async |operator| {
                 nodes::set_address(operator, &file, cluster.node(node)?, address, listen.as_deref()).await?;
-                match json {
+                match output.json {
                     true => say!("{}", json!({ "schema": 1, "node": node, "address": address })),
                     false => say!("{node} has the address {address}: start it there"),
                 }
@@ -142,11 +138,11 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
             })
         }
         NodeAction::Drain(args) => {
-            with_operator(&cluster, args.timeout, !args.json, async |operator| drain(operator, args).await)
+            with_operator(&cluster, args.timeout, !args.output.json, async |operator| drain(operator, args).await)
         }
         NodeAction::Remove(args) => {
             let timeout = TimeSpan(ANSWER_TIMEOUT);
-            with_operator(&cluster, timeout, !args.json, async |operator| remove(operator, &file, args).await)
+            with_operator(&cluster, timeout, !args.output.json, async |operator| remove(operator, &file, args).await)
         }
     }
 }
@@ -174,7 +170,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
         data: args.data.as_deref(),
     };
     let Added { number, certificate, key } = nodes::add(file, known, &new)?;
-    match args.json {
+    match args.output.json {
         true => say!(
             "{}",
             json!({ "schema": 1, "node": args.node, "number": number, "config": file.file,
@@ -196,7 +192,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
 async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
     let node = operator.cluster.node(&args.node)?;
     let moved = nodes::drain(operator, node, &args.to, args.shrink).await?;
-    match args.json {
+    match args.output.json {
         true => say!("{}", json!({ "schema": 1, "node": node.name, "moved": moved })),
         false => say!("{} is no longer a member of any group", node.name),
     }
@@ -206,7 +202,7 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
 async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Exit> {
     let node = operator.cluster.node(&args.node)?;
     nodes::remove(operator, file, node, args.lost).await?;
-    match args.json {
+    match args.output.json {
         true => say!("{}", json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })),
         false => say!("{} was removed from the cluster: stop its process if it still runs", node.name),
     }

@@ -13,7 +13,7 @@ use fs_client::bookmark::parse_time;
 use fs_client::connect::ClientOptions;
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 use crate::progress::on_terminal;
@@ -43,9 +43,8 @@ pub struct PurgeArgs {
     /// Also delete what silent writers have uploaded within timeouts.stray; one that was only paused loses those writes
     #[arg(long)]
     discard_uploads: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Purges, and says what is left.
@@ -53,12 +52,12 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     let cluster = find::current(globals)?.0;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let work = async |client: &Client| {
-        let progress = &on_terminal(!args.json);
+        let progress = &on_terminal(!args.output.json);
         let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, progress };
         let Report { snapshots, open_inodes } =
             purge::run(&operator, &client_options, args.before, args.discard_uploads).await?;
         let open: Vec<String> = open_inodes.iter().map(|ino| ino.0.to_string()).collect();
-        if args.json {
+        if args.output.json {
             say!("{}", json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open }));
         } else {
             say!("purged the files of all nodes and the blobs in all buckets, but not the backup and the caches");

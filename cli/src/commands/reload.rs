@@ -8,6 +8,7 @@ use daemons::mount::reload;
 use fs_fuse::mounts;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 use crate::progress::on_terminal;
@@ -24,16 +25,15 @@ reloaded.")]
 pub struct ReloadArgs {
     /// The mount points [default: all of yours]
     mountpoints: Vec<PathBuf>,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Reloads the mounts one after the other.
 pub fn run(args: &ReloadArgs) -> Result<Exit> {
     let named = args.mountpoints.iter().map(|point| mounts::ours_at(point)).collect::<anyhow::Result<Vec<_>>>()?;
     let entries = if named.is_empty() { reload::own_mounts()? } else { named };
-    let (counter, mut outcomes) = (on_terminal(!args.json).count("mounts"), Vec::new());
+    let (counter, mut outcomes) = (on_terminal(!args.output.json).count("mounts"), Vec::new());
     counter.set_total(entries.len() as u64);
     for entry in &entries {
         outcomes.push((entry.point.display().to_string(), reload::run(entry)));
@@ -43,15 +43,15 @@ pub fn run(args: &ReloadArgs) -> Result<Exit> {
     let mut rows = Vec::new();
     for (point, outcome) in &outcomes {
         match outcome {
-            Ok(process) if args.json => {
+            Ok(process) if args.output.json => {
                 rows.push(json!({ "point": point, "version": process.version, "pid": process.pid }))
             }
-            Err(failure) if args.json => rows.push(json!({ "point": point, "problem": failure.message() })),
+            Err(failure) if args.output.json => rows.push(json!({ "point": point, "problem": failure.message() })),
             Ok(process) => say!("{point} is served by version {}, process {}", process.version, process.pid),
             Err(failure) => tell!("globalfs: {}", failure.message()),
         }
     }
-    if args.json {
+    if args.output.json {
         say!("{}", json!({ "schema": 1, "mounts": rows }));
     } else if entries.is_empty() {
         say!("you have no GlobalFS mount on this machine");

@@ -57,7 +57,7 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
     let site = args.site.site();
     setup::new_address::learn(&site, args.restore.is_none())?;
 
-    let progress = on_terminal(!args.site.json);
+    let progress = on_terminal(!args.site.output.json);
     let cluster = match (found::repeated(&site, args.restore.is_some(), &progress)?, &args.restore) {
         (Some(cluster), _) => cluster,
         (None, Some(file)) => restore(args, file, &progress)?,

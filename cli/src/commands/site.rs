@@ -15,6 +15,7 @@ use serde_json::json;
 use setup::{Site, recovery};
 
 use super::service::{self, Parent};
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::on_terminal;
@@ -46,9 +47,8 @@ pub struct SiteArgs {
     /// Run the server or the mount in this process, and print a line `ready …`
     #[arg(long)]
     pub foreground: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
     #[command(flatten)]
     parent: Parent,
 }
@@ -94,7 +94,7 @@ impl SiteArgs {
     /// Starts the machine, and prints its name, role and region once it is ready. A client that `is_new` replaces the
     /// mount of its former identity.
     pub fn start(&self, launch: &Launch, cluster: Cluster, is_new: bool) -> Result<Exit> {
-        let json = self.json;
+        let json = self.output.json;
         let has_new_keys = self.bucket.is_some();
         let program = Program { progress: on_terminal(!json), ..service::program() };
         launch.start(cluster, is_new, &program, move |cluster| report(cluster, has_new_keys, json))?;

@@ -12,7 +12,7 @@ use fs_client::connect::ClientOptions;
 use multicast::Level;
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, red, say, say_all, yellow};
 use crate::progress::on_terminal;
@@ -40,16 +40,14 @@ enum Action {
     /// Show the newest level that each node supports, and each group's level
     #[command(after_help = "Examples:\n  globalfs upgrade status\n  globalfs upgrade status --json | jq .can_finish")]
     Status {
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Raise all groups to the newest level. This cannot be undone
     #[command(after_help = "Examples:\n  globalfs upgrade finish")]
     Finish {
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 
@@ -61,8 +59,8 @@ pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let work = async |client: &fs_client::Client| {
         let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &on_terminal(false) };
         match args.action {
-            Action::Status { json } => status(&operator, json).await,
-            Action::Finish { json } => finish(&operator, json).await,
+            Action::Status { output } => status(&operator, output.json).await,
+            Action::Finish { output } => finish(&operator, output.json).await,
         }
     };
     runtime.block_on(tool::with_client(&cluster, &client_options, work))

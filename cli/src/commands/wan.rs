@@ -9,7 +9,7 @@ use cluster::units::TimeSpan;
 use net::wan::{self, Matrix};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{Table, red, say, say_all};
@@ -114,9 +114,8 @@ Each node and mount gets this bandwidth for itself, behind a queue of 250 ms. Re
   globalfs wan show
   globalfs wan show --json | jq .cuts")]
     Show {
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 
@@ -127,8 +126,8 @@ pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
         let problem = format!("{}: no emulated network; add a [wan] section with a `file`", cluster.file.display());
         return Err(Failure::new(ErrorKind::Config, problem));
     };
-    if let Action::Show { json } = &args.action {
-        show(&wan::read_file(&file).or_kind(ErrorKind::Config)?, *json);
+    if let Action::Show { output } = &args.action {
+        show(&wan::read_file(&file).or_kind(ErrorKind::Config)?, output.json);
         return Ok(Exit::Done);
     }
     change(&file, &args.action)?;

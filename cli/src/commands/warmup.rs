@@ -10,6 +10,7 @@ use datastore::Warm;
 use indicatif::HumanBytes;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 use crate::progress::on_terminal;
@@ -43,9 +44,8 @@ pub struct WarmupArgs {
     /// Number of files to process in parallel
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Walks the paths and acts on their files.
@@ -65,8 +65,8 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
         Warm::Load
     };
     let Report { files, bytes, cached, problems } =
-        warmup::run(&paths, action, args.threads, &on_terminal(!args.json))?;
-    if args.json {
+        warmup::run(&paths, action, args.threads, &on_terminal(!args.output.json))?;
+    if args.output.json {
         let key = if args.evict { "evicted_bytes" } else { "cached_bytes" };
         say!("{}", json!({ "schema": 1, "files": files, "bytes": bytes, key: cached, "problems": problems }));
     } else {

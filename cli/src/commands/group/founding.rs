@@ -9,6 +9,7 @@ use fs_client::connect::ClientOptions;
 use serde_json::json;
 
 use super::{ChangeOptions, conclude};
+use crate::args::OutputArgs;
 use crate::args::list_item;
 use crate::exit::Exit;
 use crate::output::say;
@@ -28,9 +29,8 @@ pub struct CreateArgs {
 pub struct DeleteArgs {
     /// The group
     group: String,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
@@ -52,7 +52,7 @@ pub async fn delete(
 ) -> Result<Exit> {
     let group = operator.cluster.group(&args.group)?;
     founding::delete(operator, file, client_options, group).await?;
-    match args.json {
+    match args.output.json {
         true => say!("{}", json!({ "schema": 1, "group": group.name })),
         false => say!("group {} is deleted", group.name),
     }

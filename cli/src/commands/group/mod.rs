@@ -19,7 +19,7 @@ use cluster::units::TimeSpan;
 use fs_client::connect::{ClientOptions, topology};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::on_terminal;
@@ -56,9 +56,8 @@ enum Action {
     List {
         /// Only this group
         group: Option<String>,
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Create a group; `globalfs place set` puts directories there
     #[command(after_help = "Examples:
@@ -117,9 +116,8 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
     Auto {
         /// The group [default: all]
         group: Option<String>,
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Make one replica the only voter of a group that has permanently lost a quorum of its disks
     #[command(after_help = recover::HELP)]
@@ -147,9 +145,8 @@ struct ChangeOptions {
     /// How long to wait for a new member to catch up; it continues after a timeout
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: TimeSpan,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Runs the subcommand.
@@ -169,14 +166,14 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
             cluster: &cluster,
             client,
             timeout: options.map_or(ANSWER_TIMEOUT, |options| options.timeout.0),
-            progress: if options.is_some_and(|options| !options.json) { &verbose } else { &quiet },
+            progress: if options.is_some_and(|options| !options.output.json) { &verbose } else { &quiet },
         };
         match &args.action {
-            Action::List { group, json } => list::run(&operator(None), group.as_deref(), *json).await,
+            Action::List { group, output } => list::run(&operator(None), group.as_deref(), output.json).await,
             Action::Create(args) => founding::create(&operator(Some(&args.options)), &file, args).await,
             Action::Delete(args) => {
                 founding::delete(
-                    &Operator { progress: &on_terminal(!args.json), ..operator(None) },
+                    &Operator { progress: &on_terminal(!args.output.json), ..operator(None) },
                     &file,
                     &client_options,
                     args,
@@ -194,7 +191,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
                 replace(&operator(Some(options)), group, old, new, options).await
             }
             Action::Move(args) => relocate::run(&operator(None), &file, args).await,
-            Action::Auto { group, json } => release(&operator(None), group.as_deref(), *json).await,
+            Action::Auto { group, output } => release(&operator(None), group.as_deref(), output.json).await,
             Action::Recover(args) => recover::run(&operator(None), &client_options, args).await,
             Action::Skip(args) => skip::run(&operator(None), args).await,
         }
@@ -260,7 +257,7 @@ async fn replace(operator: &Operator<'_>, name: &str, old: &str, new: &str, opti
 
 /// Prints the summary and, with `--json`, the current members.
 async fn conclude(operator: &Operator<'_>, group: &Group, options: &ChangeOptions, summary: &str) -> Result<Exit> {
-    if !options.json {
+    if !options.output.json {
         say!("{summary}");
         return Ok(Exit::Done);
     }

@@ -11,6 +11,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::ClientOptions;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -37,9 +38,8 @@ pub struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Warns of possible losses, asks for confirmation, and forces the new membership.
@@ -51,7 +51,7 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
     recover::force(operator, group, from, &survivor, &keep).await?;
     let tree = tree::reconcile(operator, client_options).await;
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
-    match args.json {
+    match args.output.json {
         true => say!(
             "{}",
             json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,

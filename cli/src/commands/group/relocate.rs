@@ -8,6 +8,7 @@ use cluster::error::Result;
 use cluster::units::TimeSpan;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::Consent;
@@ -32,20 +33,20 @@ pub struct MoveArgs {
     /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten)]
     consent: Consent,
 }
 
 pub async fn run(operator: &Operator<'_>, file: &Cluster, args: &MoveArgs) -> Result<Exit> {
-    let operator = &Operator { timeout: args.timeout.0, progress: &args.consent.progress(!args.json), ..*operator };
+    let operator =
+        &Operator { timeout: args.timeout.0, progress: &args.consent.progress(!args.output.json), ..*operator };
     let group = operator.cluster.group(&args.group)?;
     let moving = relocate::run(operator, file, group, &args.to, args.dry_run);
     let relocate::Report { from, voters } = operator.explaining_delays(moving).await?;
     let (name, new, old) = (&group.name, voters.join(", "), from.join(", "));
-    match (args.json, args.dry_run) {
+    match (args.output.json, args.dry_run) {
         (true, dry_run) => say!(
             "{}",
             json!({ "schema": 1, "group": name, "region": args.to, "voters": voters, "from": from, "dry_run": dry_run })

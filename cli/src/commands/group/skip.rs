@@ -7,6 +7,7 @@ use cluster::error::Result;
 use serde_json::json;
 
 use super::recover::confirm;
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -28,9 +29,8 @@ pub struct SkipArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Checks that no replica has executed the entry, asks for confirmation, and waits until the group has continued.
@@ -41,7 +41,7 @@ pub async fn run(operator: &Operator<'_>, args: &SkipArgs) -> Result<Exit> {
         confirm(group, args.yes)?;
     }
     let next = skip::skip(operator, group, entry).await?;
-    match (args.json, &next) {
+    match (args.output.json, &next) {
         (true, _) => say!("{}", json!({ "schema": 1, "group": group.name, "skipped": entry, "halt": next })),
         (false, None) => say!("group {} has skipped entry {entry}; run `globalfs fsck --online`", group.name),
         (false, Some(next)) => say!("group {} has skipped entry {entry}, and has halted again: {next}", group.name),

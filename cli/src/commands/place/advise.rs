@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::set::in_words;
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::{find, tool};
@@ -31,9 +31,8 @@ pub struct AdviseArgs {
     /// How far to look back, up to a day
     #[arg(long, value_name = "TIME", default_value = "1h")]
     last: TimeSpan,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub fn run(runtime: &Runtime, globals: &Globals, args: &AdviseArgs, deadline: Duration) -> Result<Exit> {
@@ -43,7 +42,7 @@ pub fn run(runtime: &Runtime, globals: &Globals, args: &AdviseArgs, deadline: Du
     let plan = advise::Plan { period: args.last.0, saving_min: Duration::from_secs(1), estimates: true };
     runtime.block_on(tool::with_client(&cluster, &options, async |client| {
         let report = advise::report(client, &cluster, plan).await?;
-        if args.json {
+        if args.output.json {
             let mut document = json!(report);
             document["schema"] = 1.into();
             say!("{document}");

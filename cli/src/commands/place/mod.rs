@@ -20,7 +20,7 @@ use fs_client::connect::{self, ClientOptions};
 use serde_json::json;
 
 use super::service::Parent;
-use crate::args::{Globals, list_item};
+use crate::args::{Globals, OutputArgs, list_item};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::progress::on_terminal;
@@ -69,9 +69,8 @@ unavailable while that region is. Nothing moves. The directories of other region
         /// How many levels below the root to look
         #[arg(long, default_value_t = 2, value_name = "N")]
         depth: usize,
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Publish additions in the configuration file to the cluster, and create missing placed directories and learners
     #[command(after_help = "Examples:
@@ -104,9 +103,8 @@ struct AutoArgs {
     /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten)]
     parent: Parent,
 }
@@ -126,11 +124,11 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
                 set_rule(client, &target, rule).await
             }))
         }
-        Action::List { depth, json } => {
+        Action::List { depth, output } => {
             let (cluster, region) = find::current(globals)?;
             let client_options = ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
-                list(client, &cluster, *depth, *json).await
+                list(client, &cluster, *depth, output.json).await
             }))
         }
         Action::Apply { parent } => {
@@ -196,8 +194,8 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
     let (path, depth) = (&target.path, (!args.off).then_some(args.depth));
     let plan = auto::Plan { path, regions: &args.regions, depth, creates: args.create, is_dry_run: args.dry_run };
     let auto::Report { groups, kept_regions } =
-        auto::set(client, &target.cluster, &plan, &on_terminal(!args.json)).await?;
-    if args.json {
+        auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
+    if args.output.json {
         let document = json!({
             "schema": 1, "path": path, "depth": depth, "groups": groups, "kept_regions": kept_regions,
             "dry_run": args.dry_run,

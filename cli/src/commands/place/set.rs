@@ -16,7 +16,7 @@ use indicatif::HumanCount;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::args::{Globals, list_item};
+use crate::args::{Globals, OutputArgs, list_item};
 use crate::exit::Exit;
 use crate::output::say;
 use crate::progress::on_terminal;
@@ -56,9 +56,8 @@ pub struct SetArgs {
     /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Duration) -> Result<Exit> {
@@ -92,7 +91,7 @@ fn say_estimate(takes: Estimate) {
 
 async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let takes = Some(estimate::of_path(client, cluster, path, Some(group)).await?).filter(|_| !args.no_move);
-    if args.json {
+    if args.output.json {
         say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "takes": takes, "dry_run": true }));
         return Ok(());
     }
@@ -103,11 +102,11 @@ async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: 
 }
 
 async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
-    let progress = on_terminal(!args.no_move && !args.json);
+    let progress = on_terminal(!args.no_move && !args.output.json);
     place::create_own_directory(client, path, group).await?;
     let place::Report { progress: MoveProgress { moved, kept, .. }, kept_regions } =
         place::set(client, cluster, path, group, !args.no_move, &progress).await?;
-    if args.json {
+    if args.output.json {
         let document = json!({
             "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
         });
@@ -137,10 +136,10 @@ async fn spread(
     Target { cluster, path, .. }: &Target,
     args: &SetArgs,
 ) -> Result {
-    let operator = Operator { cluster, client, timeout: CATCH_UP_TIMEOUT, progress: &on_terminal(!args.json) };
+    let operator = Operator { cluster, client, timeout: CATCH_UP_TIMEOUT, progress: &on_terminal(!args.output.json) };
     let plan = survive::Plan { path, regions: &args.survive, group: args.group.as_deref(), is_dry_run: args.dry_run };
     let survive::Report { group, voters, moved, update_ms, takes } = survive::set(&operator, options, &plan).await?;
-    if args.json {
+    if args.output.json {
         let update_ms = serde_json::Map::from_iter(update_ms.into_iter().map(|(region, ms)| (region, ms.into())));
         let document = json!({
             "schema": 1, "path": path, "group": group, "survives": args.survive, "voters": voters, "moved": moved,

@@ -10,6 +10,7 @@ use cluster::error::Result;
 use fs_client::connect::ClientOptions;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -26,9 +27,8 @@ pub struct ReturnArgs {
     /// Delete the old replicas and let the region return; without this nothing in the cluster changes
     #[arg(long)]
     yes: bool,
-    /// Print one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 pub async fn run(
@@ -41,7 +41,7 @@ pub async fn run(
     let plan = Plan { region, save: args.save.as_deref(), discards: args.discard, is_confirmed: args.yes };
     let Report { updates, problems, has_returned: returns, failure } =
         comeback::run(operator, file, client_options, &plan).await?;
-    if args.json {
+    if args.output.json {
         let report = json!({
             "schema": 1,
             "region": region.name,

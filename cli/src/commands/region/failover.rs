@@ -11,6 +11,7 @@ use cluster::text::counted;
 use fs_client::connect::ClientOptions;
 
 use super::risk;
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -33,9 +34,8 @@ pub struct FailoverArgs {
     /// Where the list of lost files is kept [default: failover-REGION.json]
     #[arg(long, value_name = "FILE")]
     list: Option<PathBuf>,
-    /// Print one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 pub async fn run(
@@ -52,7 +52,7 @@ pub async fn run(
         tell!("after the failover, {promise}");
     }
     if !args.yes {
-        match args.json {
+        match args.output.json {
             true => say!("{}", plan.as_json()),
             false => {
                 risk::show(&plan.risk, region);
@@ -71,7 +71,7 @@ pub async fn run(
     let Outcome { region, risk: after, rescued, unfenced, tree, document } =
         failover::run(operator, file, client_options, &plan, &list).await?;
     let names = plan.forced_names();
-    if args.json {
+    if args.output.json {
         say!("{document}");
     } else {
         risk::show(&after, &region);

@@ -7,6 +7,7 @@ use cluster::error::Result;
 use cluster::units::TimeSpan;
 use serde_json::json;
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 
@@ -23,9 +24,8 @@ pub struct FollowArgs {
     /// How long to wait for each learner to catch up; it continues after a timeout
     #[arg(long, value_name = "TIME", default_value = "1h")]
     pub timeout: TimeSpan,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
@@ -38,7 +38,7 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
         ));
     }
 
-    if args.json {
+    if args.output.json {
         let groups = replicas.iter().map(
             |Replica { group, node, is_added }| json!({ "group": group.name, "node": node.name, "added": is_added }),
         );

@@ -20,7 +20,7 @@ use cluster::process;
 use fs_client::connect::{ClientOptions, topology};
 use serde_json::json;
 
-use crate::args::Globals;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
 use crate::progress::on_terminal;
@@ -50,9 +50,8 @@ enum Action {
     /// Show the regions with their buckets and nodes
     #[command(after_help = "Examples:\n  globalfs region list\n  globalfs region list --json | jq '.regions[].bucket'")]
     List {
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Add a region
     #[command(after_help = "Examples:
@@ -87,9 +86,8 @@ their learners.")]
         /// Give the region no learners
         #[arg(long)]
         no_follow: bool,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Give a region a replica of every group, so that its mounts read names, attributes and small files nearby
     #[command(after_help = "Examples:
@@ -130,9 +128,8 @@ doubled, and control characters and bytes that are not UTF-8 are written as \\xH
     Risk {
         /// The region
         region: String,
-        /// Print one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
     /// Continue without a region that is lost
     #[command(after_help = "Examples:
@@ -168,23 +165,22 @@ in place, and the command says whether other regions still use it.")]
         /// Give up the past versions of files that only its bucket has; reading them in a snapshot then gives EIO
         #[arg(long)]
         force: bool,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: OutputArgs,
     },
 }
 
 impl Action {
     fn is_json(&self) -> bool {
         match self {
-            Action::List { json }
-            | Action::Add { json, .. }
-            | Action::Risk { json, .. }
-            | Action::Remove { json, .. } => *json,
-            Action::Follow(args) => args.json,
-            Action::Set(args) => args.json,
-            Action::Failover(args) => args.json,
-            Action::Return(args) => args.json,
+            Action::List { output }
+            | Action::Add { output, .. }
+            | Action::Risk { output, .. }
+            | Action::Remove { output, .. } => output.json,
+            Action::Follow(args) => args.output.json,
+            Action::Set(args) => args.output.json,
+            Action::Failover(args) => args.output.json,
+            Action::Return(args) => args.output.json,
         }
     }
 }
@@ -192,8 +188,8 @@ impl Action {
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
-    if let Action::List { json } = args.action {
-        return Ok(list(&topology::current(file), json));
+    if let Action::List { output } = args.action {
+        return Ok(list(&topology::current(file), output.json));
     }
     let cluster = topology::required(&file)?;
     let options =
@@ -209,20 +205,20 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
         let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &progress };
         match &args.action {
             Action::List { .. } => Ok(Exit::Done),
-            Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, json } => {
+            Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, output } => {
                 let follow = (*follow || *no_follow).then(|| (*follow).into());
                 let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
                 let new = NewRegion { name: region, bucket, follow, access: *access, is_checked: !no_check };
-                Ok(show_added(&cluster, &add::run(client, &file, &cluster, new).await?, *json))
+                Ok(show_added(&cluster, &add::run(client, &file, &cluster, new).await?, output.json))
             }
             Action::Set(args) => set::run(&operator, &file, &client_options, args).await,
-            Action::Risk { region, json } => {
+            Action::Risk { region, output } => {
                 let region = cluster.region(region)?;
                 let risk = admin::region::risk::assess(&operator, &client_options, region)
                     .await?
                     .with_promises(&operator)
                     .await;
-                if *json {
+                if output.json {
                     say!("{}", risk.as_json(region))
                 } else {
                     risk::show(&risk, region)
@@ -235,8 +231,8 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
                 let operator = Operator { timeout: args.timeout.0, ..operator };
                 follow::run(&operator, args).await
             }
-            Action::Remove { region, force, json } => {
-                remove(&operator, &file, &client_options, region, *force, *json).await
+            Action::Remove { region, force, output } => {
+                remove(&operator, &file, &client_options, region, *force, output.json).await
             }
         }
     };

@@ -14,6 +14,7 @@ use fs_client::connect::ClientOptions;
 use serde_json::{Value, json};
 use setup::rotation::{self, Rotated};
 
+use crate::args::OutputArgs;
 use crate::exit::Exit;
 use crate::output::say;
 
@@ -44,9 +45,8 @@ pub struct SetArgs {
     /// Change the bucket even if some files cannot be copied there, and so cannot be read; or accept any endpoint in --keys
     #[arg(long, conflicts_with_all = ["access", "follow", "cloud"])]
     force: bool,
-    /// Print the result as one JSON object
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 pub async fn run(
@@ -58,16 +58,16 @@ pub async fn run(
     let region = operator.cluster.region(&args.region)?;
     if let Some(follow) = args.follow {
         set::follow(operator, file, region, follow).await?;
-        return Ok(show_setting(region, "follow", &json!(follow), args.json));
+        return Ok(show_setting(region, "follow", &json!(follow), args.output.json));
     }
     if let Some(cloud) = &args.cloud {
         set::cloud(operator.client, file, region, cloud).await?;
-        return Ok(show_setting(region, "cloud", &json!(cloud), args.json));
+        return Ok(show_setting(region, "cloud", &json!(cloud), args.output.json));
     }
 
     match (args.access, &args.keys) {
         (None, Some(keys)) if args.bucket.is_none() => set_keys(operator, region, keys, args).await,
-        (Some(access), _) => set_access(operator.client, file, region, access, args.json).await,
+        (Some(access), _) => set_access(operator.client, file, region, access, args.output.json).await,
         (None, _) => set_bucket(operator, file, client_options, region, args).await,
     }
 }
@@ -84,7 +84,7 @@ async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, args: &
     let rotated = rotation::rotate(operator, region, keys, args.force).await?;
     let Rotated { lacking, sharing, .. } = &rotated;
     let name = &region.name;
-    match args.json {
+    match args.output.json {
         true => {
             say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }))
         }
@@ -149,7 +149,7 @@ async fn set_bucket(
     let Switched { regions: names, bucket, copied, requested, fate } =
         set::bucket(operator, file, client_options, region, &new).await?;
     let name = &region.name;
-    if args.json {
+    if args.output.json {
         say!(
             "{}",
             json!({
