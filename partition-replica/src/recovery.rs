@@ -154,8 +154,8 @@ fn found_group(
     state.found(overlay.into_writes(), &FoundingRecord::new(config, info).encode())
 }
 
-/// Compares the configuration with the stored founding record, which wins. Different voters are an error: they would form
-/// different quorums.
+/// Compares the configuration with the stored founding record, which wins. Different voters are an error: they would
+/// form different quorums.
 fn check_founding_record(config: &NodeConfig, info: &GroupInfo, state: &GroupState, found: &[u8]) -> Result<()> {
     let found: FoundingRecord = serde_json::from_slice(found)
         .map_err(|error| state.damaged(format!("cannot read the group's founding settings: {error}")))?;

@@ -351,8 +351,8 @@ pub struct GroupStatus {
     /// This process has written the last entry as primary, so it knows which entries it has acknowledged.
     #[serde(default)]
     pub has_written_last: bool,
-    /// The ballot's round, its owner and the index of the last unapplied entry with a client's command; all zero if there
-    /// is none. Older releases do not report it.
+    /// The ballot's round, its owner and the index of the last unapplied entry with a client's command; all zero if
+    /// there is none. Older releases do not report it.
     #[serde(default)]
     pub last_unapplied_command: Option<(u64, Option<u32>, u64)>,
     /// The highest index known here to be committed.

@@ -49,7 +49,7 @@ enum Action {
     Client {
         #[command(flatten)]
         terms: Terms,
-        /// Lock each of these clients out, and free its place, once it has been gone for so long
+        /// Lock each of these clients out, and free its place, once it has been gone for this long
         #[arg(long, value_name = "TIME")]
         expire_after: Option<TimeSpan>,
     },

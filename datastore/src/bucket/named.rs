@@ -137,7 +137,8 @@ impl Bucket {
         self.check_step("read from it", async || fence::read_epoch(self).await).await
     }
 
-    /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not count.
+    /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not
+    /// count.
     pub async fn was_handed_over(&self, former: &Owner) -> Result<bool> {
         Ok(self.stamp().await?.is_some_and(|stamp| Stamp::succeeds(&stamp, former)))
     }

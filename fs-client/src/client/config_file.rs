@@ -67,7 +67,8 @@ impl ConnectOptions {
         ConnectOptions { memory: Some(bytes), ..self }
     }
 
-    /// Caches up to `bytes` of file contents in a directory that no other process uses. By default there is no such cache.
+    /// Caches up to `bytes` of file contents in a directory that no other process uses. By default there is no such
+    /// cache.
     #[must_use]
     pub fn disk_cache(self, directory: impl Into<PathBuf>, bytes: u64) -> ConnectOptions {
         ConnectOptions { disk_cache: Some((directory.into(), bytes)), ..self }

@@ -134,8 +134,8 @@ impl Client {
         self.engine.adopt(clock).await
     }
 
-    /// Commits all written data, and returns a token for all that this client has then seen and written. Its text can go
-    /// into a message or a file, and `globalfs clock wait` accepts it too.
+    /// Commits all written data, and returns a token for all that this client has then seen and written. Its text can
+    /// go into a message or a file, and `globalfs clock wait` accepts it too.
     pub async fn clock_token(&self) -> Result<ClockToken> {
         Ok(self.fs.clock_token().await?)
     }

@@ -99,7 +99,8 @@ impl SessionRecords {
     }
 }
 
-/// The positions of single updates are not recorded, so each inode with `sync` counts as updated at the inherited clock.
+/// The positions of single updates are not recorded, so each inode with `sync` counts as updated at the inherited
+/// clock.
 fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
     let unsynced = BTreeSet::from_iter(handover.inherited().filter_map(|record| match record {
         Record::Unsynced(ino) => Some(ino),

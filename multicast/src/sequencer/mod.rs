@@ -424,7 +424,7 @@ impl Sequencer {
             if self.multis.contains(id) {
                 self.advance_multi(cx, id);
             } else if self.held.contains_key(&id)
-                && !self.steps_aside(cx, id)
+                && !self.set_aside_or_requeue(cx, id)
                 && self.conflicts.blocker_of(id).is_none()
             {
                 if let Some(BlockedCommand { timestamp, command, .. }) = self.held.remove(&id) {

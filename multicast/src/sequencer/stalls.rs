@@ -50,7 +50,7 @@ impl Sequencer {
 
     /// Takes a held command out of the queues if a stalled command blocks it, and queues it again with a new timestamp
     /// once none does. True while the command is set aside.
-    pub(super) fn steps_aside(&mut self, cx: &CallContext<'_>, id: CommandId) -> bool {
+    pub(super) fn set_aside_or_requeue(&mut self, cx: &CallContext<'_>, id: CommandId) -> bool {
         let Some(held) = self.held.get(&id) else { return false };
         let is_queued = self.conflicts.contains(id);
         // A command that is set aside would get a new timestamp, so every stalled command precedes it.

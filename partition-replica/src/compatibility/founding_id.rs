@@ -1,8 +1,8 @@
 //! The random number that tells two clusters apart that were founded from the same files and certificates.
 //!
-//! A `cluster.toml` may found a cluster at any level, so the id cannot have a row of its own. It is stored as the number
-//! of a retired writer of blobs, in a region that cannot exist: `global` records such a writer when it is told that one
-//! of its blobs was deleted. Every level keeps these rows for ever, and shows them to no mount.
+//! A `cluster.toml` may found a cluster at any level, so the id cannot have a row of its own. It is stored as the
+//! number of a retired writer of blobs, in a region that cannot exist: `global` records such a writer when it is told
+//! that one of its blobs was deleted. Every level keeps these rows for ever, and shows them to no mount.
 //!
 //! An id has 24 bits that are all set, the low 8 bits of the number of the cluster's restore, and 32 random bits.
 

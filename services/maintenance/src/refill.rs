@@ -56,7 +56,7 @@ pub async fn request_scrub(client: &Client, region: &Region) -> Result {
 }
 
 /// Runs `scrub`, which must cover the region's whole bucket, and then records that the copies in that bucket count.
-pub async fn certifying(
+pub async fn scrub_and_record(
     client: &Client,
     cluster: &Cluster,
     region: &Region,

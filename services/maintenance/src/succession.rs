@@ -102,7 +102,7 @@ format!("{} records that the cluster has continued without this node, and cannot
 
     /// Looks for marks in the bucket of the node's region and in a random one, so that the cost does not grow with the
     /// cluster.
-    pub async fn check_some(&mut self, cluster: &Cluster) {
+    pub async fn check_own_and_random(&mut self, cluster: &Cluster) {
         let other = cluster.regions.choose(&mut rand::rng()).filter(|other| other.name != self.node.region);
         self.check(cluster, cluster.region(&self.node.region).into_iter().chain(other).collect()).await;
     }

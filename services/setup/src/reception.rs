@@ -80,7 +80,7 @@ impl Reception {
         let reply = reply.map_err(|failure| (failure.kind, failure.message()));
         if peer.role == Role::Joiner {
             let refusal = reply.as_ref().err().map(|(_, why)| why);
-            tracing::info!(token = config::roster::short(&key.id().to_string()), from = %connection.remote_address(), refusal, "a token was shown");
+            tracing::info!(token = config::roster::short(&key.id().to_string()), from = %connection.remote_address(), refusal, "a machine has presented a token");
         }
 
         let _lost = sender.send(json!(reply).to_string().into()).await;

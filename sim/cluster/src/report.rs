@@ -21,7 +21,7 @@ use crate::job::Job;
 use crate::steps;
 
 /// The timeline quotes at most this many bytes of each output stream of a command. With `--log` it quotes all.
-const QUOTED_CHARS_MAX: usize = 400;
+const QUOTED_BYTES_MAX: usize = 400;
 
 static REPORT: LazyLock<Mutex<Report>> = LazyLock::new(Mutex::default);
 
@@ -102,7 +102,7 @@ pub fn note(who: &str, what: impl Display) {
 
 /// Adds a process's output to the timeline, but not to the hash.
 pub fn quote(text: &str) {
-    let limit = if REPORT.lock().is_verbose { usize::MAX } else { QUOTED_CHARS_MAX };
+    let limit = if REPORT.lock().is_verbose { usize::MAX } else { QUOTED_BYTES_MAX };
     for line in text[..text.floor_char_boundary(limit)].lines().filter(|line| !line.is_empty()) {
         print("", format_args!("  | {line}"));
     }

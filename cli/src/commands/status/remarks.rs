@@ -1,4 +1,5 @@
-//! The lines that `globalfs status` prints below its tables: details that are no alarms, and then the alarms of `health`.
+//! The lines that `globalfs status` prints below its tables: details that are no alarms, and then the alarms of
+//! `health`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -55,7 +55,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
                 copy.is_pinned
                     || copy.region == blob.origin
                     || regions.contains(&copy.region)
-                    || suspensions.has_substitute(copy.region)
+                    || suspensions.is_substitute(copy.region)
             };
             let is_known = |region: &u16| *region == blob.origin || known.get(*region).is_some();
             if known.regions.iter().all(is_wanted) && regions.iter().all(is_known) {

@@ -45,7 +45,7 @@ impl Suspensions {
 
     /// Whether `region` is the substitute of some suspended region.
     #[must_use]
-    pub fn has_substitute(&self, region: u16) -> bool {
+    pub fn is_substitute(&self, region: u16) -> bool {
         self.0.values().any(|substitute| *substitute == Some(region))
     }
 

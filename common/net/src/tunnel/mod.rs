@@ -54,7 +54,7 @@ struct Shared {
     accepted: RwLock<HashMap<SocketAddr, Arc<Outbox>>>,
     is_ipv6: bool,
     /// The backoff after refusals by the HTTP proxy.
-    logins: proxy::Logins,
+    logins: proxy::ProxyBackoff,
     runtime: Handle,
 }
 
@@ -76,7 +76,7 @@ impl TunnelSocket {
             identity: identity.into(),
             inbox: sender,
             accepted: RwLock::default(),
-            logins: proxy::Logins::default(),
+            logins: proxy::ProxyBackoff::default(),
             is_ipv6: udp.local_addr()?.is_ipv6(),
             runtime: Handle::current(),
         });

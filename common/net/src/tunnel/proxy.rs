@@ -36,7 +36,7 @@ pub(super) fn shown(proxy: &Intercept) -> String {
 /// Backs off after a proxy's refusals, because a proxy may lock an account after many wrong passwords. A refused login
 /// pauses the requests for all nodes; any other failure pauses only those for its node.
 #[derive(Debug, Default)]
-pub(super) struct Logins(Mutex<HashMap<Subject, Refusals>>);
+pub(super) struct ProxyBackoff(Mutex<HashMap<Subject, Refusals>>);
 
 /// What a proxy has refused.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -54,7 +54,7 @@ struct Refusals {
     answer: String,
 }
 
-impl Logins {
+impl ProxyBackoff {
     pub(super) async fn connect(&self, proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
         let subjects = [Subject::Login, Subject::Node(node)];
         for subject in &subjects {
@@ -137,7 +137,7 @@ mod tests {
             }
         };
         let dial = async {
-            let logins = Logins::default();
+            let logins = ProxyBackoff::default();
             for _ in 0..200 {
                 assert!(logins.connect(&proxy, address).await.unwrap_err().to_string().contains(code));
             }

@@ -1,9 +1,9 @@
 //! Copies a tree from a past state without copying its contents: clones, and the undoing of changes.
 //!
-//! The copy is built in a hidden directory beside its target, the *staging directory*, and appears by one rename. Only where
-//! directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The staging directory's name follows
-//! from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two running
-//! commands apart.
+//! The copy is built in a hidden directory beside its target, the *staging directory*, and appears by one rename. Only
+//! where directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The staging directory's
+//! name follows from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two
+//! running commands apart.
 
 mod checks;
 mod parents;

@@ -1,8 +1,8 @@
 //! Replaces the entries of a directory that [stays](super::replaced).
 //!
-//! No rename crosses a subvolume's border, so the copy is built in a staging directory inside that directory. A subvolume's quota
-//! is raised meanwhile. The old limits are first noted outside, where no tenant can change them and where the next run
-//! finds them if this one is killed.
+//! No rename crosses a subvolume's border, so the copy is built in a staging directory inside that directory. A
+//! subvolume's quota is raised meanwhile. The old limits are first noted outside, where no tenant can change them and
+//! where the next run finds them if this one is killed.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,8 @@ pub(super) async fn raise_quotas(
     Ok(has_raised)
 }
 
-/// Gives the subvolumes that are noted in a staging directory their own quotas again, unless somebody has set others since.
+/// Gives the subvolumes that are noted in a staging directory their own quotas again, unless somebody has set others
+/// since.
 pub(super) async fn lower_quotas(client: &Client, staging_dir: NodeRef) -> Result<()> {
     let fs = client.fs();
     let notes = match fs.names().lookup(staging_dir, &NOTES).await {

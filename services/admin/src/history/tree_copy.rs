@@ -151,7 +151,8 @@ impl<'a> TreeCopy<'a> {
         self.totals.take()
     }
 
-    /// Copies `source` to [`COPY`] in the staging directory, with all below it but the directories that stay below `spot`.
+    /// Copies `source` to [`COPY`] in the staging directory, with all below it but the directories that stay below
+    /// `spot`.
     pub(super) async fn copy(
         &self,
         source: &Attr,

@@ -168,7 +168,7 @@ impl Enforcer<'_> {
         }
 
         let problem = format!(
-            "contents of {} have no second copy, and copying fails or has stopped: see `globalfs data status`, and repeat the command",
+            "contents of {} have too few copies, and copying fails or has stopped: see `globalfs data status`, and repeat the command",
             plain(path)
         );
         Failure::new(ErrorKind::Incomplete, problem)

@@ -33,7 +33,8 @@ const TOPOLOGY_READ_TIME: Duration = Duration::from_secs(1);
 
 /// What the operator has decided. Regions and nodes are given by name.
 pub struct Choices<'a> {
-    /// The region whose bucket gets the blobs that can still be read; by default the substitute, or the first other one.
+    /// The region whose bucket gets the blobs that can still be read; by default the substitute, or the first other
+    /// one.
     pub rescue_region: Option<&'a str>,
     /// The region that gets the lost one's copies until that returns.
     pub substitute: Option<&'a str>,

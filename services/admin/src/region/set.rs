@@ -305,7 +305,7 @@ async fn request_copies(operator: &Operator<'_>, client_options: &ClientOptions,
         let scrub =
             Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, counter };
         let mut findings = Findings::default();
-        refill::certifying(client, cluster, region, scrub.run(&mut findings, |_| ())).await?;
+        refill::scrub_and_record(client, cluster, region, scrub.run(&mut findings, |_| ())).await?;
         requested += findings.lost + findings.damaged;
     }
     Ok(requested)

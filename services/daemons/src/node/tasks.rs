@@ -112,7 +112,7 @@ pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succe
         let has_failing_bucket = status.observations.buckets.iter().any(|report| report.problem.is_some());
         if has_failing_bucket || status.peers.values().any(|link| !link.connected) {
             let cluster = present.borrow().clone();
-            handle.block_on(succession.check_some(&cluster));
+            handle.block_on(succession.check_own_and_random(&cluster));
             sender.send_replace(succession.clone());
         }
     };

@@ -181,7 +181,7 @@ impl Namespace<'_> {
             !copy.is_pinned
                 && copy.region != origin
                 && !group.contains(&copy.region)
-                && !suspensions.has_substitute(copy.region)
+                && !suspensions.is_substitute(copy.region)
         })
     }
 
@@ -220,8 +220,8 @@ impl Namespace<'_> {
         )
     }
 
-    /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each move
-    /// would give it the grace period of a new blob.
+    /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each
+    /// move would give it the grace period of a new blob.
     fn take_over_debt(&mut self, blob: StoredBlob, target: u16) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist: true };

@@ -71,8 +71,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Drops this group's `copy` of an inode. Both may have been written since they parted, so a file with other contents
-    /// stays as a new inode. The next repair gives that a name.
+    /// Drops this group's `copy` of an inode. Both may have been written since they parted, so a file with other
+    /// contents stays as a new inode. The next repair gives that a name.
     fn give_way(&mut self, copy: &Attr, kept: &Attr, now: TimeNs) -> Result<(), Error> {
         self.finish_deferred(copy.ino)?;
         for flock in [false, true] {

@@ -1,5 +1,5 @@
-//! Who updates which trees, and the moves that would save waiting. It rests on the [counts](metadata::wire::writers) that
-//! clients report, and prices each update as [`explain`](health::explain) does, with measured round trips.
+//! Who updates which trees, and the moves that would save waiting. It rests on the [counts](metadata::wire::writers)
+//! that clients report, and prices each update as [`explain`](health::explain) does, with measured round trips.
 
 mod choice;
 
@@ -30,7 +30,8 @@ use crate::spread::vital_region;
 
 /// `status` and the console point out a move that saves so much waiting in an hour.
 pub const NOTABLE_SAVING: Duration = Duration::from_secs(600);
-/// In the lab, a region of three small nodes has the spare processor time to follow about one and a half times this rate.
+/// In the lab, a region of three small nodes has the spare processor time to follow about one and a half times this
+/// rate.
 const FOLLOWED_RATE_MAX: f64 = 10_000.0;
 const MOVES_MAX: usize = 20;
 const READS_AT_ONCE: usize = 128;
