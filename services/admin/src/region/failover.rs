@@ -226,6 +226,11 @@ pub async fn run<'a>(
 /// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.
 /// A node that it lacks was not asked, although it may be the only one with a promised update.
 fn check_plan_is_complete(planned: &Cluster, current: &Topology) -> Result {
+    // `current` also has the groups that only the operator's file names. No repetition would add those to the plan.
+    if current.rank() <= (planned.epoch, planned.topology_version) {
+        return Ok(());
+    }
+
     let mut groups = current.groups.iter().filter(|entry| !entry.removed);
     let missed_group = groups.find(|entry| planned.group(&entry.name).is_err());
 
@@ -355,6 +360,7 @@ async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cluster::config::Group;
     use cluster::config::topology::{GroupEntry, NodeEntry};
 
     use super::*;
@@ -365,7 +371,18 @@ mod tests {
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).unwrap();
         let cluster = init::create(folder.path(), &plan, false).unwrap();
         let topology = Topology::default().with_file(&cluster, COPIES_LEVEL).unwrap();
-        (cluster, topology)
+        (cluster, Topology { version: 1, ..topology })
+    }
+
+    #[test]
+    fn group_that_only_the_file_names_does_not_block_the_failover() {
+        let (mut file, stored) = cluster_and_topology();
+        file.groups.push(Group { name: "unpublished".into(), ..file.groups[0].clone() });
+        let current = stored.with_file(&file, COPIES_LEVEL).unwrap();
+
+        let planned = file.with_topology(&stored);
+        assert!(planned.group("unpublished").is_err());
+        check_plan_is_complete(&planned, &current).unwrap();
     }
 
     #[test]
