@@ -267,9 +267,9 @@ def test_node_set_without_a_quorum_leaves_the_file_as_it_is(cluster):
     address = server.ready()["listen"]
     server.kill()
 
-    file = cluster.operator.folder / "cluster.toml"
+    file = server.folder / "cluster.toml"
     before = file.read_text()
-    cluster.operator.run("node set", "us-1", "--address", address, "--listen", cluster.site.address(), codes=(4,))
+    server.run("node set", "us-1", "--address", address, "--listen", cluster.site.address(), codes=(4,))
     assert file.read_text() == before
 
 
