@@ -232,3 +232,15 @@ def test_doctor_backs_up_what_enters_a_group(cluster):
     cluster.found_nodes()
     with cluster.visit("ap") as reader:
         assert reader.local("/ap/guest/0").read_bytes() == content
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("durability", ["call", "fsync"])
+def test_surviving_tree_is_not_renamed_below_a_directory_of_one_region(cluster, durability):
+    fill(cluster, "/orders")
+    cluster.operator.run("place set", "/orders", "--survive", "us,eu,ap")
+    mount = cluster.new_mount("mover", "eu", f"durability={durability}")
+
+    assert len(os.listdir(mount.local("/orders"))) == 3
+    with pytest.raises(PermissionError):
+        mount.local("/orders").rename(mount.local("/eu/orders"))

@@ -306,7 +306,13 @@ fn log_loss(Loss { group, why, ops, .. }: &Loss) {
     }
 }
 
+// The trait's defaults describe a volume in memory, so a method that is not forwarded would give a wrong answer.
+#[deny(clippy::missing_trait_methods)]
 impl Volume for Journaling {
+    fn update(&self, op: FsOp) -> BoxFuture<'_, Result<Outcome>> {
+        Box::pin(async move { self.settle(&Update::new(op)).await })
+    }
+
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
             match self.append(update, false).await? {
@@ -418,6 +424,14 @@ impl Volume for Journaling {
         self.inner.may_have_quorum(group)
     }
 
+    fn outlives_any_region(&self, group: GroupId) -> bool {
+        self.inner.outlives_any_region(group)
+    }
+
+    fn has_local_primary(&self, group: GroupId) -> bool {
+        self.inner.has_local_primary(group)
+    }
+
     fn distance(&self) -> Duration {
         self.inner.distance()
     }
@@ -444,6 +458,10 @@ impl Volume for Journaling {
 
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>> {
         self.inner.await_regions(policy, losses, home)
+    }
+
+    fn await_followers(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
+        self.inner.await_followers(group)
     }
 
     fn lacks_replica(&self, region: String, group: GroupId) -> BoxFuture<'_, Result<bool>> {
