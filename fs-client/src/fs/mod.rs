@@ -91,10 +91,10 @@ pub struct Fs {
     blobs: Option<Blobs>,
     keys: encryption::Keys,
     tenancy: Option<Arc<Tenancy>>,
-    /// See [`ClientConfig::as_user`].
+    /// See [`ClientSettings::as_user`](crate::ClientSettings::as_user).
     as_user: Option<(u32, u32)>,
     top_path: OnceLock<String>,
-    /// See [`ClientConfig::is_mirror`].
+    /// See [`ClientSettings::is_mirror`](crate::ClientSettings::is_mirror).
     is_mirror: bool,
     is_snapshot: bool,
     /// Groups where the session's registration has timed out and continues in the background.
@@ -197,12 +197,12 @@ impl Fs {
         self.volume.session()
     }
 
-    /// See [`ClientConfig::is_mirror`].
+    /// See [`ClientSettings::is_mirror`](crate::ClientSettings::is_mirror).
     pub fn is_mirror(&self) -> bool {
         self.is_mirror
     }
 
-    /// See [`ClientConfig::root`].
+    /// See [`ClientSettings::root`](crate::ClientSettings::root).
     pub fn is_snapshot(&self) -> bool {
         self.is_snapshot
     }
