@@ -1,4 +1,5 @@
-//! What a mount does, for people: totals always, and single requests while somebody watches.
+//! Reports on a mount's activity: totals, which are always kept, and single requests, which are recorded only while a
+//! tool reads them.
 //!
 //! Tools read both as extended attributes of the mount point, so a mount needs no socket for them.
 
@@ -18,9 +19,9 @@ pub const ACCESSES_ATTRIBUTE: &str = "system.globalfs.accesses.";
 /// The kernel's limit for the value of an attribute.
 pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-/// The bytes of accesses that wait for their readers. Beyond it the oldest are dropped.
+/// Most bytes of accesses that wait for their readers. Beyond this limit the oldest are dropped.
 const KEPT_BYTES_MAX: usize = 16 << 20;
-/// Recording ends when nobody has asked for so long, unless it is [permanent](AccessLog::record_always).
+/// Recording ends when nobody has asked for this long, unless it is [permanent](AccessLog::record_always).
 pub const WATCH_LASTS: Duration = Duration::from_secs(5);
 
 /// A mount's totals since its start.
@@ -81,7 +82,7 @@ pub struct CacheReport {
     pub bytes: u64,
     /// Reads that it has answered.
     pub hits: u64,
-    /// Reads that it has not.
+    /// Reads that the cache could not answer.
     pub misses: u64,
 }
 
@@ -118,9 +119,11 @@ pub struct AccessLog {
 
 #[derive(Debug, Default)]
 struct Kept {
+    /// One line of JSON per access, oldest first. Their numbers are consecutive, and end at `last_number`.
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
     last_number: u64,
+    /// When a reader last called `read`.
     asked: Option<Instant>,
 }
 
@@ -129,11 +132,12 @@ impl AccessLog {
         self.is_watched.load(Ordering::Relaxed)
     }
 
-    /// Goes on recording while its reader stalls.
+    /// Makes the recording permanent: it goes on even while its reader stalls.
     pub fn record_always(&self) {
         self.is_permanent.store(true, Ordering::Relaxed);
     }
 
+    /// Numbers and records an access. If the readers have left, ends the recording and frees the lines instead.
     pub fn push(&self, access: Access) {
         let mut kept = self.kept.lock();
         kept.last_number += 1;
@@ -142,6 +146,7 @@ impl AccessLog {
             *kept = Kept { last_number: kept.last_number, ..Kept::default() };
             return;
         }
+
         let mut line = serde_json::to_vec(&Access { number: kept.last_number, ..access }).unwrap_or_default();
         line.push(b'\n');
         kept.bytes += line.len();

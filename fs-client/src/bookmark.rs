@@ -46,7 +46,7 @@ fn fixed_time(text: &str) -> Option<u32> {
         .map(second_of)
 }
 
-/// Times outside the range are just as far outside any window.
+/// The Unix second, clamped to `u32`. A time outside that range is outside any window of history either way.
 fn second_of(time: DateTime<FixedOffset>) -> u32 {
     u32::try_from(time.timestamp().max(0)).unwrap_or(u32::MAX)
 }
@@ -85,7 +85,7 @@ impl FromStr for PastDirectory {
         let names = crate::client::names_of(path.as_bytes())
             .map_err(|_| format!("{path:?} is not an absolute path in the volume, such as /eu/app"))?;
         let named = || is_snapshot_name(state).then(|| Bookmark::Snapshot(state.into()));
-        // Many spellings of a time can also name a snapshot, and only that of RFC 3339 comes before the name.
+        // Many spellings of a time are also valid names of snapshots. Only RFC 3339 takes precedence over a name.
         let standard = DateTime::parse_from_rfc3339(state).ok().map(|time| Bookmark::Second(second_of(time)));
         let bookmark = standard.or_else(named).or_else(|| fixed_time(state).map(Bookmark::Second));
         let problem = || {

@@ -75,9 +75,9 @@ impl Default for Limits {
 /// Times of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// An operation that is not answered for so long fails with `ETIMEDOUT`, unless it is to wait. Default 30 s.
+    /// An operation that is not answered for this long fails with `ETIMEDOUT`, unless it is to wait. Default 30 s.
     pub deadline: Duration,
-    /// A request that is not answered for so long is sent again, a read to another replica. Default 8 s.
+    /// A request that is not answered for this long is sent again, a read to another replica. Default 8 s.
     pub attempt: Duration,
     /// The interval between keep-alives of a session. Default 10 s.
     pub keep_alive: Duration,
@@ -148,8 +148,8 @@ pub enum Durability {
 pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// A closed session that another client can resume. Groups remember a bounded number of ended sessions, so that nothing
-/// executes twice when a mount returns late; a series of short-lived clients should not use that up. Only for clients
-/// that upload nothing: blobs are named after the session.
+/// executes twice when a mount returns late. A series of short-lived clients shares one session so as not to displace
+/// those. Only for clients that upload nothing: blobs are named after the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionResume {
     pub(crate) session: SessionId,

@@ -14,7 +14,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The namespace's answer, or what the client itself must answer, for the application.
+    /// A POSIX error for the application, from the namespace or from the client itself.
     #[error("{0}")]
     Posix(Errno),
     /// No answer before the operation's deadline.

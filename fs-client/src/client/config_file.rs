@@ -158,6 +158,7 @@ impl Client {
         Some(self.follower.as_ref()?.cluster.region(name).ok()?.number)
     }
 
+    /// Connects with the newest topology, and starts the task of the `Follower`.
     fn attach(path: &Path, options: ConnectOptions) -> BoxFuture<'_, cluster::error::Result<Client>> {
         Box::pin(async move {
             let file = Cluster::load(path)?;
@@ -170,18 +171,20 @@ impl Client {
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             options.settings.is_mirror = region.is_read_only();
+
             let (attachment, warnings) = Attachment::connect(&cluster, &options).await?;
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
             let client = attachment.client.clone();
             client.set_read_only(options.settings.is_mirror);
+
             let task = tokio::spawn(async move {
                 let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
                 let is_removed = Notify::new();
                 let retire = async {
                     is_removed.notified().await;
-                    // As a mount does before it unmounts: a region that is being removed waits for this.
+                    // The removal of a region waits for its clients to flush. A mount does the same before it unmounts.
                     if let Err(error) = client.fs.writes().flush_all().await {
                         tracing::error!(%error, "the client's region is no longer in use, and some writes were not committed");
                     }

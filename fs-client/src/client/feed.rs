@@ -1,4 +1,8 @@
 //! The change feed, and the comparisons of past states that tools make.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. While history is on, a new moment begins
+//! each second, and the groups keep those after the *horizon*. Nodes store nothing for a feed: the client computes each
+//! batch by comparing a tree at two moments, so a cursor is enough to resume it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,7 +30,7 @@ const CURSOR_PREFIX: &str = "gfc1-";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause while a group indexes its names.
 const INDEX_PAUSE: Duration = Duration::from_secs(1);
-/// A feed that is behind spans so many seconds with its next batch, and twice as many after each one without changes.
+/// The next batch of a feed that is behind spans this many seconds. The span doubles after each batch without changes.
 const SPAN_SECONDS: u64 = 4;
 
 /// A place in a [`Feed`], from which it can be resumed. Its text consists of letters, digits and a hyphen.
@@ -36,7 +40,7 @@ pub struct Cursor {
     feed: u64,
     /// All changes up to this moment are consumed.
     moment: Moment,
-    /// The end of the next batch, and the number of its changes that are consumed, if there are any.
+    /// If the next batch is partly consumed: the moment at which it ends, and the number of its consumed changes.
     begun: Option<(Moment, usize)>,
 }
 
@@ -51,6 +55,7 @@ pub struct Feed {
     client: Client,
     path: Vec<Bytes>,
     cursor: Cursor,
+    /// Most seconds that the next batch spans; see `SPAN_SECONDS`.
     span_seconds: u64,
 }
 
@@ -64,6 +69,7 @@ pub struct ChangeBatch {
     pub cursor: Cursor,
     /// A client that has waited for this token sees these changes, or later ones.
     pub token: ClockToken,
+    /// The feed's cursor before this batch.
     before: Cursor,
 }
 
@@ -90,13 +96,16 @@ impl Feed {
     /// while a region is cut off, or if the future is dropped, the next call continues without a gap.
     pub async fn next(&mut self) -> Result<ChangeBatch> {
         let (before, from) = (self.cursor, self.cursor.moment);
+        // A partly consumed batch is computed again between the same moments, so that its count still applies.
         let (to, consumed) = match before.begun {
             Some(begun) => begun,
             None => (self.client.moment_after(from).await?.min(from.after_seconds(self.span_seconds)), 0),
         };
         let mut changes = self.client.compare(&self.path, from, to, &|| {}).await?;
         changes.drain(..consumed.min(changes.len()));
+
         self.span_seconds = if changes.is_empty() { self.span_seconds.saturating_mul(2) } else { SPAN_SECONDS };
+        // The feed has caught up.
         if to.after_seconds(1) >= self.client.clock().moment() {
             self.span_seconds = SPAN_SECONDS;
         }
@@ -134,8 +143,8 @@ impl Client {
         Ok(Feed { client: self.clone(), path: names, cursor, span_seconds: SPAN_SECONDS })
     }
 
-    /// The net changes of a path between two moments that are known `without` some groups; `ESTALE` unless both are
-    /// kept. Calls `progress` for each read.
+    /// The net changes of a path between two moments; `ESTALE` unless both are kept. The groups in `without` are
+    /// treated as if they had no inodes. Calls `progress` for each read.
     #[doc(hidden)]
     pub async fn changes(
         &self,
@@ -175,7 +184,8 @@ impl Client {
     /// Waits until a later moment than `known` is over in some group, and returns the latest.
     async fn moment_after(&self, known: Moment) -> Result<Moment> {
         loop {
-            // Without history there are no beats, so this also ends the wait.
+            // The answer advances this client's clock. It also shows whether `known` is still kept: with history off no
+            // new moment begins, and the wait must end.
             let op = ReadOp::Touched { from: known, to: known, position: Bytes::new() };
             let is_kept = self.query(GroupId::GLOBAL, op).await?.is_ok();
             let latest = self.clock().moment().previous();
@@ -190,6 +200,7 @@ impl Client {
     }
 }
 
+/// Repeats a comparison for as long as some group is still indexing its names.
 async fn once_indexed<T, F>(attempt: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = std::result::Result<T, Failure<Error>>>,
@@ -206,6 +217,7 @@ where
     }
 }
 
+/// Makes the reads of a comparison through a client.
 struct Reader<'a> {
     client: &'a Client,
     /// Groups that are treated as if they had no inodes.

@@ -136,7 +136,7 @@ impl Client {
         Ok((file, attr, is_new))
     }
 
-    /// The directory, the file, and whether that is new.
+    /// Returns the file's directory, its attributes, and whether this call has created it.
     async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(InodeId, Arc<Attr>, bool)> {
         let Some(mode) = options.create else {
             return self.walk_with_parent(path.as_bytes()).await.map(|(dir, attr)| (dir, attr, false));
@@ -166,10 +166,14 @@ impl Client {
             recipient: ErrorRecipient { handle, next: fs.next_handle().clone() },
             runtime: Handle::current(),
         };
+
+        // This client may have removed the file since the lookup, or be removing it now. `settle_open` waits for such a
+        // removal, and fails unless the group has kept the file.
         let removal = fs.names().removal_of(node.ino);
         if removal.is_none() && fs.names().is_gone(node.ino) {
             return Err(Errno::ENOENT.into());
         }
+        // A group keeps a removed file only for the sessions that are registered in it.
         if !fs.keeps_open_files(node.home) {
             fs.ensure_session(node.home).await;
         }
@@ -256,6 +260,7 @@ impl Drop for File {
             return fs.close_handle(file.ino);
         }
         self.runtime.spawn(async move {
+            // If the bucket is full and no close has reported that, `await_room` tries again until there is room.
             if let Err(error) = fs.writes().write_back(&file).await
                 && let Err(error) = fs.writes().await_room(&file, error).await
             {
@@ -266,7 +271,8 @@ impl Drop for File {
     }
 }
 
-/// An inode that a lookup has found is gone, but its name may stand for another one by now.
+/// Turns `ENOENT` into `ESTALE`, on which callers look the name up again: the inode that a lookup has found is gone,
+/// but its name may stand for another inode by now.
 pub(super) fn gone_as_stale(error: impl Into<Error>) -> Error {
     match error.into() {
         Error::Posix(Errno::ENOENT) => Errno::ESTALE.into(),

@@ -45,7 +45,7 @@ pub struct Client {
     fs: Arc<Fs>,
     engine: Arc<Engine>,
     user: Arc<User>,
-    /// The number of the next [`File`].
+    /// Keeps the topology and the certificates up to date. Only a client from `from_config` has one.
     follower: Option<Arc<Follower>>,
 }
 
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// True if any node has ever answered, even with a refusal. None does where UDP is blocked.
+    /// True if any node has ever answered, even with a refusal. No node answers where UDP is blocked.
     #[must_use]
     #[doc(hidden)]
     pub fn has_heard(&self) -> bool {
@@ -123,7 +123,8 @@ impl Client {
         self.engine.forget_groups(groups);
     }
 
-    /// This client's vector clock. Pass it to another client's [`Client::await_clock`] to make that see the same.
+    /// This client's vector clock. Another client that passes it to [`Client::await_clock`] then sees all that this
+    /// client has seen.
     #[must_use]
     pub fn clock(&self) -> VectorClock {
         self.engine.clock()

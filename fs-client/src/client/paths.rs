@@ -103,7 +103,8 @@ impl Client {
         Ok(self.walk_with_parent(path.as_ref()).await?.1)
     }
 
-    /// Also returns the directory of the last name.
+    /// Resolves a path, checking that the user may search each directory. Returns the directory of the last name, and
+    /// the attributes of the inode that the name stands for.
     pub(super) async fn walk_with_parent(&self, path: &[u8]) -> Result<(InodeId, Arc<Attr>)> {
         let (mut parent, mut attr) = (InodeId::ROOT, self.fs.attrs().attr(root()).await?);
         for name in names_of(path)? {

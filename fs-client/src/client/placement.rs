@@ -1,4 +1,11 @@
 //! Where metadata and contents are kept: placements and data policies.
+//!
+//! An inode's *home* is the group that holds it. A directory's *placement* is the home that it gives to new inodes. A
+//! *data policy* lists the regions that keep copies of contents; groups have one, and so may single inodes. An inode
+//! that moves leaves its group's policy behind, so the regions that it would lose can first be added to its own.
+//!
+//! An *intent* records the protection that was asked for a tree, whose root is its *top*. A *surviving* tree is one
+//! that is to outlive any region.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,13 +95,15 @@ impl Client {
         self.change_own_tree(path).await?.place(group, true, report).await
     }
 
-    /// Prepares a directory for its placement on `group`, and if it `moves` all below it: each inode's own data policy
-    /// gets the regions of its present group's policy that the new group lacks. Returns all such regions.
+    /// Prepares a directory for its placement on `group`, and with `moves` also everything below it. Each inode's own
+    /// data policy gains the regions that its present group's policy has and that of `group` lacks. Returns all such
+    /// regions.
     pub async fn keep_group_policies(&self, path: &str, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
         self.keep_policies(vec![self.own_directory(path).await?], group, moves).await
     }
 
-    /// The regions for which anything in a tree waits under `sync`, or only its directories at one `level`.
+    /// The regions of all data policies in a tree that have `sync`, under which `close` and `fsync` wait for copies.
+    /// With a `level`, only the directories at that depth below `top` count.
     #[doc(hidden)]
     pub async fn awaited_regions(&self, top: NodeRef, level: Option<u8>) -> Result<BTreeSet<u16>> {
         let regions = &Mutex::new(BTreeSet::new());
@@ -122,6 +131,7 @@ impl Client {
     /// Counts what a move of the tree to `group` would move, until `limit` entries are seen.
     #[doc(hidden)]
     pub async fn tree_size(&self, top: NodeRef, group: Option<GroupId>, limit: u64) -> Result<TreeSize> {
+        // The size so far, the entries seen, and for each file with several names how many of them are still unseen.
         let tally = Mutex::new((TreeSize::default(), 0, BTreeMap::new()));
         let count = |Visit { node, attr, depth, .. }| {
             let (size, seen, unseen_names) = &mut *tally.lock();
@@ -137,6 +147,7 @@ impl Client {
                     *unseen = unseen.saturating_sub(1);
                 }
             }
+            // The error only ends the walk.
             std::future::ready(if *seen > limit { Err(Errno::E2BIG.into()) } else { Ok(Some(())) })
         };
         let walked = self.fs.trees().walk(Walk::ALL, (top, ()), count, |_, _| {}).await;
@@ -154,6 +165,7 @@ impl Client {
         }
     }
 
+    /// Does the work of `keep_group_policies` for several files or trees.
     async fn keep_policies(&self, tops: Vec<NodeRef>, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
         // Only the tree's groups are asked: any other may be down.
         let known = tokio::sync::Mutex::new(BTreeMap::<GroupId, Vec<u16>>::new());
@@ -165,6 +177,7 @@ impl Client {
             }
             Ok::<_, Errno>(known[&group].clone())
         };
+
         let (covered, kept) = (&regions_of(group).await?, &Mutex::new(BTreeSet::new()));
         let (regions_of, writes) = (&regions_of, self.fs.writes());
         let keep = |Visit { node, .. }| async move {
@@ -180,6 +193,7 @@ impl Client {
             writes.set_inode_policy(node, &own.union(&InodePolicy { regions: lacking, sync: 0 })).await?;
             Ok(moves.then_some(()))
         };
+
         let walk = |top| self.fs.trees().walk(Walk::CONTENTS, (top, ()), keep, |_, _| {});
         let mut walks = stream::iter(tops).map(walk).buffer_unordered(FILES_AT_ONCE);
         while walks.next().await.transpose()?.is_some() {}
@@ -225,6 +239,7 @@ impl Client {
                 lookup_groups.push(group);
             }
         };
+
         let mut parent = self.fs.attrs().attr(root()).await?;
         let mut found = Some(parent.clone());
         let mut names = names_of(path.as_bytes())?.into_iter().peekable();
@@ -243,6 +258,8 @@ impl Client {
         if let Some(attr) = &found {
             pass(attr.home);
         }
+
+        // The operation is built only to learn its destinations, and is never sent.
         let groups = |op: FsOp| op.destinations().into_iter().map(|destination| destination.group).collect();
         let parent_node = parent.node();
         let name_groups = groups(match &found {
@@ -258,6 +275,7 @@ impl Client {
             },
         });
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
+
         let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
         if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
             let blobs: Vec<BlobId> = self.fs.reads().blobs_of(file.node()).await?.iter().map(|blob| blob.id).collect();
@@ -279,8 +297,8 @@ impl Client {
 }
 
 impl TreeChange<'_> {
-    /// Places the top on a group and, if it `moves`, moves the tree there. A surviving tree below it stays in its own
-    /// group, and so do the directories on the way to it, unless the new group outlives any region too.
+    /// Places the top on a group and, with `moves`, moves the tree there. A surviving tree below the top stays in its
+    /// own group. The directories on the way to such a tree stay too, unless the new group also outlives any region.
     pub async fn place(&self, group: GroupId, moves: bool, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
         let fs = &self.client.fs;
         let top = self.top.attr.node();
@@ -289,6 +307,8 @@ impl TreeChange<'_> {
 
         let old = self.intent();
         let new = intents::placed_on(&old, group);
+        // A top without an intent of its own needs one only if it loses protection. Otherwise it is enough to add the
+        // group to the intent of the tree around it.
         match self.registry.intent(top.ino).is_some() || intents::is_weakened(&old, &new) {
             true => self.rewrite(&old, new).await?,
             false => self.record_if_possible(&old, fs.trees().note_groups(top, &[group].into())).await?,
@@ -298,7 +318,8 @@ impl TreeChange<'_> {
         if moves { self.move_to(group, spared, report).await } else { Ok(MoveProgress::default()) }
     }
 
-    /// Rewrites the intents of the trees that go along, and returns what stays.
+    /// Rewrites the intents of the nested trees that move with the top, and returns what must stay: each tree whose own
+    /// survival the move would end, and the directories above it.
     async fn place_nested(&self, group: GroupId) -> Result<Spared> {
         let nested = self.nested().await?;
         let mut spared = Spared::default();
@@ -331,12 +352,14 @@ impl TreeChange<'_> {
         self.move_to(group, Spared { trees, ..Spared::default() }, report).await
     }
 
+    /// Moves the top itself, unless it is the root or is spared, and then everything below it.
     async fn move_to(&self, group: GroupId, spared: Spared, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
         let fs = &self.client.fs;
         let top = self.top.attr.node();
         let mut progress = MoveProgress::default();
         if let Some(parent) = self.top.above.last().filter(|_| !spared.directories.contains(&top.ino)) {
             let mut name = Bytes::copy_from_slice(self.top.path.rsplit('/').next().unwrap_or_default().as_bytes());
+            // A move needs the inode's present name, which may differ from the last name of `path`.
             if !fs.names().lookup(parent.node(), &name).await.is_ok_and(|found| found.ino == top.ino) {
                 name = fs.trees().name_in(parent, top.ino).await?;
             }
@@ -354,6 +377,7 @@ impl TreeChange<'_> {
             return Ok(progress);
         }
 
+        // The top's home may just have changed.
         let moved = fs.attrs().attr(top).await?.node();
         Ok(relocation::move_below(fs, moved, (group, spared), progress, report).await?)
     }

@@ -1,4 +1,8 @@
 //! The [data policies](metadata::wire::copies::InodePolicy) of whole trees.
+//!
+//! Each inode stores its own policy, so a change visits the whole tree. The *intent*, which records the protection that
+//! was asked for a tree, is rewritten before the tree's inodes. A nested tree that was itself asked to outlive any
+//! region is *shielded*: a change of a directory above it may add regions, but drops only those that are out of use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,11 +74,14 @@ impl TreeChange<'_> {
         let old = self.intent();
         self.rewrite(&old, intents::with_policy(&old, change(&old.policy))).await?;
 
-        // The top is cleared last: after an interruption its policy shows that some below it are left.
+        // If the change clears a directory's policy, the top is cleared last. After an interruption, the top's policy
+        // then shows that inodes below it may still have theirs.
         let is_cleared =
             top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).regions.is_empty();
+        // The top's entries that a walk has visited already.
         let children = &Mutex::new(BTreeSet::new());
         let has_weakened_links = &AtomicBool::new(false);
+        // A visit's context is its directory's path, and whether that directory is in a shielded tree.
         let set = |visit: Visit<(Arc<str>, bool)>| async move {
             let Visit { node, depth, .. } = visit;
             let path = visit.path_in(&visit.above.0);
@@ -100,7 +107,8 @@ impl TreeChange<'_> {
             let mut policy = next(&present);
             if node.kind == FileKind::File && !policy.covers(&present) && fs.attrs().attr(node).await?.nlink > 1 {
                 has_weakened_links.store(true, Ordering::Relaxed);
-                // Another name may be under a group's policy, which no audit would bring back.
+                // Another name of the file may lie below a directory of another group, whose policy no audit would
+                // restore. So the file keeps the regions of such groups.
                 let hosts = self.registry.regions_of_hosts(node.home);
                 policy = policy.union(&InodePolicy { sync: 0, ..present.filtered(|region| hosts.contains(&region)) });
             }
@@ -114,6 +122,8 @@ impl TreeChange<'_> {
         if is_cleared {
             self.note_dropped(&fs.writes().inode_policy(top).await?, &InodePolicy::default());
             fs.writes().set_inode_policy(top, &InodePolicy::default()).await?;
+            // Entries that were created in the top meanwhile have inherited its old policy. This walk visits only
+            // those.
             fs.trees().walk(Walk::CONTENTS, start, set, |_, _| {}).await?;
         }
         if has_weakened_links.load(Ordering::Relaxed) {
@@ -122,13 +132,15 @@ impl TreeChange<'_> {
         Ok(done)
     }
 
+    /// Adds to `dropped` the regions that `new` lacks, and the old `sync` if `new` lowers it.
     fn note_dropped(&self, old: &InodePolicy, new: &InodePolicy) {
         let sync = if new.sync < old.sync { old.sync } else { 0 };
         let mut dropped = self.dropped.lock();
         *dropped = dropped.union(&InodePolicy { sync, ..old.filtered(|region| !new.regions.contains(&region)) });
     }
 
-    /// A file's other names may be in any tree, whose intent then has to be applied again.
+    /// Marks the other trees' intents as to be applied again. A file whose policy was weakened may have further names
+    /// in any of those trees.
     async fn reopen_other_trees(&self) -> Result<()> {
         let rewritten = self.rewritten();
         let is_other = |intent: &&Intent| {
@@ -139,7 +151,7 @@ impl TreeChange<'_> {
         let others = Vec::from_iter(self.registry.intents().filter(is_other));
         for intent in others {
             match self.rewrite(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await {
-                // The command that has changed it applies it too.
+                // On `EBUSY` another command has changed the intent, and that command also applies it.
                 Ok(()) | Err(crate::Error::Posix(crate::Errno::EBUSY)) => {}
                 Err(error) => return Err(error),
             }

@@ -1,8 +1,15 @@
 //! Moves the contents of a directory to another group.
 //!
 //! Inodes move in batches, each by one command, so an interruption leaves nothing to clean up. Batches commute, even in
-//! one directory, so several are in flight. What a batch cannot take moves by itself, as everything does below
-//! [`MOVES_LEVEL`].
+//! one directory, so several are in flight. An inode that a batch cannot take moves *singly*, by a command of its own.
+//! In groups below the level [`MOVES_LEVEL`] all inodes do.
+//!
+//! A file moves only if the command lists all its names. An inode that stays in its old group is *kept*. So a move has
+//! three passes:
+//!
+//! - The first lists the tree, and tries each inode with the first name that it finds.
+//! - The second tries the kept files again, now with all their names in the tree.
+//! - The third moves files with too many extents for one command, in steps.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,22 +30,23 @@ use tokio::task::JoinSet;
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, log_errno};
 
-/// Other clients' updates wait while a group executes a batch.
+/// Most inodes of a batch. Other clients' updates wait while a group executes it.
 const BATCH_INODES: usize = MOVED_INODES_MAX / 2;
-/// Batches and single moves in flight: enough to keep two groups busy that are 140 ms apart. A cut leaves them locked.
+/// Batches and single moves in flight: enough to keep two groups busy that are 140 ms apart. If the network between the
+/// groups fails, the inodes in flight stay locked.
 const BATCHES_MAX: usize = 32;
 const SINGLES_MAX: usize = 128;
-/// Listings in flight, of directories that have fitted into a batch.
+/// Total weight of the listings in flight. A directory that has fitted into a batch is small, and weighs 1.
 const LISTINGS_MAX: usize = 128;
-/// The listing of any other directory counts as so many, because it may be of any size.
+/// The weight of the listing of any other directory, which may be of any size.
 const LARGE_LISTING: usize = 8;
 /// No further directory is listed while this many entries wait.
 const WAITING_MAX: usize = 100_000;
-/// The inodes of a batch that was refused so often move singly.
+/// The inodes of a batch that was refused this many times move singly. Also bounds the restarts of a large file.
 const REFUSALS_MAX: u32 = 3;
 /// Large files in flight. A step of one is as much work as several batches.
 const LARGE_FILES_MAX: usize = 8;
-/// A large file stays if its steps are refused for so long.
+/// A large file stays if its steps make no progress for this long.
 const STEP_PATIENCE: Duration = Duration::from_secs(60);
 const STEP_PAUSE: Duration = Duration::from_millis(50);
 
@@ -64,7 +72,7 @@ pub(crate) struct Spared {
     pub directories: BTreeSet<InodeId>,
 }
 
-/// Others go on working in the tree.
+/// Treats an inode that is gone as an empty result, because other clients go on working in the tree.
 fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
     match result {
         Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
@@ -79,10 +87,13 @@ enum Step {
     Batch(Vec<(NamedInode, Fate)>),
 }
 
+/// What an attempt to move an inode has achieved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Moved,
+    /// The inode needed no move: it is in the group already, or is a spared directory.
     WasThere,
+    /// The inode stays in its old group, at least in this pass.
     Kept,
     /// Removed or renamed since it was listed.
     Gone,
@@ -98,17 +109,22 @@ struct Mover<'a> {
     to: GroupId,
     progress: MoveProgress,
     spared: Spared,
-    /// Each with the weight of its listing.
+    /// The directories that are still to be listed, each with the weight of its listing.
     unlisted: Vec<(NodeRef, usize)>,
-    /// By the groups of their batches, the inodes' home first.
+    /// The inodes that wait for a batch, by the groups that their move involves, the inodes' home first.
     waiting: BTreeMap<Vec<GroupId>, VecDeque<NamedInode>>,
+    /// The inodes that wait for a single move.
     apart: VecDeque<NamedInode>,
     /// The inodes that are waiting, in flight or kept, each with its further names.
     further_names: BTreeMap<InodeId, Vec<(NodeRef, Bytes)>>,
+    /// The kept inodes other than directories, for the next pass.
     kept: Vec<NamedInode>,
     steps: JoinSet<FsResult<Step>>,
+    /// The number of batches in flight.
     batches: usize,
+    /// The number of single moves in flight.
     singles: usize,
+    /// The total weight of the listings in flight.
     listings: usize,
 }
 
@@ -124,7 +140,8 @@ pub(crate) async fn move_below(
     let mut mover = Mover { spared, ..Mover::new(fs, to, progress) };
     mover.add_listing(top, fs.names().list(top).await?);
     mover.run(&mut report).await?;
-    // Only now are all names of a file known.
+
+    // Only now are all names of a file known, so the kept files get a second pass.
     for mut file in std::mem::take(&mut mover.kept) {
         file.names.extend(mover.further_names.remove(&file.node.ino).unwrap_or_default());
         // A listing may have seen an entry twice.
@@ -165,6 +182,7 @@ impl<'a> Mover<'a> {
         }
     }
 
+    /// Runs listings and moves until none is left.
     async fn run(&mut self, report: &mut impl FnMut(MoveProgress)) -> FsResult<MoveProgress> {
         loop {
             self.spawn();
@@ -196,6 +214,7 @@ impl<'a> Mover<'a> {
         }
     }
 
+    /// Starts as many listings, batches and single moves as the limits allow.
     fn spawn(&mut self) {
         let waiting = self.apart.len() + self.waiting.values().map(VecDeque::len).sum::<usize>();
         while self.listings < LISTINGS_MAX
@@ -223,6 +242,7 @@ impl<'a> Mover<'a> {
         }
     }
 
+    /// Takes the next batch from the longest queue, and returns it with the groups that it involves.
     fn take_batch(&mut self) -> Option<(Vec<GroupId>, Vec<NamedInode>)> {
         self.waiting.retain(|_, queue| !queue.is_empty());
         let (groups, queue) = self.waiting.iter_mut().max_by_key(|(_, queue)| queue.len())?;
@@ -276,12 +296,14 @@ impl<'a> Mover<'a> {
         }
     }
 
+    /// Queues an inode for a batch or a single move. Keeps it if its names or their groups exceed one command.
     fn add(&mut self, inode: NamedInode) {
         let mut others = BTreeSet::from_iter(inode.names.iter().map(|(dir, _)| dir.home).chain([self.to]));
         others.remove(&inode.node.home);
         if inode.names.len() > MOVED_NAMES_MAX || others.len() >= DESTINATIONS_MAX {
             return self.note(inode, Fate::Kept, 0);
         }
+        // A directory that does not move must still be placed and listed, which happens by way of `move_single`.
         if inode.node.home == self.to || self.spared.directories.contains(&inode.node.ino) {
             return self.apart.push_back(inode);
         }
@@ -290,6 +312,7 @@ impl<'a> Mover<'a> {
         if inode.node.kind == FileKind::Directory { queue.push_front(inode) } else { queue.push_back(inode) }
     }
 
+    /// Records an inode's fate: queues the inode again, or counts it as done. A directory then awaits its listing.
     fn note(&mut self, inode: NamedInode, fate: Fate, listing_weight: usize) {
         let node = match fate {
             Fate::Postponed => return self.add(inode),
@@ -312,10 +335,11 @@ impl<'a> Mover<'a> {
     }
 }
 
+/// Sends one batch, and returns the fate of each of its inodes.
 async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInode>, to: GroupId) -> FsResult<Step> {
     let mut fates = Vec::new();
     for &group in &groups {
-        // This reports the group's level.
+        // Opening the session also tells this client the group's level.
         fs.volume.open_session(group).await.map_err(|error| log_errno(&error))?;
     }
     let is_possible = groups.iter().all(|group| fs.volume.level(*group) >= MOVES_LEVEL);
@@ -326,6 +350,8 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
         let op = FsOp::MoveInodes { inodes: inodes.clone(), to };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(Done::Moved(moved)) => {
+                // `moved` is in the batch's order. Inodes after the last moved one may only have exceeded the batch's
+                // size, and are tried again. Any other inode that is missing cannot move in a batch.
                 let (mut left, is_any) = (moved.iter().peekable(), !moved.is_empty());
                 for inode in inodes.drain(..) {
                     let fate = match left.next_if_eq(&&inode.node.ino) {
@@ -340,7 +366,8 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
             }
             // The first step of a large file. The others follow when all batches are done.
             Ok(Done::Staged { .. }) => fates.extend(inodes.drain(..).map(|inode| (inode, Fate::Kept))),
-            // Without facts, a journal has had to give up its leases.
+            // The facts list the names that have changed. Their inodes move singly, and the rest is sent again. A
+            // refusal without facts means that another mount's journal first had to give up its leases on these inodes.
             Err(OpError::Stale(facts)) => {
                 let name_of =
                     |fact| if let Fact::Name { parent, name, .. } = fact { Some((parent, name)) } else { None };
@@ -375,6 +402,7 @@ async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<b
     let mut progressed_at = Instant::now();
     while restarts <= REFUSALS_MAX && progressed_at.elapsed() < STEP_PATIENCE {
         match fs.volume.update(op.clone()).await.map_err(|error| log_errno(&error))? {
+            // The two groups disagreed on the progress, and have started over.
             Ok(Done::Staged { upto: 0, .. }) => restarts += 1,
             Ok(Done::Staged { .. }) => progressed_at = Instant::now(),
             Ok(Done::Moved(moved)) if moved == [ino] => {
@@ -389,7 +417,8 @@ async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<b
     Ok(false)
 }
 
-/// Moves whatever the inode's first name stands for by now.
+/// Moves whatever the inode's first name stands for by now. A directory is placed first; with `stays` it is only
+/// placed.
 async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId, stays: bool) -> FsResult<Step> {
     let (node, (parent, name)) = (inode.node, &inode.names[0]);
     let moving = async {
@@ -399,7 +428,8 @@ async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId, stays: bool) -
         if node.home == to || stays {
             return Ok(false);
         }
-        // The listing is almost always still right, which saves a lookup. The general way sorts out any refusal.
+        // The listing is almost always still right, which saves a lookup. After a refusal, `move_inode` looks up the
+        // name.
         let op = FsOp::MoveInode { parent: *parent, name: name.clone(), node, to };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(_) => Ok(true),

@@ -44,7 +44,7 @@ impl Client {
         self.engine.node_directory(node).await
     }
 
-    /// The updates that clients have reported to a node within so many seconds; `None` if its version keeps none.
+    /// The updates that clients have reported to a node in the last `seconds`; `None` if its version keeps none.
     #[doc(hidden)]
     pub async fn node_writers(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
         self.engine.writers_at(node, seconds).await
@@ -132,7 +132,7 @@ impl Client {
         self.fs.writes().compact(file, how).await
     }
 
-    /// Uploads files of a group that went to the log first.
+    /// Moves into blobs the contents of small files that were first committed inline, in the group's log.
     #[doc(hidden)]
     pub async fn fold_files(
         &self,
@@ -195,7 +195,7 @@ impl Client {
         self.engine.advance_moment(moment);
     }
 
-    /// As [`Client::level`], but opens no session.
+    /// Whether the group's level is at least `level`. Unlike [`Client::level`], this opens no session.
     #[doc(hidden)]
     pub async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
         if self.engine.level(group) < level {

@@ -62,7 +62,8 @@ impl User {
     }
 
     pub(super) fn new_entry(&self, parent: &Attr, node: NewNode, mode: u16) -> NewEntry {
-        // The inode inherits the group of such a directory, and must not lend its rights to a stranger.
+        // In a set-group-id directory the inode inherits the directory's group. A user outside that group must not get
+        // a set-group-id file of it.
         let is_stranger = parent.mode & SET_GROUP_ID != 0 && !self.is_root() && !self.is_member(parent.gid);
         let mode = mode & 0o7777 & if is_stranger { !SET_GROUP_ID } else { !0 };
         NewEntry { node, mode, umask: 0, uid: self.uid, gid: self.gid }

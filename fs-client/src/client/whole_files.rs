@@ -57,6 +57,8 @@ impl Client {
 
     /// Opens the present version of a regular file. This client's own writes to it must have been flushed.
     pub async fn reader(&self, path: &str) -> Result<Reader> {
+        // If the file is replaced between lookup and open, the name is looked up again. The loop gives up when the same
+        // inode fails twice in a row.
         let mut vanished = None;
         loop {
             let attr = self.walk(path).await?;
@@ -82,6 +84,7 @@ impl Client {
         let dir = self.walk(path).await?;
         check_is_directory(&dir)?;
         self.check_access(&dir, READ | SEARCH).await?;
+        // `after` with a zero byte appended is the smallest name that follows it.
         let mut request = PageRequest { from: [after, &[0]].concat().into(), ..PageRequest::default() };
         loop {
             match self.fs.names().sorted(dir.node(), request).await? {
@@ -152,6 +155,7 @@ impl Reader {
             return Ok(Bytes::new());
         }
         let bytes = reads.read(node, range.start, reads.cheapest_len(node, range.start..end).await?).await?;
+        // Checked after the read, so that a write during the read is noticed too.
         if self.file.is_dirty() {
             return Err(Errno::ESTALE.into());
         }

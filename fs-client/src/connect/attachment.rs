@@ -51,7 +51,8 @@ impl Attachment {
         Ok((attachment, warnings))
     }
 
-    /// Tenants may not name a group, so their directories inherit.
+    /// Passes the topology's rules to the file system: suspensions, the groups of surviving trees, and the rules that
+    /// place new directories. A tenant may not name a group, so its directories inherit their placement instead.
     fn learn_rules(&self, cluster: &Cluster) {
         self.client.fs().writes().set_suspensions(cluster.suspensions());
         let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
@@ -61,7 +62,8 @@ impl Attachment {
         self.client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
     }
 
-    /// The first topology was the newest of all nodes, and the nearest replica may trail it.
+    /// True if `cluster` is older than the topology at the start. That topology was the newest of all nodes, whereas
+    /// later ones come from the nearest replica, which may lag.
     fn is_outdated(&self, cluster: &Cluster) -> bool {
         Some((cluster.epoch, cluster.topology_version)) < self.first_rank
     }
@@ -117,6 +119,7 @@ impl Attachment {
     }
 }
 
+/// A tenant's blob store, which reaches buckets only through the region's cache nodes. Also returns warnings.
 fn relayed_store(cluster: &Cluster, options: &ClientOptions, ring: Arc<Ring>) -> Result<(BlobStore, Vec<String>)> {
     let (cache, limits) = super::cache_and_limits(options)?;
     let store = BlobStore::relayed(Region(cluster.region_number(&options.region)), ring, cache, limits)?;

@@ -1,4 +1,5 @@
-//! Between mounts and cache nodes: one channel for each request, so that a slow fetch holds up no other.
+//! The messages between mounts and cache nodes. Each request has its own channel, so that a slow fetch holds up no
+//! other. A *dialect* is a connection's protocol version: the newest that both ends know.
 
 use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
@@ -30,7 +31,7 @@ pub enum Request {
     },
     /// Only from tenants. The blob follows in a frame of its own, after [`Reply::Ready`].
     Put(BlobRef),
-    /// That of the access document which the node enforces. Needs dialect 5.
+    /// Asks for the version of the access document that the node enforces. Needs dialect 5.
     AccessVersion,
     /// Puts a blob into another region's bucket. Only from tenants, and with [`DIALECT_OF_COPIES`] or higher.
     Copy {
@@ -45,8 +46,9 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct TenantRequest {
     pub introduction: Introduction,
-    /// That of the newest access document which the client has heard of.
+    /// The version of the newest access document that the client has heard of.
     pub version: u64,
+    /// Proves that the tenant may read a blob of another subvolume, which a cloned file can refer to.
     pub voucher: Option<Voucher>,
     pub request: Request,
 }
@@ -65,10 +67,12 @@ impl Request {
 }
 
 impl TenantRequest {
-    /// A cache node's decision. `writable` is its region, unless that may not be written to.
+    /// Decides whether a cache node serves this request. `writable` is the node's region, or `None` if that region may
+    /// not be written to.
     pub fn check(&self, access: &Access, tenant: &str, writable: Option<Region>) -> Result<(), RelayError> {
+        // A node whose document is older than the client's may lack new rights, so its refusal is only temporary.
         let refuse = if access.version < self.version { RelayError::Unavailable } else { RelayError::Failed };
-        // At this time no token counts.
+        // At the latest possible time every token has expired, so only machines that have joined are admitted.
         let admitted =
             access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
         let is_allowed = match self.request {
@@ -103,6 +107,7 @@ pub enum Reply {
     /// The reason, for people.
     Failed(String),
     Blocks(BlockTable, Bytes),
+    /// The node has accepted the request, and waits for the blob's frame.
     Ready,
     /// The bucket has the blob.
     Stored,
@@ -114,7 +119,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// A whole blob is not copied out of its frame.
+    /// Decodes a reply. A whole blob is not copied out of its frame.
     pub fn decode(frame: &Bytes) -> net::Result<Reply> {
         #[derive(Deserialize)]
         enum FirstVariant<'a> {

@@ -1,4 +1,4 @@
-//! A region's cache nodes, as a mount or one of them uses them.
+//! A region's cache nodes, as seen by a mount or by one of these nodes.
 //!
 //! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps
 //! its rank, so its restart moves nothing. A node asks those ranked above it before a bucket, and keeps nothing that
@@ -26,11 +26,11 @@ use super::cache_protocol::{
 use crate::tenancy::Tenancy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that is down is dialled again so often, in the background.
+/// A node that is down is dialled again at this interval, in the background.
 const REDIAL_PAUSE: Duration = Duration::from_secs(1);
-/// Below the channels that a connection may have.
+/// Most concurrent requests to one node; fewer than the channels that a connection may have.
 const REQUESTS_MAX: usize = 12;
-/// Copies to one region. While that is down, they must leave turns for other requests.
+/// Most concurrent copies to one region. While that region is down, they must leave room for other requests.
 const COPIES_MAX: usize = REQUESTS_MAX / 2;
 
 const UNEXPECTED: &str = "a cache node sent an unexpected reply";
@@ -54,7 +54,7 @@ pub struct Ring {
     members: RwLock<Vec<Arc<Member>>>,
     /// See [`Relay::describe`].
     regions: RwLock<BTreeMap<Region, (String, Region)>>,
-    /// The turns for copies, by their target, and the progress of those that have one.
+    /// By target region: the semaphore that limits the copies, and the progress of the running ones.
     copies: Mutex<BTreeMap<Region, (Arc<Semaphore>, Progress)>>,
 }
 
@@ -62,12 +62,13 @@ pub struct Ring {
 pub struct Member {
     entry: CacheEntry,
     endpoint: Endpoint,
-    /// Locked while it is made.
+    /// Locked while the node is dialled, so that concurrent requests share one connection.
     connection: tokio::sync::Mutex<Option<Connection>>,
-    /// While it is down: the last attempt, and why it failed.
+    /// While the node is down: the time of the last attempt, and why it failed.
     down: Mutex<Option<(Instant, String)>>,
+    /// Limits the concurrent requests to `REQUESTS_MAX`.
     turns: Semaphore,
-    /// That of the requests which have a turn.
+    /// The progress of the running requests. While their bytes move, the timeouts of the waiting ones are postponed.
     progress: Progress,
     tenancy: Option<Arc<Tenancy>>,
 }
@@ -114,6 +115,7 @@ impl Ring {
         Err(problem)
     }
 
+    /// The nodes in the order in which they are asked for this blob.
     fn ranked(&self, blob: BlobId) -> Vec<Arc<Member>> {
         let mut scored: Vec<_> =
             self.members.read().iter().map(|member| (score(&member.entry, blob), member.clone())).collect();
@@ -129,6 +131,7 @@ fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
     f64::from(entry.weight) / -uniform.ln()
 }
 
+/// Waits for the next reply other than `Moving`. Time in which bytes move does not count against the caller's timeout.
 async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
     loop {
         let since = tokio::time::Instant::now();
@@ -184,7 +187,7 @@ impl SharedCache for Ring {
         if action != Warm::Evict {
             return Some(outcome(ask_first(&members, request).await));
         }
-        // Any of them may have stood in for another.
+        // An eviction goes to all nodes: any of them may have cached the blob while a higher-ranked one was down.
         let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request))).await;
         Some(replies.into_iter().try_fold(false, |any, reply| Ok(outcome(reply)? || any)))
     }
@@ -260,6 +263,7 @@ impl Member {
         self.progress.record(self.exchange(request, body)).await
     }
 
+    /// Sends one request on a new channel, and records from the result whether the node is up or down.
     async fn exchange(&self, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
         let exchange = async {
             let connection = self.connect().await?;
@@ -283,6 +287,7 @@ impl Member {
                 (reply, _) => Ok(reply),
             }
         };
+
         let reply = exchange.await.map_err(|error| error.to_string());
         let was_down =
             std::mem::replace(&mut *self.down.lock(), reply.as_ref().err().map(|why| (Instant::now(), why.clone())));

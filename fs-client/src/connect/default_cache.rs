@@ -25,8 +25,8 @@ pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
     Some(root.join("globalfs/blobs").join(format!("{region}@{cluster}").replace('/', "_")))
 }
 
-/// Whether a cache without a configured size may follow its disk. Among a container's own files it may not, because
-/// Kubernetes evicts pods when that disk fills up.
+/// Whether a cache without a configured size may follow its disk, that is, take its size from the disk's free space.
+/// Among a container's own files it may not, because Kubernetes evicts pods when that disk fills up.
 pub fn may_follow_disk(folder: &Path) -> bool {
     file_system_of(folder).is_some_and(|disk| is_local_disk(&disk) && disk.f_type as u32 != OVERLAY)
 }

@@ -58,7 +58,7 @@ pub struct ClientOptions {
     pub settings: ClientSettings,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
-    /// Directory and size of the disk cache for blobs. One without a size follows its disk.
+    /// Directory and size of the disk cache for blobs. Without a size, the cache adapts to its disk's free space.
     pub cache: Option<(PathBuf, Option<ByteSize>)>,
     /// Without `cache`: the place and size of a disk cache that the client can also do without.
     pub default_cache: Option<(PathBuf, Option<ByteSize>)>,
@@ -201,7 +201,7 @@ pub async fn with_any_client<T>(
     finish(&client, done).await.map_err(|failure| with_group_name(cluster, failure))
 }
 
-/// A client's errors have only a group's number.
+/// Puts the group's name into a failure's message. A client's errors have only the group's number.
 fn with_group_name(cluster: &Cluster, failure: Failure) -> Failure {
     use crate::Error::{Overtaken, SessionLost, Timeout, Unreachable};
     match failure.error.chain().find_map(|cause| cause.downcast_ref()) {
@@ -240,7 +240,8 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
     let entries = (client_options.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
 
     let mut settings = client_options.settings.clone();
-    // Only a compactor uploads the files of a dead mount. A put into a directory takes no longer than a commit.
+    // Committing small files to the log first needs a compactor, because nothing else uploads the files of a dead
+    // mount. It gains nothing if the bucket is a directory, where a put takes no longer than a commit.
     settings.log_first &= cluster.limits.compact.0 > 0
         && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder());
 
@@ -282,7 +283,7 @@ pub async fn store(
     wan: Option<Arc<Wan>>,
 ) -> Result<(BlobStore, Vec<String>)> {
     let own = match client_options.handover.is_successor() {
-        // Programs are waiting, and need the mount even if its bucket is down.
+        // This process continues a running mount. Programs are waiting, and need the mount even if its bucket is down.
         true => configure(cluster, cluster.region(&client_options.region)?)?.err().map(OwnBucket::Down),
         false => Some(own_bucket::open_for_mount(cluster, client_options).await?),
     };
@@ -293,6 +294,7 @@ pub async fn store(
     Ok((store, warnings))
 }
 
+/// Tells the store which regions are in its own cloud, and whether its region uses another region's bucket.
 fn learn_locality(cluster: &Cluster, store: &BlobStore) {
     let numbers = cluster.regions.iter().filter(|region| region.is_in_use()).map(|region| region.number);
     let own = store.local().0;
@@ -313,6 +315,8 @@ pub fn store_unchecked(cluster: &Cluster, client_options: &ClientOptions, wan: O
     Ok(store)
 }
 
+/// Builds a store over all regions' buckets. `own` is the result of checking the client's own bucket; without it, that
+/// bucket is configured unchecked, like the others.
 fn store_with(
     cluster: &Cluster,
     client_options: &ClientOptions,
@@ -350,6 +354,7 @@ fn store_with(
             },
         }
     }
+
     let (cache, limits) = cache_and_limits(client_options)?;
     let link: Arc<dyn Link> = match wan {
         Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),
@@ -364,6 +369,8 @@ fn store_with(
     Ok((store, warnings))
 }
 
+/// Opens the disk cache, and derives the store's limits from the client's memory. A configured cache must open; if the
+/// default cache does not, the client goes without.
 fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, StoreLimits)> {
     let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
     let config_of = |folder: &PathBuf, size: &Option<ByteSize>| {
@@ -375,7 +382,7 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
         Some((folder, size)) if *size != Some(ByteSize(0)) => {
             let config = config_of(folder, size);
             if client_options.handover.is_successor() {
-                // A killed process keeps its lock while one of its threads waits in the kernel for this one.
+                // A killed predecessor keeps its lock while one of its threads waits in the kernel for this process.
                 Cache::break_lock(folder);
             }
             let cache = Cache::open(config);
@@ -396,7 +403,7 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
     let limits = StoreLimits {
         deadline: client_options.deadline,
         fetch_bytes_max: fetched.clamp(8 << 20, 2 << 30),
-        // Enough to fill that with blobs of half the full length.
+        // Enough requests to fill `fetched` with blobs of 2 MiB, half the full length.
         requests_max: (fetched >> 21).clamp(StoreLimits::default().requests_max, 1024),
         memory_bytes_max: kept,
         disk_write_bytes_min: 64 << 10,
@@ -456,7 +463,8 @@ pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
     }
 }
 
-/// Configures a region's bucket so that it is used only if it belongs to that region.
+/// Configures a region's bucket so that it is used only if it belongs to that region. The outer error means that the
+/// bucket's owner cannot be determined, the inner one that the bucket cannot be configured.
 fn configure(cluster: &Cluster, region: &config::Region) -> Result<datastore::Result<Bucket>> {
     let owner = cluster.owner_of_bucket(region)?;
     Ok(Bucket::configure(&region.bucket).map(|bucket| bucket.owned_by(owner)))

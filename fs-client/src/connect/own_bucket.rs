@@ -1,4 +1,11 @@
 //! Opens the bucket that a process writes to: compares it with the topology's, and lets a mount start without it.
+//!
+//! This machine's `cluster.toml` may name another bucket for its region than the cluster's topology does. Other
+//! machines would then miss the blobs that are written here. Two paths or endpoints can also lead to the same bucket,
+//! so the buckets' *stamps* are compared: no two buckets have the same stamp.
+//!
+//! A mount whose bucket is down still starts if blobs are copied between its region and another. A thread then checks
+//! the bucket until it works.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -86,7 +93,7 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
     };
     // A thread, because opening a folder blocks for as long as its server is away.
     let runtime = tokio::runtime::Handle::current();
-    // A timer panics after its runtime's end. That end cancels this task first.
+    // A timer panics once its runtime has ended. The runtime cancels this idle task first, which stops the thread.
     let mut sentinel = tokio::task::JoinSet::new();
     sentinel.spawn(std::future::pending::<()>());
     let until_the_end = async move || {
@@ -101,7 +108,8 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
     Ok(spawned.map(drop).context("watching the region's bucket")?)
 }
 
-/// A mirror that shares its source's bucket must mount while that is away, and read what its caches have.
+/// A mirror that shares its source's bucket must mount while that bucket is unreachable, and read what its caches have.
+/// So a temporary failure is only a warning.
 async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<OwnBucket> {
     let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let warnings = match timeout(PATIENCE, bucket.check_readable()).await {
@@ -115,13 +123,14 @@ async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<O
     Ok(OwnBucket::Usable(bucket, warnings))
 }
 
+/// The context for errors about a region's bucket.
 fn doing(cluster: &Cluster, region: &config::Region) -> String {
     format!("bucket of region {:?} in {}", region.name, cluster.file.display())
 }
 
 /// The topology's bucket of the region, if this machine's file names another place.
 fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a BucketConfig> {
-    // A command that gives the region a new bucket passes one that is in neither.
+    // A command that gives the region a new bucket passes one that is in neither the file nor the topology.
     let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
     let recorded = cluster.recorded_buckets.get(&region.number);
     let recorded = recorded.filter(|recorded| {
@@ -142,6 +151,7 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
         }
         Ok::<_, datastore::Error>((theirs.stamp().await?, theirs.has_blobs().await?))
     };
+    // The stamp of the topology's bucket and whether it has blobs, or `None` if it cannot be examined from here.
     let theirs = timeout(PATIENCE / 2, examine).await.ok().and_then(datastore::Result::ok);
     let ours = bucket.stamp().await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let (file, name) = (cluster.file.display(), &region.name);
@@ -150,6 +160,7 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
     let remedy = format!("correct the file, or the cluster with `globalfs region set {name} --bucket`");
     match (ours, theirs) {
         (Some(ours), Some((Some(theirs), _))) if ours == theirs => Ok(None),
+        // This machine's bucket is stamped and readable, and the topology's is unreachable, unstamped or empty.
         (Some(_), None | Some((None, _) | (_, false))) if bucket.check_readable().await.is_ok() => Ok(Some(format!(
             "{difference}. If these are two buckets, other machines miss what is written here: {remedy}"
         ))),
@@ -161,11 +172,11 @@ fn describe(bucket: &BucketConfig) -> String {
     bucket.endpoint.as_ref().map_or_else(|| bucket.url.clone(), |endpoint| format!("{} at {endpoint}", bucket.url))
 }
 
-/// The bucket's error, if it may pass without a change of the configuration.
+/// The bucket's error, if it may be temporary: if it can end without a change of the configuration.
 fn outage<'a>(cluster: &Cluster, region: &config::Region, failure: &'a Failure) -> Option<&'a datastore::Error> {
     let error: &datastore::Error = failure.error.downcast_ref()?;
     let is_folder = region.bucket.is_folder();
-    // Its disk is not mounted, unless the path is wrong.
+    // A missing folder is taken for a disk that is not mounted yet, unless the topology names another path.
     let is_absent = matches!(error, datastore::Error::Config { .. } | datastore::Error::Absent { .. });
     (error.class() == ErrorClass::Retry || is_folder && is_absent && overridden(cluster, region).is_none())
         .then_some(error)

@@ -8,7 +8,7 @@ use cluster::config::Cluster;
 use cluster::error::Result;
 use net::{Endpoint, Identity, Role};
 
-/// How often a mount checks the files.
+/// The interval between checks once a change of the files has been seen.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while the files have not changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,9 @@ pub struct CertificateWatcher {
     role: Role,
     name: String,
     files: [PathBuf; 4],
+    /// The files' state when they were last loaded.
     used: Stamps,
+    /// The files' state at the last check that found them changed.
     latest: Stamps,
 }
 

@@ -1,4 +1,8 @@
 //! The start of a tenant's client: a node tells it its session and its rights.
+//!
+//! Tenants' rights are in the versioned *access document*, and a node may have an outdated version. So all nodes are
+//! asked repeatedly, and an answer counts only if no denial came from a newer version. The first such welcome admits
+//! the client. A denial becomes final after `NOTICE_TIME`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +49,7 @@ pub fn admitted<'a>(
                     let tenancy = Tenancy::new(name, introduction, (version, welcome), config.limits.cache_entries_max);
                     return Ok(ClientConfig { tenancy: Some(Arc::new(tenancy)), ..config });
                 }
-                // A node that has just started has no document.
+                // A denial with version 0 is ignored: a node that has just started has no document.
                 Ok((version @ 1.., Err(denial))) if denied.is_none_or(|(newest, _)| version >= newest) => {
                     (denied, until) = (Some((version, denial)), until.min(Instant::now() + NOTICE_TIME));
                 }

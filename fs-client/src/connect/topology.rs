@@ -1,4 +1,7 @@
 //! Fetches, follows and changes the cluster's [`Topology`].
+//!
+//! The topology is the cluster's own list of regions, buckets, nodes and groups, stored in the group `global`. A
+//! machine's `cluster.toml`, called *the file* here, may lack later changes, so the topology is applied on top of it.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -27,17 +30,19 @@ use crate::Client;
 
 /// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same where nothing can be done without it.
+/// The timeout of a read of the topology when the caller cannot go on without it.
 const REQUIRED_TIMEOUT: Duration = Duration::from_secs(10);
 /// After the first answer, other nodes have this long to give a newer one: three round trips between continents.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(600);
 /// The pause before an unreachable node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Every so many polls fetch the topology whatever its version: after a failover, a newer one may have a lower version.
+/// One in this many polls fetches the topology whatever its version: after a failover, a newer topology may have a
+/// lower version.
 const POLLS_PER_FETCH: u64 = 10;
 /// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a machine on a roster checks its secrets and certificates, and a server asks another for its topology.
+/// How often a machine of a cluster made by `setup` checks its secrets and certificates, and a server asks another for
+/// its topology.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
@@ -168,13 +173,16 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
             }
             asked = Some(Instant::now());
         }
+
         if is_enrolled && refreshed.elapsed() >= REFRESH_INTERVAL {
             is_new |= overhear(&mut live, &client).await;
         }
         if is_new {
             enforce(&live);
         }
-        // First, because a new region's bucket needs its keys.
+
+        // The secrets are refreshed before `changed` is called, because a new region's bucket needs its keys. A slow
+        // refresh continues in the background.
         if is_enrolled && (is_new || refreshed.elapsed() >= REFRESH_INTERVAL) {
             let cluster = live.cluster();
             if refreshing.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -190,7 +198,8 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
     }
 }
 
-/// A server that was away refuses those that have joined since, so its own replica may never catch up.
+/// On a server, asks a random node for its topology, and returns true if that one is newer. A server that was away
+/// refuses the servers that have joined since, so its own replica may never catch up.
 async fn overhear(live: &mut LiveConfig, client: &Client) -> bool {
     let cluster = live.cluster();
     let other = cluster.nodes[rand::random_range(..cluster.nodes.len())].id;
@@ -202,6 +211,7 @@ async fn overhear(live: &mut LiveConfig, client: &Client) -> bool {
     false
 }
 
+/// Sends this machine's heartbeat if it is due, and updates its keys and certificates. Failures are only logged.
 async fn refresh(cluster: &Cluster) {
     if let Err(failure) = Box::pin(super::heartbeat::send_if_due(cluster)).await {
         tracing::warn!(
@@ -218,6 +228,7 @@ async fn refresh(cluster: &Cluster) {
     }
 }
 
+/// Makes this process refuse the peers that the topology revokes or removes, and saves their list.
 fn enforce(live: &LiveConfig) {
     let cluster = live.cluster();
     denied::learn(&cluster, live.topology());
@@ -254,6 +265,7 @@ pub async fn change(
         let update = FsOp::SetTopology { after: present.version, document };
         match client.update(update).await.map_err(super::client_failure)? {
             Ok(_) => return Ok(next),
+            // Another change came first.
             Err(OpError::Errno(Errno::Exists)) => {}
             Err(OpError::Errno(Errno::NotPermitted)) => {
                 return Err(Failure::new(ErrorKind::NotPermitted, metadata::wire::operate::Refusal::NotPermitted));

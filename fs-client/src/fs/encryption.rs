@@ -1,4 +1,8 @@
 //! Encrypts new blobs and decrypts those that are read. Keys come from the nodes, and stay in memory.
+//!
+//! A *label* is a subvolume's number, which its inodes and the names of its blobs carry. It says whether the content is
+//! encrypted, and selects the key. A blob is read with the version of the key that it was written with. New blobs use
+//! the current version, which the mount therefore requests again from time to time.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,8 +27,9 @@ const KEYS_MAX: usize = 1024;
 
 pub(super) struct Keys {
     for_reading: Cache<(Label, KeyVersion), Arc<ContentKey>>,
+    /// Each label's current key, and when a node last confirmed it.
     for_writing: Cache<Label, (Arc<ContentKey>, Instant)>,
-    /// Held during a request, which the readers of many blobs then share.
+    /// Held while a key is requested, so that the readers of many blobs share one request.
     asking: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -46,6 +51,7 @@ pub(super) struct Span {
     pub(super) blob: BlobRef,
     /// The stored bytes that it needs.
     pub(super) stored: Range<u32>,
+    /// The encrypted frames that cover the range; `None` if nothing is to be decrypted.
     frames: Option<Frames>,
 }
 
@@ -104,6 +110,7 @@ impl Fs {
         Ok(key)
     }
 
+    /// Requests and caches a key: the version in `of`, for reading that blob, or else the current one, for writing.
     async fn fetch_key(&self, label: Label, of: Option<(KeyVersion, &BlobRef)>) -> Result<Arc<ContentKey>> {
         let voucher = of.and_then(|(_, blob)| self.tenancy.as_ref()?.voucher(blob_id(blob.id)));
         let (version, secret) = self.volume.key(label, of.map(|(version, _)| version), voucher).await?;
@@ -121,6 +128,7 @@ impl Fs {
         let name @ (label, version) = span.key_name(frames, &stored)?;
         let mut key = self.keys.for_reading.get(&name);
         let _asking = if key.is_none() { Some(self.keys.asking.lock().await) } else { None };
+        // Another reader may have fetched the key while this one waited for the lock.
         key = key.or_else(|| self.keys.for_reading.get(&name));
         let key = if let Some(key) = key { key } else { self.fetch_key(label, Some((version, &span.blob))).await? };
         let frames = frames.clone();

@@ -1,4 +1,8 @@
 //! The state that all handles of an open file share on this mount.
+//!
+//! A *draft* is a new file that is not in the metadata yet. An update is *in doubt* while it is sent and unanswered.
+//! The *successor* is the process that continues this mount after an upgrade or a crash; it knows only what is recorded
+//! in shared memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -32,7 +36,7 @@ pub struct OpenFile {
     pub(super) streams: Mutex<Streams>,
     /// The file was created by this open and has not been flushed yet: most such files are written next.
     pub is_new: AtomicBool,
-    /// No program has got the error of the latest close that has failed.
+    /// The latest failed close was an implicit one, so no program has seen its error.
     is_close_error_unseen: AtomicBool,
     /// The pages and size that the kernel may have cached.
     pub kernel_view: KernelView,
@@ -41,7 +45,7 @@ pub struct OpenFile {
     pub(super) tails: Tails,
     pub(super) lost_locks: Mutex<LostLocks>,
     state: Mutex<FileState>,
-    /// Locked after `state`.
+    /// What a successor finds: the records of unsaved data, and copies of buffered writes. Locked after `state`.
     records: Mutex<(RecordList, KeptWrites)>,
     losses: Arc<Losses>,
 }
@@ -100,17 +104,21 @@ impl OpenFile {
         result
     }
 
-    /// Tells a successor what it can repeat, or else that it has lost data.
+    /// Updates the shared memory, so that after a crash the successor either repeats the buffered writes or reports
+    /// their loss.
     fn record(&self, state: &FileState) {
         let ((records, kept), counts) = (&mut *self.records.lock(), state.counts());
+        // Some buffered write has no copy, so the successor could not repeat them all.
         let has_gap = state.is_dirty() && !kept.reaches(counts.accepted);
         let directory = state.draft().map(|draft| draft.parent().ino);
+        // A crash also loses a draft, with its name in the directory, and attributes that wait for the flush.
         let is_exposed = has_gap || directory.is_some() || (state.is_dirty() && state.held().is_some());
         records.set(is_exposed.then_some(self.ino).into_iter().chain(directory).map(Record::Unsaved));
         kept.release(if has_gap { counts.accepted } else { counts.settled });
     }
 
-    /// Copies the write that `state` has just buffered to where a crash leaves it. Call it inside [`OpenFile::with`].
+    /// Copies the write that `state` has just buffered to shared memory, which outlives a crash of this process. Call
+    /// it inside [`OpenFile::with`].
     pub(super) fn keep(&self, state: &FileState, write: Write<'_>, bytes_max: usize) {
         let counts = state.counts();
         self.records.lock().1.keep(write, counts.accepted, counts.settled, bytes_max);
@@ -130,7 +138,8 @@ impl OpenFile {
         }
     }
 
-    /// A close has failed. Its error `is_seen` by no program if the kernel has closed the descriptor implicitly.
+    /// Records that a close has failed. `is_seen` is false if the kernel has closed the descriptor implicitly, so that
+    /// no program gets the error.
     pub fn note_close_error(&self, is_seen: bool) {
         self.is_close_error_unseen.store(!is_seen, Ordering::Relaxed);
     }

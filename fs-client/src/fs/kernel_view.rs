@@ -1,4 +1,16 @@
 //! Tracks the pages and the size that the kernel may have cached for an open file.
+//!
+//! The kernel fills the rest of a file's last page with zeros, the *padding*. When the file grows, the kernel takes the
+//! new size before it drops that page, and a reader in between would get the zeros as content. So the kernel must not
+//! learn a size while it may have padding below that size:
+//!
+//! - Each size is first *announced* here. The answer says whether a padded page must be invalidated, and a short read
+//!   that is under way goes on to the announced size.
+//! - A reply that changes the size makes the kernel pad the page again. So the size of a file that has been read is
+//!   *raised* instead: the mount *stores* the file's last byte into the page cache, which only sets the size. No reply
+//!   may have that size before the raise ends, or a program could write the byte through a mapping first.
+//!
+//! This file only keeps the state and decides. The mount talks to the kernel, in `fuse/src/pages.rs`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,15 +46,17 @@ pub struct KernelView {
     ends: Mutex<Ends>,
 }
 
-/// The kernel pads the page that a short read ends in with zeros. They become content if it learns a greater size.
+/// What the kernel may take for the file's end. It pads the page that a short read ends in with zeros, which become
+/// content if it learns a greater size.
 #[derive(Debug, Default)]
 struct Ends {
     /// The lowest offset at which a page may have such zeros.
     padded: Option<u64>,
-    /// The same for each invalidation that is under way.
+    /// For each invalidation that is under way, the lowest offset of the padding that it removes.
     dropping: Vec<u64>,
     /// The greatest size that was announced.
     highest: u64,
+    /// Counts the announcements and the rises of `known`, so that a read can tell whether any overlapped it.
     announcements: u64,
     /// An upper bound of the size that the kernel and programs know. No mapping writes beyond it.
     known: u64,
@@ -50,7 +64,7 @@ struct Ends {
     is_raising: bool,
 }
 
-/// What to do before a reply has a new size.
+/// What the caller of `begin_raise` must do before a reply may have a new size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Raise {
     /// Nothing.
@@ -64,9 +78,9 @@ pub enum Raise {
 /// Whether the kernel has padding below a size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Padding {
-    /// It has none, and gets none: it may learn the size.
+    /// The kernel has no such padding and will get none, so it may learn the size.
     Absent,
-    /// The page is being invalidated.
+    /// The page is being invalidated, or a raise is under way. The caller must wait, and ask again.
     Dropping,
     /// The page must be invalidated.
     Cached,
@@ -110,6 +124,7 @@ impl Ends {
         }
     }
 
+    /// Records that the kernel or a program may know this size.
     fn reach(&mut self, size: u64) {
         if size > self.known {
             (self.known, self.announcements) = (size, self.announcements + 1);
@@ -133,7 +148,7 @@ impl KernelView {
     }
 
     fn note_pages(&self) {
-        // Most reads follow others.
+        // Most reads follow others, and find the flags set already.
         for flag in [&self.has_pages, &self.may_wait] {
             if !flag.load(Ordering::Acquire) {
                 flag.store(true, Ordering::Release);
@@ -164,7 +179,8 @@ impl KernelView {
         self.has_pages.swap(false, Ordering::AcqRel)
     }
 
-    /// Call it before the kernel may learn a size, once reads return that much.
+    /// Announces a size, and says whether padding is in its way. Call it before the kernel may learn the size, and only
+    /// once reads return data up to it.
     pub fn announce(&self, size: u64) -> Padding {
         let mut ends = self.ends.lock();
         let padding = ends.announce(size);
@@ -177,7 +193,8 @@ impl KernelView {
         padding
     }
 
-    /// As [`KernelView::announce`], for the caller of [`KernelView::begin_raise`].
+    /// As [`KernelView::announce`], for the caller of [`KernelView::begin_raise`]: records nothing, and ignores that
+    /// caller's own raise.
     pub fn padding_below(&self, size: u64) -> Padding {
         self.ends.lock().padding_below(size)
     }
@@ -201,8 +218,9 @@ impl KernelView {
         self.read_ms.load(Ordering::Relaxed) > 0
     }
 
-    /// Announces a size, and keeps it from everybody else if the kernel may have pages, or if the caller `has_waited`:
-    /// the kernel will ignore its reply.
+    /// Announces a size, and begins a raise if the size is new and the kernel may have pages. Until the raise ends, no
+    /// other reply may have a new size. A caller that `has_waited` for another raise must raise a new size in any case,
+    /// because the kernel will ignore its reply.
     pub fn begin_raise(&self, size: u64, has_waited: bool) -> Raise {
         let mut ends = self.ends.lock();
         let is_padded = ends.announce(size) != Padding::Absent;
@@ -217,20 +235,20 @@ impl KernelView {
         }
     }
 
-    /// See [`Raise::Begun`].
+    /// Ends a raise, after which replies may have `size`. See [`Raise::Begun`].
     pub fn end_raise(&self, size: u64) {
         let mut ends = self.ends.lock();
         ends.is_raising = false;
         ends.reach(size);
     }
 
-    /// For [`KernelView::admit_short_read`]. Take it before the data are fetched.
+    /// The count that [`KernelView::admit_short_read`] needs. Take it before the data are fetched.
     pub fn announcements(&self) -> u64 {
         self.ends.lock().announcements
     }
 
-    /// Records the padding of a read that ends with the file. False if a greater size may have been announced since the
-    /// read began: it must then go on.
+    /// Records the padding of a read that stops at the file's `end`. Returns false if a greater size may have been
+    /// announced since the read began: the caller must then read on instead of replying.
     pub fn admit_short_read(&self, end: u64, announcements: u64) -> bool {
         let mut ends = self.ends.lock();
         let is_current = ends.announcements == announcements;
@@ -257,7 +275,8 @@ impl KernelView {
         ends.padded = ends.padded.map(|end| if written.contains(&end) { written.end } else { end });
     }
 
-    /// The caller must invalidate the pages from the returned offset on, and then call [`KernelView::end_drop`].
+    /// Begins to remove the padding, if there is any. The caller must invalidate the pages from the returned offset on,
+    /// and then call [`KernelView::end_drop`].
     pub fn begin_drop(&self) -> Option<u64> {
         let mut ends = self.ends.lock();
         ends.padded.take().inspect(|end| ends.dropping.push(*end))
@@ -311,7 +330,7 @@ impl KernelView {
         self.mappers.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Such a handle is closed. The kernel has already written back its pages.
+    /// A handle that allows writable mappings is closed. The kernel has already written back its pages.
     pub fn remove_mapper(&self) {
         self.mappers.fetch_sub(1, Ordering::SeqCst);
     }
@@ -337,6 +356,7 @@ impl KernelView {
         // From here on, an open that allows writable mappings waits.
         self.storing.fetch_add(1, Ordering::SeqCst);
         if self.may_be_mapped() {
+            // Undoes `take_growth`, so that the size is sent later.
             self.note_size(0);
             self.may_wait.store(true, Ordering::Release);
             self.is_behind.store(true, Ordering::Release);

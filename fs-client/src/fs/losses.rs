@@ -1,4 +1,5 @@
-//! Written data that will never be committed, and who must still hear of that. The rule for fsync(2) is Linux's.
+//! Reports *losses*: data whose write(2) has succeeded, but which will never be committed. A loss is remembered until
+//! all calls that must fail for it have done so. The rule for fsync(2) is Linux's.
 //!
 //! | who | fails |
 //! | --- | --- |
@@ -7,8 +8,12 @@
 //! | `globalfs sync` | once |
 //! | an unmount, or a client's flush | once, unless a program has heard and closed the file |
 //!
-//! `close` uses nothing up, because every child that a program starts closes its descriptors. A loss outlives the file's
-//! handles and the mount's process. `Loss` decides; [`Losses`] adds the lock and the records.
+//! A failed `close` does not count as the handle's report, because every child that a program starts closes its
+//! inherited descriptors. A loss is *heard* once a program's call has failed for it, and *named* once a commit of the
+//! whole mount (the table's last two rows) has.
+//!
+//! A loss outlives the file's handles and the mount's process. `Loss` decides; [`Losses`] adds the lock, and the
+//! records from which the mount's next process restores the losses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +28,7 @@ use crate::handover::{Handover, Record, RecordList};
 
 /// The distance between the numbers of two handles. A mount keeps flags in the low bits.
 pub const HANDLE_STEP: u64 = 8;
-/// Beyond so many files with a loss, the oldest inodes are forgotten.
+/// Beyond this many files with a loss, those with the lowest inode numbers are forgotten.
 const INODES_MAX: usize = 1 << 20;
 
 /// The latest loss of one file. Handles are numbered in the order of their opening.
@@ -32,7 +37,7 @@ struct Loss {
     errno: Errno,
     /// The handles below this number were opened before the loss.
     opened_below: u64,
-    /// The handles from this number on were opened after `fsync` had reported it.
+    /// The handles from this number on were opened after `fsync` had reported the loss. `None` until then.
     exempt_from: Option<u64>,
     /// The handles whose `fsync` has reported it.
     told: BTreeSet<u64>,
@@ -67,6 +72,7 @@ impl Loss {
         self.is_held || !self.is_heard
     }
 
+    /// True if no call must fail for the loss any more, so that it can be forgotten.
     fn is_settled(&self) -> bool {
         self.exempt_from.is_some() && self.is_named && !self.is_held
     }
@@ -85,7 +91,7 @@ pub struct Losses {
     /// The number of the next handle.
     pub(super) next_handle: Arc<AtomicU64>,
     by_inode: Mutex<BTreeMap<InodeId, (Loss, RecordList)>>,
-    /// Spares a healthy mount the lock.
+    /// False while `by_inode` is empty, which spares a healthy mount the lock.
     is_any: AtomicBool,
 }
 
@@ -160,7 +166,8 @@ impl Losses {
         self.put(ino, Loss::new(errno, self.next()));
     }
 
-    /// As [`Losses::note`], for the loss of a journal, which itself fails the next commit of the whole mount.
+    /// As [`Losses::note`], for a change that a journal has lost. The journal itself fails the next commit of the whole
+    /// mount, so the loss counts as named, unless an earlier loss of the file is not named yet.
     pub(super) fn note_journaled(&self, ino: InodeId) {
         let is_named = self.change(ino, |earlier| Some(earlier.is_named)).unwrap_or(true);
         self.put(ino, Loss { is_named, ..Loss::new(Errno::EIO, self.next()) });
@@ -171,7 +178,7 @@ impl Losses {
         self.put(ino, Loss { is_heard: true, ..Loss::new(Errno::EIO, self.next()) });
     }
 
-    /// No program has got the error of `close`, so only that of an `fsync` counts.
+    /// No program has got the error of `close`, so the loss counts as heard only if an `fsync` has reported it.
     pub(super) fn note_unheard(&self, ino: InodeId) {
         self.change(ino, |loss| {
             loss.is_heard &= loss.exempt_from.is_some();
@@ -179,7 +186,7 @@ impl Losses {
         });
     }
 
-    /// The file's last handle is closed. If the file goes with it, nobody can miss its data.
+    /// The file's last handle is closed. If the file `is_removed`, nobody can miss its data, and the loss is forgotten.
     pub(super) fn note_closed(&self, ino: InodeId, is_removed: bool) {
         self.change(ino, |loss| {
             loss.is_held = false;
@@ -222,7 +229,8 @@ impl Losses {
         self.fail_if(ino, |loss| loss.fails_close(handle))
     }
 
-    /// For a call that puts the file in another's place, or gives it its first name.
+    /// Fails if the file has a loss that its writer may not have noticed. For a rename that replaces another file with
+    /// this one, and for the link that gives this file its first name.
     pub(super) fn check_whole(&self, ino: InodeId) -> FsResult<()> {
         self.fail_if(ino, |loss| {
             let is_owed = loss.exempt_from.is_none() && loss.is_unnoticed();
@@ -231,7 +239,7 @@ impl Losses {
         })
     }
 
-    /// For a commit of the whole mount: the files whose loss no earlier one has named.
+    /// For a commit of the whole mount: returns the files whose loss is not named yet, and marks them as named.
     pub(super) fn name_all(&self) -> Vec<(InodeId, Errno)> {
         self.name(|_| true)
     }

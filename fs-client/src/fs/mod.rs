@@ -70,7 +70,8 @@ pub type FsResult<T> = std::result::Result<T, Errno>;
 
 /// How often an inode that keeps moving is followed.
 const MOVES_MAX: u32 = 16;
-/// How long closing waits for tails that are being folded. Nothing is lost without them.
+/// How long closing waits for small inline writes that are being moved into blobs. They are committed already, so
+/// nothing is lost if the time runs out.
 const FOLD_TIMEOUT: Duration = Duration::from_secs(1);
 /// While a read is pending, the cache is checked again at intervals that grow from the first bound to the second.
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -93,6 +94,7 @@ pub struct Fs {
     tenancy: Option<Arc<Tenancy>>,
     /// See [`ClientSettings::as_user`](crate::ClientSettings::as_user).
     as_user: Option<(u32, u32)>,
+    /// The path of the directory that is mounted, if one was set.
     top_path: OnceLock<String>,
     /// See [`ClientSettings::is_mirror`](crate::ClientSettings::is_mirror).
     is_mirror: bool,
@@ -243,8 +245,9 @@ impl Fs {
         self.deadline
     }
 
-    /// Asks a replica, which may be far away, and polls the cache meanwhile. A stream lags behind the clock only
-    /// briefly, and also brings the effects of this client's updates in groups that did not answer them.
+    /// Asks a replica, which may be far away, and meanwhile polls the cache through `known`. The cache may become able
+    /// to answer first: the stream of events that keeps it current lags behind this client's clock only briefly, and
+    /// also brings the effects of this client's updates in groups that did not answer them.
     async fn ask_unless<T>(
         self: &Arc<Self>,
         node: NodeRef,
@@ -268,6 +271,7 @@ impl Fs {
     fn ask(self: &Arc<Self>, node: NodeRef, op: ReadOp) -> BoxFuture<'_, FsResult<ReadAnswer>> {
         Box::pin(async move {
             if matches!(op, ReadOp::ReadDir { .. }) {
+                // The listing must include the new files that only this mount knows so far.
                 self.writes().settle_drafts_in(node.ino).await;
             }
             let mut home = node.home;
@@ -312,6 +316,7 @@ impl Fs {
         match tokio::time::timeout(patience, &mut asked).await {
             Ok(Ok(Ok(()))) => return,
             Ok(_) => {}
+            // The registration goes on in the background, and further opens in this group do not wait for it.
             Err(_) if self.unregistered.lock().insert(group) => {
                 let unregistered = self.unregistered.clone();
                 tokio::spawn(async move {
@@ -320,12 +325,14 @@ impl Fs {
                     unregistered.lock().remove(&group);
                 });
             }
+            // Another open has left its registration running already.
             Err(_) => asked.abort(),
         }
         tracing::debug!(%group, "no session in this group yet: its open files are not kept if another client unlinks them");
     }
 
-    /// A handle is closed.
+    /// Closes one handle of an inode. After the last handle, ends the open file's reads and writes, and releases the
+    /// inode if it is an orphan: removed, but kept while it was open.
     pub fn close_handle(self: &Arc<Self>, ino: InodeId) {
         let file = self.table.file(ino);
         let closed = self.table.close(ino);
@@ -339,11 +346,13 @@ impl Fs {
             self.reads().close_file(&file);
         }
         if let Some(other) = closed.stood_for {
+            // The handles were redirected to this other inode.
             self.close_handle(other);
         }
     }
 
-    /// A directory that the kernel may not know: at home in `otherwise` unless something better is known.
+    /// The reference to a directory that the kernel may not know. Its home is taken from the table if the inode is
+    /// there, and is `otherwise` if not.
     pub fn table_or(&self, ino: InodeId, otherwise: GroupId) -> NodeRef {
         let home = self.table.kind(ino).map_or(otherwise, |_| self.table.home(ino));
         NodeRef { ino, kind: FileKind::Directory, home }

@@ -1,5 +1,5 @@
-//! Access times, as with `relatime`: a read counts if the file has changed since its last access, or that was a day
-//! ago. They are sent in batches in the background, and dropped on failure.
+//! Access times, as with `relatime`: a read counts if the file has changed since its last access, or if that access was
+//! at least a day ago. The times are sent in batches in the background, and dropped on failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ const DAY_NS: i128 = 24 * 3600 * 1_000_000_000;
 pub(in crate::fs) struct AccessTimes {
     /// Each file with its mtime at the time of the read.
     files: Mutex<BTreeMap<GroupId, BTreeMap<InodeId, TimeNs>>>,
+    /// Wakes the reporter when a batch gets its first file.
     first: Notify,
     is_suspended: AtomicBool,
 }

@@ -39,7 +39,8 @@ impl Attrs<'_> {
         Ok(())
     }
 
-    /// The mode to request for a new inode: with the umask applied, unless the directory has a default ACL.
+    /// The mode to request for a new inode: with the umask applied, unless the directory has a default ACL. In that
+    /// case the flag `UNMASKED` makes the group refuse the update as stale if the ACL is gone by then.
     pub(in crate::fs) async fn mode_in(self, dir: NodeRef, entry: &NewEntry) -> FsResult<u16> {
         let is_link = matches!(entry.node, NewNode::Symlink { .. });
         if is_link || entry.masked() == entry.mode || !self.has_default_acl(dir).await? {

@@ -1,4 +1,8 @@
-//! Attributes, symlinks, xattrs.
+//! Reads and changes of an inode's attributes, symlink target and extended attributes.
+//!
+//! The *committed* attributes are those in the metadata. Programs must also see this mount's buffered writes, so the
+//! attributes that are *shown* to them have the size and times adjusted. A *draft* is a new, open file that only this
+//! mount knows so far. Some changes of a new file's attributes are *held*: they are sent with its first flush.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +48,7 @@ impl<'a> Attrs<'a> {
         }
     }
 
+    /// Requests the attributes, without sharing another caller's request.
     pub(super) fn ask_attr(self, node: NodeRef) -> BoxFuture<'a, FsResult<Arc<Attr>>> {
         Box::pin(async move {
             let known = || self.fs.volume.cache().attr(node.home, node.ino);
@@ -118,7 +123,8 @@ impl<'a> Attrs<'a> {
         Ok((attr, shown))
     }
 
-    /// Flushes before stat(2), so that size and times are final. Skipped if the data need a bucket that is failing.
+    /// Flushes before stat(2), so that size and times are final. Skipped while the bucket is failing, unless the file
+    /// is short enough to be stored inline.
     pub async fn settle_size(self, ino: InodeId) {
         let Some(file) = self.fs.table.file(ino).filter(|file| file.is_dirty()) else { return };
         let known = self.fs.volume.cache().attr_hint(self.fs.table.home(ino), ino).map_or(0, |attr| attr.size);
@@ -145,6 +151,8 @@ impl<'a> Attrs<'a> {
         if let Some(shown) = self.fs.writes().hold_attrs(node, &set) {
             return Ok(shown);
         }
+
+        // Buffered writes came before this change, so they are flushed first, unless a truncation discards them.
         match self.fs.table.file(node.ino).filter(|file| file.is_unsaved()) {
             Some(file) if set.size == Some(0) && file.draft().is_none() && !self.fs.writes().holds_attrs(&file) => {
                 // In a task of its own: cancellation would neither discard nor restore the buffered data.
@@ -168,8 +176,9 @@ impl<'a> Attrs<'a> {
     /// Truncates to zero. Buffered data need no flush, but are discarded only once the truncation has succeeded.
     async fn empty(self, node: NodeRef, set: &SetAttr, file: &OpenFile) -> FsResult<Attr> {
         let _work = file.work.lock().await;
-        // An update in doubt that executed after the truncation would bring its data back.
+        // An update in doubt (sent, but unanswered) that executed after the truncation would bring its data back.
         self.fs.writes().resolve_in_doubt(file).await?;
+        // This takes the data out of the buffer. `cancel_flush` then discards them, or puts them back on failure.
         let delivery = self.fs.writes().begin_flush(file);
         let result = self.send_attr(node, set).await;
         if let Some(delivery) = delivery {
@@ -178,6 +187,7 @@ impl<'a> Attrs<'a> {
         result
     }
 
+    /// Commits a change of attributes, and retries if the inode has moved or the update is stale.
     pub(in crate::fs) fn send_attr(self, node: NodeRef, set: &'a SetAttr) -> BoxFuture<'a, FsResult<Attr>> {
         Box::pin(async move {
             let mut facts = Facts::new(self.fs.timeouts.deadline);
@@ -266,7 +276,7 @@ impl<'a> Attrs<'a> {
         if condition == XattrCondition::Any && self.fs.writes().hold_acl(node, &name, &value) {
             return Ok(());
         }
-        // A later change of mode or owner would alter an ACL, and drop capabilities.
+        // Held changes go first: a later change of mode or owner would alter an ACL, and drop capabilities.
         if let Some(file) = self.fs.table.file(node.ino).filter(|file| self.fs.writes().holds_attrs(file)) {
             self.fs.writes().write_back(&file).await?;
         }

@@ -1,4 +1,7 @@
 //! Concurrent reads of one inode's attributes share a request.
+//!
+//! A read must include all that the client has seen before it. A caller therefore joins a pending request only if the
+//! client has seen nothing newer of the inode's home group since that request was made.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,7 +65,7 @@ impl SingleFlight {
             let landed = tokio::time::timeout_at(until.into(), answer.wait_for(Option::is_some)).await;
             return match landed.map(|shared| shared.ok().and_then(|answer| answer.clone())) {
                 Ok(Some(answer)) if answer != Err(Errno::ETIMEDOUT) => answer,
-                // The asker was cancelled, or had less time left.
+                // The caller that made the request was cancelled, or had less time left.
                 Ok(_) => fs.attrs().ask_attr(node).await,
                 Err(_) => Err(Errno::ETIMEDOUT),
             };
@@ -85,7 +88,7 @@ struct FlightGuard<'a> {
 impl Drop for FlightGuard<'_> {
     fn drop(&mut self) {
         let mut flying = self.flights.flying.lock();
-        // A newer question may have taken its place.
+        // A newer request may have replaced this one.
         if flying.get(&self.ino).is_some_and(|flight| flight.seen == self.seen) {
             flying.remove(&self.ino);
         }

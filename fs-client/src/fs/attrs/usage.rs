@@ -16,7 +16,7 @@ const USAGE_PATIENCE: Duration = Duration::from_secs(2);
 /// Bound of the remembered accounts. At the bound all are forgotten.
 const ACCOUNTS_MAX: usize = 4096;
 
-/// What a subvolume holds, or outside subvolumes an inode's group.
+/// The totals of an inode's subvolume or, for an inode outside subvolumes, of its home group.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     /// Inodes.

@@ -26,7 +26,7 @@ pub const WHOLE: LockRange = LockRange { start: 0, end: i64::MAX as u64 };
 #[derive(Debug, Default)]
 pub struct LockOwners {
     owners: Mutex<BTreeMap<(InodeId, u64), Owner>>,
-    /// Locks asked for so far.
+    /// The number of lock requests so far, which is also the latest request's number.
     asked: AtomicU64,
     /// A lock of this mount was given back: waiters need not finish their pause.
     pub released: Notify,
@@ -40,10 +40,12 @@ struct Owner {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Number of live [`Call`]s.
     calls: usize,
-    /// When a descriptor was last closed of a handle through which the owner holds locks.
+    /// The latest close of a descriptor whose handle holds some of the owner's locks.
     closed_at: Option<Instant>,
-    /// Set from a grant until the owner holds nothing, or its loss is noted.
+    /// Tells whether the owner's locks have expired with the session. Set from a grant until the owner holds nothing,
+    /// or the expiry is noted.
     fence: Option<Fence>,
+    /// The record from which the mount's next process learns of this owner.
     recorded: Recorded,
 }
 
@@ -225,7 +227,7 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Takes out what lies in the range, in order.
+/// Removes the range from `parts`, splitting those that cross its ends. Returns the removed pieces in order.
 fn cut(parts: &mut Vec<Part>, range: LockRange) -> Vec<Part> {
     let (mut inside, mut outside) = (Vec::new(), Vec::with_capacity(parts.len() + 1));
     for part in std::mem::take(parts) {
@@ -247,8 +249,10 @@ fn cut(parts: &mut Vec<Part>, range: LockRange) -> Vec<Part> {
     inside
 }
 
-/// Replaces the range of `new`. Parts whose grant was reported stay reported.
+/// Gives the whole range of `new` to that request. Bytes whose earlier grant was reported stay reported, so that the
+/// release of an unreported grant does not take them from their owner.
 fn lock(parts: &mut Vec<Part>, new: Part) {
+    // The first byte of the range that no new part covers yet.
     let mut next = Some(new.range.start);
     for old in cut(parts, new.range) {
         let LockRange { start, end } = old.range;

@@ -23,6 +23,7 @@ struct File {
     in_progress: usize,
     /// Number of releases that have ended since this entry was created.
     ended: u64,
+    /// Number of live `Watch`es. The entry is removed with the last.
     watchers: usize,
 }
 
@@ -40,7 +41,7 @@ pub struct Watch {
 }
 
 impl LockReleases {
-    /// A handle is closed.
+    /// Begins the release of a closed handle's locks.
     pub fn begin(self: &Arc<Self>, ino: InodeId) -> ReleaseGuard {
         let watch = self.watch(ino);
         watch.with(|file| file.in_progress += 1);

@@ -1,4 +1,13 @@
 //! Byte-range locks. The metadata hold them; the mount waits for conflicting locks and releases its own.
+//!
+//! A group grants or refuses a request at once, so a request that must wait polls. Two races shape the code:
+//!
+//! - close(2) returns before the file's locks are released. Even a non-blocking request therefore retries for a short
+//!   time if the conflicting lock may belong to a closed file.
+//! - A lock may be granted although its caller was interrupted or got no answer. The mount counts such a lock as held,
+//!   so that it is released later.
+//!
+//! Locks expire with the session. Each grant has a *fence*, by which the mount recognises writes under an expired lock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,8 +29,10 @@ use crate::fs::{Fs, FsResult, log_errno};
 use crate::session::volume::Update;
 use crate::waiting::{self, awaited};
 
+/// The pause between the attempts of a waiting request doubles from `POLL_MIN` to `POLL_MAX`.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
+/// The pause before a release is sent again to a group that has not answered.
 const GIVE_BACK_PAUSE: Duration = Duration::from_millis(500);
 /// How long a non-blocking request waits for a lock that this mount is releasing. The release first flushes the data
 /// written under the lock, which may take longer.
@@ -124,8 +135,8 @@ impl Locks<'_> {
         Ok(())
     }
 
-    /// Takes a lock. With `wait`, waits for conflicting locks until that returns true. If the future is
-    /// dropped, a lock that is granted later is released again.
+    /// Takes a lock. With `wait`, waits for conflicting locks, and fails with `EINTR` once `wait` returns true. If the
+    /// future is dropped, a lock that is granted later is released again.
     pub async fn lock_for(
         self,
         node: NodeRef,
@@ -158,6 +169,9 @@ impl Locks<'_> {
                 Err(LockError::Conflict { may_be_closed }) => may_be_closed,
                 Err(LockError::Errno(errno)) => return Err(errno),
             };
+
+            // The request has met a conflict. If this mount is releasing locks of the file, it tries again after that
+            // release. Otherwise a non-blocking request fails, unless the holder may have closed its file just now.
             let elapsed = refused_since.get_or_insert_with(Instant::now).elapsed();
             let may_be_closed = may_be_closed || self.expected_release(node.ino, request).is_some();
             if lock_releases.is_outdated() && elapsed < RETURN_PATIENCE {
@@ -185,7 +199,7 @@ impl Locks<'_> {
         call.note_reported(number);
     }
 
-    /// Returns the request's number.
+    /// Makes one attempt to take a lock, and returns the request's number.
     async fn take_lock(self, node: NodeRef, request: LockRequest) -> Result<u64, LockError> {
         let number = self.state.owners.next();
         let call = self.state.owners.begin((node.ino, request.owner));
@@ -194,7 +208,8 @@ impl Locks<'_> {
         self.change_lock(&call, node, request, number).await.map(|()| number)
     }
 
-    /// The caller holds `call.turn`.
+    /// Sends a lock or an unlock, and records its effect in `call`, whose `turn` the caller holds. `number` identifies
+    /// a lock request, and is unused for an unlock.
     async fn change_lock(
         self,
         call: &Call<'_>,
@@ -213,7 +228,8 @@ impl Locks<'_> {
                 kind: request.kind,
                 pid: request.pid,
             };
-            // The lock's next holder may learn of the drafts that this owner knows.
+            // The lock's next holder may learn of this owner's new files, so those that are still only drafts on this
+            // mount are created first.
             self.fs.writes().settle_drafts_before(&op).await;
 
             let fence = request.kind.and(self.fs.volume.fences()).map(|fences| fences.current(node.home));
@@ -229,7 +245,7 @@ impl Locks<'_> {
                 call.note_fence(update.fence.clone());
             }
             if update.is_fenced_off() {
-                // A grant would have ended with the session, so the lock is requested in the new one.
+                // The session has expired, and any grant with it, so the lock is requested again in the new session.
                 self.note_expired();
                 continue;
             }
@@ -265,8 +281,8 @@ impl Locks<'_> {
         self.find_lock(node, request).await
     }
 
-    /// Until when a lock of this mount in the request's range may turn out to be that of a closed file. Call this before
-    /// asking whether releases are outdated, or a release that ends in between is missed.
+    /// The time until which a lock of this mount in the request's range may turn out to belong to a closed file. Call
+    /// this before `Watch::is_outdated`, or a release that ends between the two calls is missed.
     fn expected_release(self, ino: InodeId, request: LockRequest) -> Option<Instant> {
         let until = self.state.owners.last_close(ino, request.owner, request.range)? + CLOSING_PATIENCE;
         (Instant::now() < until).then_some(until)
@@ -350,7 +366,8 @@ impl Locks<'_> {
         }
     }
 
-    /// Does not flush: the close has done so or reported the failure, and other owners should not wait for a retry.
+    /// Releases the selected locks. Does not flush first: the close has done so or reported the failure, and other
+    /// owners should not wait for a retry.
     async fn unlock_some(self, node: NodeRef, owner: u64, which: LockSelector) -> FsResult<()> {
         let call = self.state.owners.begin((node.ino, owner));
         let _turn = call.turn.lock().await;

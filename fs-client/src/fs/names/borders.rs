@@ -1,6 +1,8 @@
-//! The borders of the trees of `globalfs place set --survive`. Renames and links across them fail with `EXDEV`, so that
-//! programs copy: what came in would have no second copy, and an update that is shared with another group would keep
-//! its names locked when that group's region dies.
+//! The borders of *surviving* trees: those that `globalfs place set --survive` has set up to outlive any region.
+//!
+//! Renames and links across a border fail with `EXDEV`, so that programs copy instead. A file that was renamed into the
+//! tree would have no second copy, and an update that is shared with another group would keep the tree's names locked
+//! when that group's region dies.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +13,11 @@ use super::Names;
 use crate::errno::Errno;
 use crate::fs::FsResult;
 
-/// Outdated parents may form a loop.
+/// Most ancestors that are followed, because outdated parents may form a loop.
 const ANCESTORS_MAX: usize = 4096;
 
 impl Names<'_> {
-    /// Replaces the set of groups that hold such trees.
+    /// Replaces the set of groups that hold surviving trees.
     pub(crate) fn set_surviving_groups(self, groups: BTreeSet<GroupId>) {
         *self.state.surviving_groups.lock() = groups;
     }
@@ -43,8 +45,8 @@ impl Names<'_> {
         self.check_border(known.unwrap_or(node), to).await
     }
 
-    /// The group of the tree that an inode is in. Ancestors count, because the command goes from the top down, and the
-    /// part that it has not reached yet is inside already.
+    /// The group of the surviving tree that an inode is in, if any. Ancestors count, because `place set` converts a
+    /// tree from the top down, and the part that it has not reached yet is inside the border already.
     async fn surviving_group(self, mut node: NodeRef) -> FsResult<Option<GroupId>> {
         for _ in 0..ANCESTORS_MAX {
             let attr = match self.fs.attrs().attr(node).await {
