@@ -1,7 +1,11 @@
 //! Detects a *scan*: a program that reads the files of a directory whole, one after the other.
 //!
-//! Each file that is read to its end earns credit, and each prefetch spends it. So a scan gets further ahead while its
-//! guesses are right, and bytes that nobody reads stay in proportion to those that were read.
+//! Without prefetching, such a program waits for the bucket once per file. If it follows the order of the listing or of
+//! the names, the next files are prefetched. If it follows neither, the scan is *shuffled*: once it has read a share of
+//! the directory, all unread files are prefetched, provided that the directory fits into half the cache.
+//!
+//! Each file that is read to its end earns *credit*, in bytes, and each prefetch in order spends credit. So a scan gets
+//! further ahead while its guesses are right, and bytes that nobody reads stay in proportion to those that were read.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,9 +15,9 @@ use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 /// Directories that are followed at once. The least recently used one makes room.
 const SCANS_MAX: usize = 16;
-/// Entries of one directory, and of all together. Each costs about 100 bytes.
+/// The most listed entries that are kept, of one directory and of all together. Each costs about 100 bytes.
 pub const ENTRIES_MAX: u64 = 32_768;
-/// A scan is forgotten after this long without a read, and its listing after this long in any case.
+/// A scan is forgotten after this long without a read. Its listing may be requested again after this long.
 const AGE_MAX: Duration = Duration::from_secs(60);
 /// Prefetching stops after this long without a read.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -23,11 +27,13 @@ const CREDIT_MAX: u64 = 1 << 30;
 /// Files that must have been read whole before the directory is listed, and the entries that each of them justifies.
 const FILES_BEFORE_LISTING: u64 = 2;
 const ENTRIES_PER_FILE: u64 = 1024;
-/// A file follows an earlier one if it is at most this many places behind it: workers overtake each other.
+/// A read counts as in order if its file comes at most this many places after the previous one: a program's threads
+/// overtake each other.
 const GAP_MAX: usize = 8;
 /// Files that are fetched ahead of a scan in order.
 const FILES_AHEAD_MAX: usize = 128;
-/// A shuffled scan gets the rest of the directory after one in so many files, and one in twice as many bytes.
+/// A shuffled scan gets the rest of the directory once it has read one in this many of the files, and one in twice as
+/// many of the bytes.
 const SHUFFLED_SHARE: u64 = 10;
 
 /// A file that a scan may read.
@@ -68,12 +74,16 @@ pub struct ScanDetector {
 struct Scan {
     dir: InodeId,
     used_at: Duration,
+    /// The bytes that may still be prefetched.
     credit: u64,
     /// The files that were read whole, and their bytes.
     files: u64,
     bytes: u64,
+    /// The file that the program began to read last.
     previous: Option<InodeId>,
+    /// The order that the scan has followed most recently.
     order: Order,
+    /// When the driver was last told to list the directory.
     requested_at: Option<Duration>,
     listing: Listing,
 }
@@ -86,6 +96,7 @@ struct Listing {
     by_name: Vec<usize>,
     places: BTreeMap<InodeId, Place>,
     bytes: u64,
+    /// The rest of the directory has been planned for a shuffled scan, which happens once per listing.
     is_all_planned: bool,
 }
 
@@ -147,8 +158,12 @@ impl ScanDetector {
         let place = scan.listing.places.get(&file.node.ino).copied();
         let before = scan.previous.replace(file.node.ino).and_then(|ino| scan.listing.places.get(&ino).copied());
         let state = place.map(|place| std::mem::replace(&mut scan.listing.files[place.listed].1, FileState::Read));
+
+        // The file itself is fetched whole if it was paid for as a prefetch, or if the credit covers it now.
         let is_expected_whole = state == Some(FileState::Planned) || scan.spend(file.size.min(room.window));
         let Some((place, before)) = place.zip(before) else { return Plan { is_expected_whole, siblings: Vec::new() } };
+
+        // A step backwards wraps to a huge gap, and so counts as out of order.
         let gap = |order: Order| place.index(order).wrapping_sub(before.index(order));
         // Where the orders agree, the one that has been right so far is kept.
         let orders = [scan.order, Order::Listing, Order::Names].into_iter();
@@ -222,11 +237,12 @@ impl ScanDetector {
 }
 
 impl Scan {
+    /// Takes `bytes` from the credit. Returns false, and takes nothing, if the credit is too low.
     fn spend(&mut self, bytes: u64) -> bool {
         self.credit.checked_sub(bytes).map(|left| self.credit = left).is_some()
     }
 
-    /// The files within a window after `place`.
+    /// Plans the files within a window after `place`, as far as the credit lasts. Returns the newly planned ones.
     fn plan_next(&mut self, place: Place, room: Room) -> Vec<Sibling> {
         let (mut planned, mut bytes) = (Vec::new(), 0_u64);
         for index in (place.index(self.order) + 1..self.listing.files.len()).take(FILES_AHEAD_MAX) {

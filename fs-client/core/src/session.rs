@@ -1,13 +1,21 @@
-//! One client's session: its clock, its cache, and its streams of invalidations, moved on by replies and events.
+//! One client's session: its vector clock, its cache, and its streams of invalidations. Replies and events advance
+//! them.
 //!
-//! The driver's duties:
+//! The cache must never answer with a state older than what the client has seen. So for each group the client
+//! subscribes to a *stream*: the events in which one replica reports its progress and the changed keys, in log order. A
+//! group's entries may answer only while its stream has reached the clock, and become invalid when the stream ends.
+//!
+//! A group that has lost its quorum can be *forced* to continue from one replica. That begins a new *generation* of its
+//! log, and discards the old entries from the *fork* on. Replies from the discarded part are refused.
+//!
+//! The session does no I/O. A *driver* does, and has these duties:
 //!
 //! 1. Report each connection's beginning, replies, events and end, in the order in which they happened on it.
 //! 2. Pass a reply to [`Session::accept_reply`] before its caller sees it, so that cache and clock include it.
 //! 3. Send [`Session::subscription`] whenever a method says so, or call [`Session::end_stream`] if that fails.
 //! 4. Send keep-alives, and register again where [`Session::may_have_expired`].
 //!
-//! Methods take `&self`: a mount's threads answer from the cache while its connections move the session on.
+//! Methods take `&self`: a mount's threads answer from the cache while its connections advance the session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,7 +103,7 @@ pub struct SessionConfig {
     pub cache_entries_max: usize,
     /// False if every read must reach a replica.
     pub answers_from_cache: bool,
-    /// A group that has not confirmed a keep-alive for so long may have closed the session, or will soon.
+    /// A group that has not confirmed a keep-alive for this long may have closed the session, or will soon.
     pub silence_max_ms: u64,
 }
 
@@ -109,7 +117,7 @@ pub struct Connected {
     pub keep_alive: bool,
 }
 
-/// A force of which the session has just learned.
+/// A forced membership change of which the session has just learned.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Fork {
     /// The forced group.
@@ -133,7 +141,7 @@ pub struct Session {
     pub(crate) window: Arc<Mutex<SequenceWindow>>,
     /// Locked before the cache, and for as long as an outcome is applied: each counts once, whichever group reports it.
     pub(crate) multi_group: Mutex<MultiGroupUpdates>,
-    /// Levels only grow.
+    /// The highest level that any node has reported for each group. Levels only grow.
     levels: Mutex<BTreeMap<GroupId, Level>>,
     /// When each node that is not connected now lost its last connection.
     lost_ms: Mutex<BTreeMap<ReplicaId, u64>>,
@@ -252,6 +260,8 @@ impl Session {
         self.replace_stream(group, Stream::None, |old| old == Some(connection));
     }
 
+    /// Ends the group's stream and sets its state to `new`, if `applies` accepts the stream's present connection.
+    /// Returns whether it did.
     fn replace_stream(&self, id: GroupId, new: Stream, applies: impl FnOnce(Option<ConnectionId>) -> bool) -> bool {
         let Some(group) = self.groups.get(&id) else { return false };
         let mut stream = group.stream.lock();
@@ -264,6 +274,7 @@ impl Session {
         applies
     }
 
+    /// A replica has confirmed a subscription. Ignored if the stream is no longer wanted from this connection.
     fn begin_stream(&self, id: GroupId, connection: ConnectionId, position: &Position) {
         let Some(group) = self.groups.get(&id) else { return };
         let mut stream = group.stream.lock();
@@ -296,6 +307,7 @@ impl Session {
                 group.route().note_ready(node, false);
             }
         }
+
         // A reader may have been quicker, and have subscribed over the new connection already.
         let is_older = |old: Option<ConnectionId>| old.is_some_and(|old| old.node == node && old != connection);
         let moved = |id: &GroupId| self.replace_stream(*id, Stream::Requested(connection), is_older);
@@ -342,6 +354,7 @@ impl Session {
         let generations = self.generations.read();
         let is_discarded =
             |group, position: &Position| generations.is_discarded(connection.node, group, position.index);
+        // A discarded reply becomes a refusal that fits the request, so its position moves neither cache nor clock.
         let reply = match (&expect, &reply) {
             (
                 &(Expect::Update { group, .. } | Expect::Registration(group)),
@@ -392,11 +405,16 @@ impl Session {
                     }
                 }
                 self.observe(group, position, || {
+                    // `is_noted`: the replica has subscribed the session to the outcome's keys. Without that, the
+                    // cached outcome holds only until a newer state of the group is seen.
                     let stream = self.stream_on(group, connection).filter(|_| *is_noted);
                     let validity = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
                     let multi_group = (destinations.len() > 1).then(|| self.multi_group.lock());
                     let here = fill::update(&self.cache, group, &destinations, &op, outcome, position.index, validity);
                     let Some(mut multi_group) = multi_group else { return };
+
+                    // Cache the outcome for the other destinations too, except for those whose streams have already
+                    // delivered it (`counted`).
                     let others: Vec<_> = destinations.iter().filter(|other| other.group != group).cloned().collect();
                     let counted = multi_group.counted(sequence);
                     let learned = fill::elsewhere(&self.cache, &others, (&op, outcome), elsewhere, (&clock, counted));
@@ -404,6 +422,7 @@ impl Session {
                 });
             }
             (Expect::Alive { sent_ms }, Reply::Alive) => {
+                // Only a group's primary can confirm that the session is still open there.
                 let is_led = |group: &&Group| group.route().primary() == Some(connection.node);
                 for group in self.groups.values().filter(is_led) {
                     group.confirm(sent_ms);
@@ -413,8 +432,8 @@ impl Session {
         }
     }
 
-    /// Moves the clock to `position` around `fill`. The causes come first: a thread that finds one of the new entries
-    /// must not find an entry beside it that is older than they are.
+    /// Moves the clock to `position`, and calls `fill` to put the reply into the cache. The reply's dependencies are
+    /// recorded first: a thread that finds one of the new entries must not also find an entry that predates them.
     fn observe(&self, group: GroupId, position: &Position, fill: impl FnOnce()) {
         self.progress.see_causes(&position.dependencies);
         fill();
@@ -495,7 +514,7 @@ impl Session {
         route.note_ready(node, applied.is_some_and(|applied| applied.0 >= needed));
     }
 
-    /// True if that is news.
+    /// Records that `node` is the group's primary. True if the route did not know that.
     pub(crate) fn learn_primary(&self, group: GroupId, node: ReplicaId) -> bool {
         self.groups.get(&group).is_some_and(|group| group.route().learn_primary(node))
     }

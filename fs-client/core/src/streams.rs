@@ -3,8 +3,11 @@
 //! The kernel does not say which thread a read is for, and its own read-ahead requests overtake each other. So a
 //! *stream* is any series of reads that each lie near the end of the previous ones.
 //!
-//! A stream in the middle of a file may stop anywhere. It gets what the file's earlier streams have read, such as one
-//! tensor or one sample, and beyond that less than it has read itself.
+//! A stream in the middle of a file may stop anywhere. It is expected to be as long as the file's earlier streams,
+//! such as one tensor or one sample, and is prefetched up to that length. Without such a prediction, or beyond it, less
+//! is fetched ahead than the stream has read so far.
+//!
+//! A stream from the file's start is *guessed* to want the whole file.
 
 use std::ops::Range;
 
@@ -16,20 +19,21 @@ const NEAR_BYTES: u64 = 1 << 20;
 const FROM_START_BYTES: u64 = 128 << 10;
 /// A file up to this size is fetched whole, which takes about as long as one more request.
 const SMALL_FILE_BYTES: u64 = 2 << 20;
-/// Any other stream gets blocks ahead of it beyond the first length, and whole blobs beyond the second.
+/// A stream without a prediction gets blocks fetched ahead once it has read more than this.
 const RUN_BYTES: u64 = 1 << 20;
+/// A stream that has read more than this, or is predicted to go on for longer, gets whole blobs fetched ahead.
 const LONG_RUN_BYTES: u64 = 12 << 20;
-/// Streams whose lengths differ by less are alike: the kernel's read-ahead adds up to so much.
+/// A stream may pass its predicted end by this much, because the kernel's read-ahead adds up to this much.
 const SLACK_BYTES: u64 = 512 << 10;
 /// A stream up to this length takes one or two reads, and needs no prediction.
 const SHORT_BYTES: u64 = 64 << 10;
-/// So many earlier streams predict the next.
+/// This many earlier streams are needed to predict the length of the next.
 const EXAMPLES_MIN: usize = 3;
-/// The rest of a file will probably be read too, once several streams have read one in so many of its bytes.
+/// The rest of a file will probably be read too, once several streams have read one in this many of its bytes.
 const COVERED_SHARE: u64 = 3;
-/// A sequential stream reads at least one in so many of the bytes that it passes.
+/// A sequential stream reads at least one in this many of the bytes that it passes.
 const SPARSENESS_MAX: u64 = 4;
-/// See [`Backoff`].
+/// After this many files that were wrongly guessed to be read whole, [`Backoff`] stops the guessing.
 const WRONG_GUESSES_MAX: u8 = 4;
 
 /// The streams of one open file.
@@ -37,14 +41,17 @@ const WRONG_GUESSES_MAX: u8 = 4;
 pub struct Streams {
     /// The most recently used is the last.
     streams: Vec<Stream>,
+    /// The number of reads so far, which is also the number of the next read.
     reads: u64,
     /// The bytes that streams in the middle of the file have read.
     scattered_bytes: u64,
+    /// A step has had `wants_rest` set already.
     has_wanted_rest: bool,
-    /// See [`Backoff`].
+    /// A reader from the start is not guessed to want the whole file; see [`Backoff`].
     is_cautious: bool,
-    /// The bytes that were read, and the most that a reader from the start has got, or would have.
+    /// The bytes that all streams have read.
     read_bytes: u64,
+    /// The bytes that the guess prefetches for a reader from the start, or would prefetch without `is_cautious`.
     guessed_bytes: u64,
 }
 
@@ -76,12 +83,15 @@ impl Backoff {
 
 #[derive(Debug, Default)]
 struct Stream {
+    /// `start..end` spans all reads of the stream, with the gaps between them.
     start: u64,
     end: u64,
+    /// The sum of the lengths of its reads.
     bytes: u64,
     /// Everything between the reader and this offset has been prefetched.
     ahead_to: u64,
     is_expected_whole: bool,
+    /// The stream has covered the whole file, and a step has reported that.
     is_finished: bool,
     /// The numbers of its first and last read among those of the file.
     first_read: u64,
@@ -105,6 +115,7 @@ impl Streams {
     /// Records a read in a file of `size` bytes. At most `window` bytes are fetched ahead of it. `is_expected_whole`:
     /// the reader has read other files to their ends.
     pub fn read(&mut self, read: Range<u64>, size: u64, window: u64, is_expected_whole: bool) -> Step {
+        // Add the read to the most recent stream near it, or begin a new stream.
         let continues = |stream: &Stream| {
             read.start <= stream.end.saturating_add(NEAR_BYTES) && stream.end <= read.end.saturating_add(NEAR_BYTES)
         };
@@ -131,13 +142,15 @@ impl Streams {
             .filter(|bytes| *bytes > SHORT_BYTES)
             .map(|bytes| stream.start + bytes)
             .filter(|end| stream.end <= end + SLACK_BYTES);
+
+        // Decide how far to fetch ahead. The first rule that applies wins, so a predicted end overrides the guess.
         let run_ahead = stream.bytes / 4 * 3;
         let (is_sequential, ahead_bytes) = match expected_end {
             _ if !is_dense => (false, 0),
             Some(end) => (end.saturating_sub(read.end) > LONG_RUN_BYTES, end.saturating_sub(read.end)),
             None if is_from_start => (true, window),
             None if stream.bytes > LONG_RUN_BYTES => (true, run_ahead),
-            // In a few long requests rather than one for each read.
+            // Refill only when half is used up, to make a few long requests rather than one for each read.
             None if stream.bytes > RUN_BYTES && stream.ahead_to <= read.end + run_ahead / 2 => (false, run_ahead),
             None => (false, 0),
         };
@@ -164,7 +177,8 @@ impl Streams {
         step
     }
 
-    /// The length that three quarters of the streams have reached which ended before this one began.
+    /// Predicts a stream's length from the streams that ended before it began: three quarters of them were at least
+    /// this long. `None` if there are too few of them.
     fn usual_bytes(&self, stream: &Stream) -> Option<u64> {
         let ended = self.streams.iter().filter(|other| other.last_read < stream.first_read);
         let mut lengths = Vec::from_iter(ended.map(|other| other.bytes.min(other.end - other.start)));

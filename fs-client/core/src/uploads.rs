@@ -1,5 +1,9 @@
 //! Decides which of its own blobs a mount may delete: those that no update has named, or only updates that are known to
 //! have had no effect. A blob leaves this ledger *before* an update names it, so an unknown outcome keeps the blob.
+//!
+//! Blobs are uploaded before the update that refers to them is sent. The ledger has the *unclaimed* blobs, to which the
+//! metadata certainly do not refer. An update *claims* the blobs that it names, which takes them out of the ledger.
+//! They return only if the update is known to have had no effect.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +22,7 @@ fn key(blob: BlobId) -> Key {
     (blob.writer, blob.sequence)
 }
 
-/// The blobs that an update is the first to name. Dropping the claim keeps them.
+/// The blobs that an update is the first to name. If the claim is dropped and not released, the blobs stay stored.
 #[derive(Clone, Debug, Default)]
 pub struct Claim(Vec<BlobId>);
 
@@ -28,12 +32,12 @@ impl Uploads {
         self.unclaimed.insert(key(blob), blob);
     }
 
-    /// An update that names these blobs is about to be sent.
+    /// Takes these blobs out of the ledger, because an update that names them is about to be sent.
     pub fn claim(&mut self, named: impl IntoIterator<Item = BlobId>) -> Claim {
         Claim(named.into_iter().filter_map(|blob| self.unclaimed.remove(&key(blob))).collect())
     }
 
-    /// The claim's update has had no effect, and never will.
+    /// Puts blobs back into the ledger, because the claim's update has had no effect, and never will.
     pub fn release(&mut self, claim: Claim) {
         for blob in claim.0 {
             self.add(blob);
@@ -46,6 +50,7 @@ impl Uploads {
         if self.unclaimed.is_empty() {
             return Vec::new();
         }
+        // Set the needed blobs aside while the ledger is emptied.
         let needed = self.claim(needed);
         let unused = std::mem::take(&mut self.unclaimed).into_values().collect();
         self.release(needed);
@@ -54,7 +59,7 @@ impl Uploads {
 }
 
 impl Claim {
-    /// The blobs that only the claim's update will ever name, given those `needed` by later ones.
+    /// The blobs that only the claim's update will ever name: all but those `needed` by later updates.
     #[must_use]
     pub fn exclusive(&self, needed: impl IntoIterator<Item = BlobId>) -> Vec<BlobId> {
         let mut uploads = Uploads::default();

@@ -4,6 +4,8 @@
 //! listings in chunks. After the second miss of a kind in a chunk it tells the driver to prefetch that kind for the
 //! whole chunk; while a walk goes on, the first miss is enough. Prefetches are ordinary reads, so they cannot affect
 //! consistency.
+//!
+//! A chunk is a run of consecutive entries. The kind of a miss is its `Demand`, and each kind is tracked separately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -58,13 +60,14 @@ impl Chunk {
 struct TrackedChunk {
     chunk: Arc<Chunk>,
     listed_at: Duration,
-    /// By [`Demand`].
+    /// Indexed by [`Demand`].
     states: [ChunkState; 4],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChunkState {
     Untouched,
+    /// One entry, which has this key, has missed the cache.
     Missed(Key),
     Prefetched,
 }
@@ -73,13 +76,14 @@ enum ChunkState {
 #[derive(Debug, Default)]
 pub struct WalkDetector {
     entries_max: usize,
+    /// The number of entries in all `chunks`.
     entries: usize,
-    /// Oldest first; the first has the number `dropped`.
+    /// Oldest first. Chunks are numbered consecutively, and the first has the number `dropped`.
     chunks: VecDeque<TrackedChunk>,
     dropped: usize,
     /// The number of the newest chunk that has each name and inode.
     numbers: BTreeMap<Key, usize>,
-    /// By [`Demand`].
+    /// The time of the latest prefetch of each [`Demand`].
     last_prefetch: [Option<Duration>; 4],
     /// The chunks in which the present walk has missed the contents of files.
     content_chunks: usize,
@@ -125,8 +129,9 @@ impl WalkDetector {
         Some(chunk)
     }
 
-    /// If the walk is wide, returns the chunks whose contents are prefetched together with those of `missed`. They fill
-    /// it up to the size of a full chunk, so that a program does not wait once in each of many small directories.
+    /// If the walk is wide, returns the following chunks whose contents are prefetched together with those of `missed`.
+    /// Together they have at most the entries of a full chunk. A program then does not wait once in each of many small
+    /// directories.
     pub fn widen(&mut self, missed: &Chunk) -> Option<Vec<Arc<Chunk>>> {
         if self.content_chunks < WIDE_CHUNKS_MIN {
             return None;
@@ -165,6 +170,7 @@ impl WalkDetector {
         self.last_prefetch[demand as usize].is_some_and(|at| now.saturating_sub(at) <= WALK_PAUSE_MAX)
     }
 
+    /// Records a miss of a name's or an inode's key. Returns the key's chunk if that is to be prefetched now.
     fn missed(&mut self, demand: Demand, key: Key, now: Duration) -> Option<Arc<Chunk>> {
         self.trim(now);
         let is_walking = self.is_walking(demand, now);
@@ -191,6 +197,7 @@ impl WalkDetector {
             && (self.entries > self.entries_max || now.saturating_sub(oldest.listed_at) > LISTING_AGE_MAX)
         {
             for key in oldest.chunk.keys() {
+                // A newer chunk may have the same key.
                 if self.numbers.get(&key) == Some(&self.dropped) {
                     self.numbers.remove(&key);
                 }

@@ -1,4 +1,9 @@
 //! The sequence numbers of a session's commands that are in flight.
+//!
+//! A group remembers its replies to a session, so that a command that is sent again executes only once. To let the
+//! group forget them, each command carries an *acknowledgement*: the sequence number below which the client needs no
+//! reply from the command's groups. A command is *open* while its reply may still be needed. An open command is
+//! *parked* if its call has ended without an answer, and a later call may send it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,15 +11,15 @@ use std::sync::Arc;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
-/// A group remembers only so many replies of a session. So a command that waits to be asked for again, while so many
-/// others of one of its groups have begun, is given up: else those others would have to wait for it. A quarter of what
-/// a group remembers (4,096): the rest is for commands that are being asked for.
+/// A parked command is given up once more than this many commands have begun in one of its groups, counted from its own
+/// beginning. A group remembers only 4,096 replies of a session, so later commands would otherwise have to wait for it.
+/// This is a quarter of that number: the rest is left for commands whose calls are still running.
 const OVERTAKEN_MAX: u64 = 1024;
 
-/// Hands out sequence numbers and knows below which one no reply is needed any more. Pure.
+/// Hands out sequence numbers, and computes the acknowledgements. Does no I/O.
 ///
-/// A command's acknowledgement counts in its own groups only. So one that a group does not answer holds up the window
-/// of that group, and of no other.
+/// A command's acknowledgement counts in its own groups only. So a command that a group does not answer holds up the
+/// window of that group, and of no other.
 #[derive(Debug)]
 pub struct SequenceWindow {
     next: u64,
@@ -27,7 +32,7 @@ pub struct SequenceWindow {
 
 #[derive(Debug)]
 struct Open {
-    /// Its groups, each with how many of that group had begun before.
+    /// The command's groups, each with its count in `begun` just before the command began.
     groups: Vec<(GroupId, u64)>,
 }
 
@@ -48,7 +53,7 @@ impl SequenceWindow {
         self.next
     }
 
-    /// The next command's sequence; it counts as under way until [`SequenceWindow::finish`].
+    /// Opens a command of these groups, and returns its sequence number. It is open until [`SequenceWindow::finish`].
     pub fn begin(&mut self, groups: impl IntoIterator<Item = GroupId>) -> u64 {
         let sequence = self.next;
         self.next += 1;
@@ -82,7 +87,7 @@ impl SequenceWindow {
         self.open.contains_key(&sequence)
     }
 
-    /// Every command below that concerns one of these groups is finished.
+    /// The sequence number below which every command that concerns one of these groups is finished.
     #[must_use]
     pub fn acknowledged_below(&self, groups: &[GroupId]) -> u64 {
         let concerns = |open: &Open| open.groups.iter().any(|(group, _)| groups.contains(group));
