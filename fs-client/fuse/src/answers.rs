@@ -1,4 +1,8 @@
 //! Replying to the kernel: running a request in a task, interrupts, and the TTLs of replies.
+//!
+//! The kernel answers from its own caches, so a program must not get a reply while those hold something older that
+//! contradicts it. Each reply is therefore computed first, and sent only when the caches have *settled*: the pending
+//! invalidations are done. A reply with a TTL is a *lease*, which `kernel_cache` records so that it can revoke it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +37,7 @@ impl FuseFilesystem {
         self.answer_with_data(0, work, give);
     }
 
-    /// As [`Self::answer`], for work that copies so many bytes.
+    /// As [`Self::answer`], for work that copies this many bytes. Large copies run on a worker thread.
     pub(super) fn answer_with_data<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -67,6 +71,7 @@ impl FuseFilesystem {
         self.answer(settled, give);
     }
 
+    /// Runs `work`, but fails with `EINTR` if the calling thread is interrupted first.
     fn unless_interrupted<T>(
         &self,
         asker: &Request,
@@ -106,8 +111,9 @@ impl FuseFilesystem {
         self.answer_to(asker, async move { work.await.unwrap_or(Err(Errno::EIO)) }, give);
     }
 
-    /// A request is about to add a name to this directory, or to remove that of a file. Renames and the removal of
-    /// subdirectories count as changes by others, since they revoke the leases that this would allow.
+    /// A request is about to add a name to this directory, or to remove the name of a file. Such changes need not
+    /// shorten the leases on the names of its subdirectories. Renames and the removal of subdirectories count as
+    /// changes by others, since they revoke those very leases.
     pub(super) fn note_own_change(&self, parent: INodeNo) {
         self.caches.note_own_change(self.fs.table().directory(self.ino(parent)));
     }
@@ -138,6 +144,7 @@ pub(super) struct EntryReplier {
     /// The directory, by the kernel's number.
     pub(super) parent: INodeNo,
     pub(super) name: Bytes,
+    /// Holds back the expiry of names in the directory until the reply is sent.
     _request: Option<DirectoryRequest>,
 }
 
@@ -169,6 +176,7 @@ impl EntryReplier {
             }
             // A first miss gets no negative entry: most such names are created next.
             Err(Errno::ENOENT) if from_cache => {
+                // A negative entry is a successful reply with the inode number zero.
                 let ttl = self.name_ttl(None);
                 if ttl.is_zero() {
                     reply.error(errno(Errno::ENOENT));
@@ -176,6 +184,8 @@ impl EntryReplier {
                     reply.entry(&ttl, &nothing(), GENERATION);
                 }
             }
+            // If the group is unreachable, repeat the entry that the kernel has: an error would make it detach whatever
+            // is mounted on the name.
             Err(error) => match self.unanswered(error) {
                 Some(known) => reply.entry(&NO_TTL, &known, GENERATION),
                 None => reply.error(errno(error)),
@@ -192,6 +202,7 @@ impl EntryReplier {
         Place { number: self.parent.0, dir, name: &self.name }
     }
 
+    /// The attributes for the reply. For a directory this counts one lookup of its number.
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
         let shown = self.fs.attrs().show(attr);
         self.pages.withhold_size(&self.fs, &shown);
@@ -274,6 +285,7 @@ pub(super) fn reply_empty(result: FsResult<()>, reply: ReplyEmpty) {
     }
 }
 
+/// `size` is that of the caller's buffer. Zero asks only for the length of the value.
 pub(super) fn reply_xattr(result: FsResult<Bytes>, size: u32, reply: ReplyXattr) {
     match result {
         Ok(value) if size == 0 => reply.size(u32::try_from(value.len()).unwrap_or(u32::MAX)),

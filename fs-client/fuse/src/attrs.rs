@@ -45,6 +45,8 @@ impl FuseFilesystem {
         self.fs.writes().note_look(ino, req.pid());
         // With a handle the kernel only revalidates its pages. Without one this is stat(2), which must be exact.
         let exact = fh.is_none() && self.fs.table().file(ino).is_some_and(|file| file.is_dirty());
+        // Answer at once only if the kernel has no stale leases, no stale names in this directory, and no zero padding
+        // that this size would turn into content. The task below waits for each of these.
         if !exact
             && let Some((attr, shown)) = self.fs.attrs().seen_attr_cached(ino)
             && self.is_settled()
@@ -54,13 +56,15 @@ impl FuseFilesystem {
             let shown = file_attr(&self.fs, &shown);
             return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, InKernel::Known), shown)));
         }
+
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
         let (asker, leases, pages) = (fs.clone(), caches.clone(), self.pages.clone());
         let work = async move {
             if exact {
                 asker.attrs().settle_size(ino).await;
             }
-            // A draft has its own attributes. If it became another file, that file lacks its data until a flush.
+            // A draft (a new file that only this mount knows) has its own attributes. If it has become another file,
+            // that file lacks the draft's data until a flush.
             let is_other = asker.table().stands_for(ino).is_some();
             let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
             let seen = asker.attrs().seen_attr(node).await;
@@ -148,6 +152,7 @@ impl FuseFilesystem {
         self.answer_to(req, work, move |set| reply_empty(set, reply));
     }
 
+    /// Some reserved names are requests to the mount itself. All others are read from the inode.
     pub(super) fn get_xattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {

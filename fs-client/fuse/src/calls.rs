@@ -30,7 +30,8 @@ use crate::takeover::Kernel;
 use crate::writing::{FileOffset, refuse_write};
 use crate::{FuseFilesystem, errno, timing};
 
-/// A mount that is ending takes no change that its last commit could miss. The error is that of a mount that has ended.
+/// Refuses a change once the mount has begun to end, because its last commit could miss the change. `ENOTCONN` is also
+/// what programs get from a mount that has ended.
 macro_rules! refuse_if_ending {
     ($filesystem:ident, $reply:ident) => {
         if $filesystem.gate.refuses_changes() {
@@ -41,6 +42,7 @@ macro_rules! refuse_if_ending {
 
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // On a mirror, or with a read-only top, the kernel keeps the locks by itself.
         let missing = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
         let kernel =
             Kernel { minor: config.kernel_abi().1, capabilities: config.capabilities().bits(), can_resend: false };
@@ -228,7 +230,7 @@ impl Filesystem for FuseFilesystem {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _drops_privileges: bool, reply: ReplyOpen) {
         let _span = self.begin(RequestKind::Open, req, ino);
-        // It could map pages that the kernel still has, and change them without a request.
+        // Such a handle could map pages that the kernel still has, and change them without a request.
         if flags.0 & libc::O_ACCMODE == libc::O_RDWR {
             refuse_if_ending!(self, reply);
         }
@@ -347,7 +349,7 @@ impl Filesystem for FuseFilesystem {
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _span = self.begin(RequestKind::Fsync, req, ino);
         if let Err(error) = self.check_handle(ino, fh) {
-            // Those who open the file from now on need not hear of it again.
+            // Mark the loss as reported, so that programs which open the file from now on do not get it again.
             let _ = self.fs.losses().report(InodeId(ino.0), fh.0);
             return reply.error(errno(error));
         }

@@ -15,7 +15,7 @@ use crate::answers::reply_empty;
 use crate::opening::{OpenHandle, note_closed};
 use crate::signals::is_in_close;
 
-/// How long close(2) waits without progress, right after a signal has interrupted the program.
+/// How long close(2) waits for a flush that makes no progress, if a signal has just interrupted the program.
 const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
 
 impl FuseFilesystem {
@@ -31,6 +31,7 @@ impl FuseFilesystem {
         let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
         let file = self.fs.table().file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.locks().holds_locks(self.fs.node(ino).ino, lock_owner.0);
+        // `intact` is an error if the handle's data were lost in a crash of the previous process.
         let (fs, intact) = (self.fs.clone(), self.handles.check(fh));
         let thread = req.pid();
         let done = move |flushed: Result<(), Errno>| {
@@ -46,6 +47,8 @@ impl FuseFilesystem {
         if file.is_none() && !locks {
             return done(Ok(()));
         }
+
+        // Locks that the owner requests after this point must survive the close.
         let (fs, last) = (self.fs.clone(), self.fs.locks().last_lock());
         let flush = async move |fs: &Arc<Fs>| match file {
             Some(file) if OpenHandle::may_write(fh) => fs.writes().flush_for(&file, recipient).await,
@@ -56,6 +59,9 @@ impl FuseFilesystem {
             }
             None => Ok(()),
         };
+
+        // The program was just interrupted, and is probably closing its files to exit. Do not let a stalled flush hold
+        // it up.
         if !locks && self.interrupts.is_cleaning_up(req.pid()) {
             let interrupts = self.interrupts.clone();
             let work = async move {
@@ -73,6 +79,8 @@ impl FuseFilesystem {
             // The flush runs in a task of its own, so an interrupt does not cancel it.
             return self.answer_to(req, async move { flush(&fs).await }, done);
         }
+
+        // The locks must be released even if the caller is interrupted.
         let work = async move {
             let flushed = flush(&fs).await;
             flushed.and(fs.locks().unlock_all(fs.node(ino), lock_owner.0, last).await)
@@ -86,6 +94,7 @@ impl FuseFilesystem {
         if !self.handles.remove(fh) {
             return;
         }
+
         let ino = InodeId(ino.0);
         note_closed(&self.fs, ino, fh);
         let file = self.fs.table().file(ino).filter(|file| file.is_unsaved());
@@ -100,6 +109,8 @@ impl FuseFilesystem {
             self.pages.catch_up(&self.fs, ino);
             return;
         }
+
+        // Flush before unlocking, so that the next holder of a lock sees the data.
         let (fs, pages, closing) = (
             self.fs.clone(),
             self.pages.clone(),
@@ -129,6 +140,7 @@ impl FuseFilesystem {
             return reply.ok();
         };
         let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
+        // Tells a successor, after a crash, that this fsync had no reply.
         let syncing = fs.handover().record(Record::Syncing(file.ino));
         self.answer_to(req, async move { fs.writes().sync_file(&file, recipient).await }, move |flushed| {
             reply_empty(flushed, reply);

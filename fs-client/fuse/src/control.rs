@@ -1,4 +1,5 @@
-//! What commands and the CSI driver ask of a mount's process, by reading extended attributes.
+//! Requests from commands and the CSI driver to a mount's process. A request is the read of a reserved extended
+//! attribute: the name holds the request and its arguments, and the value is the answer.
 
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ pub enum Control {
     Reload,
     /// Catches up with the groups of the directory that is asked, and needs no others.
     CatchUp,
-    /// Commits the changes of programs that have ended, and takes no report of a loss from others.
+    /// Commits the changes of programs that have ended. Reports of lost data are left for other callers.
     Flush,
 }
 
@@ -83,7 +84,7 @@ pub struct ProcessReport {
 #[derive(Debug, Default)]
 pub struct Reloads {
     requested: Notify,
-    /// `None` until the process is settled.
+    /// The result of the latest reload. `None` while the process starts, or works on a reload.
     outcome: Mutex<Option<Result<(), String>>>,
 }
 
@@ -132,7 +133,8 @@ impl Control {
 impl FuseFilesystem {
     pub(super) fn control(&self, req: &Request, ino: InodeId, control: Control, size: u32, reply: ReplyXattr) {
         let (fs, is_trusted) = (self.fs.clone(), is_owner_or_root(req.pid()));
-        // Unlike a caller that is only invisible from here, such a one cannot unmount.
+        // A stranger is known to be another user, who cannot unmount. A caller that is merely invisible from here,
+        // because it is outside the mount's container, may be able to.
         let is_stranger = !is_trusted && user_of(req.pid()).is_some();
         let reloads = self.reloads.clone();
         let work = async move {

@@ -31,7 +31,7 @@ pub fn file_attr(fs: &Fs, attr: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.ino.0),
         size: match attr.kind {
-            // The number of entries; a directory that looks empty confuses some programs.
+            // The stored size is the number of entries. A directory that looks empty confuses some programs.
             FileKind::Directory => attr.size.saturating_mul(32).max(4096),
             _ => attr.size,
         },
@@ -83,7 +83,8 @@ pub fn system_time(time: i128) -> SystemTime {
     if time >= 0 { UNIX_EPOCH + span } else { UNIX_EPOCH - span }
 }
 
-/// A time to set.
+/// Converts a time to set. Times above the range of `i64` nanoseconds use `SetTime::Next`, which covers the following
+/// 2^64 ns. Times outside both ranges are clamped.
 pub fn set_time(time: TimeOrNow) -> SetTime {
     let TimeOrNow::SpecificTime(time) = time else { return SetTime::Now };
     let nanos = match time.duration_since(UNIX_EPOCH) {

@@ -15,6 +15,7 @@ const RESEND: i32 = 7;
 const PRUNE: i32 = 9;
 /// `FUSE_EXPIRE_ONLY`.
 const EXPIRE_ONLY: u32 = 1;
+/// The size of `fuse_out_header`: the message's length, an error, and the id of a request.
 const HEADER_BYTES: usize = 16;
 
 /// The kernel's end of a mount.
@@ -30,6 +31,7 @@ impl Device {
         Ok(Device { descriptor: session.as_fd().try_clone_to_owned()?, top })
     }
 
+    /// An inode's number as the kernel knows it: the mounted directory, `top`, has the root's number.
     fn encode(&self, number: u64) -> [u8; 8] {
         if number == self.top.0 { InodeId::ROOT.0 } else { number }.to_ne_bytes()
     }
@@ -85,6 +87,7 @@ impl Device {
         let _ = self.send(-libc::EIO, &mut message);
     }
 
+    /// Fills in the length and the code in the header of `message`, and writes the message.
     fn send(&self, code: i32, message: &mut [u8]) -> Result<()> {
         // A notification has its code instead of an error, and zero instead of the number of a request.
         let len = u32::try_from(message.len()).map_err(|_| Errno::TOOBIG)?;

@@ -23,6 +23,7 @@ const PAST_MAX: usize = 1 << 16;
 #[derive(Debug)]
 pub struct DirectoryAliases {
     table: Mutex<AliasTable>,
+    /// Numbers the aliases, counted from `ALIAS_FIRST`.
     issued: Counter,
 }
 
@@ -35,7 +36,7 @@ struct AliasTable {
     /// The numbers that the kernel holds.
     numbers: HashMap<u64, Number>,
     handover: Handover,
-    /// The inodes of the aliases that the kernel has forgotten.
+    /// The aliases that the kernel has forgotten, each with its inode.
     past: BTreeMap<u64, u64>,
 }
 
@@ -50,7 +51,9 @@ struct Location {
 #[derive(Debug)]
 struct Number {
     ino: u64,
+    /// The kernel's references to the number: replies add to them, and FORGET subtracts.
     lookups: u64,
+    /// Keeps the number in the records for a successor of this process.
     _recorded: Recorded,
 }
 
@@ -84,6 +87,7 @@ impl DirectoryAliases {
             // The kernel has no location for it yet, and adopts this one.
             Some(place) if place.parent == NOWHERE => place.number,
             None if !known.numbers.contains_key(&ino.0) => ino.0,
+            // The kernel has the directory at another location, or still holds its own number from an earlier one.
             Some(_) | None => ALIAS_FIRST + self.issued.issue(),
         };
         known.leave(ino.0);
@@ -154,6 +158,7 @@ impl DirectoryAliases {
             let ino = known.at.get(&(parent, name.clone())).copied()?;
             known.leave(ino).map(|place| (ino, place.number))
         });
+        // In an exchange the directory at `to` moves to `from`. Otherwise it is gone.
         let back = replaced.filter(|_| exchanged).map(|known| (known, from));
         for ((ino, number), (parent, name)) in moved.map(|known| (known, to)).into_iter().chain(back) {
             known.settle(ino, Location { number, parent, name: Bytes::copy_from_slice(name) });
@@ -171,6 +176,7 @@ impl AliasTable {
         self.numbers.insert(number, Number { ino, lookups, _recorded });
     }
 
+    /// Removes a directory's location, and returns it.
     fn leave(&mut self, ino: u64) -> Option<Location> {
         let place = self.aliases.remove(&ino)?;
         let at = (place.parent, place.name.clone());
@@ -180,6 +186,7 @@ impl AliasTable {
         Some(place)
     }
 
+    /// Records a directory's location.
     fn settle(&mut self, ino: u64, place: Location) {
         if place.parent != NOWHERE {
             self.at.insert((place.parent, place.name.clone()), ino);

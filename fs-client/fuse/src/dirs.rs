@@ -38,6 +38,7 @@ impl FuseFilesystem {
             Ok(entries) => {
                 for entry in entries {
                     let name = OsStr::from_bytes(&entry.name);
+                    // `add` returns true if the reply is full.
                     if reply.add(INodeNo(entry.ino.0), entry.offset, file_type(entry.kind), name) {
                         break;
                     }
@@ -88,6 +89,7 @@ impl FuseFilesystem {
 
                 let is_full =
                     reply.add_with_ttls(shown.ino, entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
+                // The kernel does not get this entry, so take back the lookup that was counted for it.
                 if is_full {
                     if !dot {
                         forget(&fs, &aliases, &caches, number, 1);

@@ -1,7 +1,10 @@
-//! Counts and records the requests under way, and stops taking new ones for a handover, or new changes at the end.
+//! The *gate*, which the kernel's requests pass. It counts those under way, and records them for a successor.
 //!
-//! fuser cannot pause its threads, which block in read(2). So each stops after its next request, and the mount makes
-//! requests itself until all have stopped. Later ones wait in the kernel.
+//! Before a handover to a new process, the gate is *closed*: the mount stops reading requests, and answers those that
+//! it has. fuser cannot pause its threads, which block in read(2). So each thread stops after its next request, and the
+//! mount makes requests itself until all threads have stopped. Later requests wait in the kernel.
+//!
+//! When the mount ends, the gate makes it refuse new changes, so that its last commit misses none.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,13 +17,14 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::counts::RequestKind;
 
-/// `FUSE_UNIQUE_RESEND`.
+/// `FUSE_UNIQUE_RESEND`: this bit of a request's id means that the kernel has sent the request before.
 const RESENT: u64 = 1 << 63;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     handover: Handover,
+    /// The number of threads that read requests.
     threads: usize,
     is_closed: AtomicBool,
     stopped_threads: Mutex<usize>,
@@ -28,12 +32,13 @@ pub(crate) struct Gate {
     /// Lock requests may wait for ever, so they are counted apart.
     pending_locks: AtomicUsize,
     pending_others: AtomicUsize,
-    /// A change is counted before it looks at the flag, so it is either refused or awaited.
+    /// Unanswered requests whose change may be buffered. Each is counted before it reads `refuses_changes`, so it is
+    /// either refused or awaited.
     pending_changes: AtomicUsize,
     refuses_changes: AtomicBool,
 }
 
-/// A request without a reply.
+/// Counts a request as unanswered, until it is dropped.
 pub(crate) struct Pending {
     gate: Arc<Gate>,
     kind: RequestKind,
@@ -52,7 +57,8 @@ impl Gate {
         Gate { handover, threads, ..Gate::default() }
     }
 
-    /// Call it before the request has any effect. A FORGET has no reply, and may be followed by more in one message.
+    /// Call it before the request has any effect. Returns `None` for a FORGET, which has no reply, and must not stop
+    /// its thread because more may follow in the same message.
     pub fn admit(self: &Arc<Self>, kind: RequestKind, RequestId(id): RequestId) -> Option<(Pending, Passage<'_>)> {
         if id & RESENT == 0 {
             self.handover.note_request(id);
@@ -60,7 +66,8 @@ impl Gate {
         if matches!(kind, RequestKind::Forget) {
             return None;
         }
-        // A request that was under way in two crashes may be their cause.
+        // A resent request is not repeated once more, unless it is for a lock: a request that was under way in two
+        // crashes may be their cause.
         let is_repeatable = kind.is_repeatable() && (id & RESENT == 0 || matches!(kind, RequestKind::Lock));
         self.pending(kind).fetch_add(1, Ordering::AcqRel);
         if kind.may_be_buffered() {
@@ -74,14 +81,14 @@ impl Gate {
         if matches!(kind, RequestKind::Lock) { &self.pending_locks } else { &self.pending_others }
     }
 
-    /// Returns once all requests that were taken are answered. If the kernel can resend them, lock requests may remain.
-    /// Safe to cancel.
+    /// Stops the threads, and returns once all requests that were taken are answered. If the kernel can resend them,
+    /// lock requests may remain. Safe to cancel.
     pub async fn close(self: &Arc<Self>, mountpoint: PathBuf, can_resend: bool) -> Paused {
         let (paused, gate) = (Paused(self.clone()), self.clone());
         self.is_closed.store(true, Ordering::Release);
         tokio::task::spawn_blocking(move || {
             while gate.is_closed.load(Ordering::Acquire) && !gate.has_stopped() {
-                // No cache answers this, and it needs no group.
+                // Wakes a thread that blocks in read(2). No kernel cache answers this request, and it needs no group.
                 let _ = rustix::fs::getxattr(&mountpoint, fs_client::activity::REPORT_ATTRIBUTE, &mut [0_u8; 0][..]);
                 std::thread::sleep(POLL_INTERVAL);
             }

@@ -27,8 +27,11 @@ impl FuseFilesystem {
                 let parent = attr.parent.ok_or(Errno::ESTALE)?;
                 attr = fs.attrs().attr(fs.table().directory(parent)).await.map_err(gone)?;
             }
+
+            // An inode without a name is valid only while it is open on this mount.
             let is_held = attr.nlink > 0 || fs.table().is_open(attr.ino);
-            // The number of the volume's root stands for the mount's top.
+            // To the kernel, the number of the volume's root means the mount's top. So a mount of a subdirectory cannot
+            // return the volume's root.
             if is_held && (attr.ino != InodeId::ROOT || attr.ino == fs.table().top()) {
                 Ok(attr)
             } else {

@@ -1,5 +1,7 @@
 //! FUSE INTERRUPT requests. They do not say which signal the caller has, so they are used only for callers that are
 //! invisible from here, outside the mount's container. For all others [`crate::signals`] knows more.
+//!
+//! The kernel gives an invisible caller the thread id 0.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ pub(super) struct InterruptWatch {
 }
 
 impl Interrupts {
-    /// None if the caller can be seen. To be called before the request's handler returns.
+    /// Starts watching a request; `None` if its caller is visible. Call it before the request's callback returns.
     pub(super) fn watch(self: &Arc<Self>, request: &Request) -> Option<InterruptWatch> {
         if request.pid() != 0 {
             return None;
@@ -52,7 +54,7 @@ impl Interrupts {
         recent.insert(thread, Instant::now());
     }
 
-    /// Whether such a signal has just ended a wait of this thread.
+    /// True if a signal has just ended a wait of this thread, so that it is probably closing its files.
     pub(super) fn is_cleaning_up(&self, thread: u32) -> bool {
         self.recent.lock().get(&thread).is_some_and(|at| at.elapsed() < CLEANUP_WINDOW)
     }
@@ -71,7 +73,7 @@ impl Drop for InterruptWatch {
     }
 }
 
-/// Returns once an unseen caller has a signal, and never for one that can be seen.
+/// Returns once an invisible caller has a signal. Never returns for `None`, a visible caller.
 pub(super) async fn signalled(caller: Option<&InterruptWatch>) {
     match caller {
         Some(caller) => caller.signalled.notified().await,

@@ -2,7 +2,8 @@
 //!
 //! A reply with a TTL is a lease: the kernel answers from it without asking. When an entry of the mount's cache becomes
 //! invalid, the kernel's copy must be invalidated *before* any reply that may depend on later state. Three rules ensure
-//! that:
+//! that. In them, a *stream* is the sequence of invalidations that a replica of one group sends to the mount, and the
+//! *clock* has the newest log index that the mount has seen of each group.
 //!
 //! * Only entries that an invalidation stream covers are leased. A lease is recorded first and the entry checked again
 //!   afterwards: either a concurrent change finds the record, or the check finds the change.
@@ -51,16 +52,18 @@ use crate::options::KernelCache;
 const LIFETIME: Duration = Duration::from_secs(60);
 /// Attribute leases per group. At the bound those that end first are revoked.
 const ATTRS_MAX: usize = 1 << 16;
-/// The room that this makes. Each time takes a scan of all leases.
+/// The places that are freed when a group is at its bound. Many at once, because each time takes a scan of all leases.
 const ATTRS_EVICTED: usize = ATTRS_MAX / 16;
 /// Keys of leased names per group. At the bound all names are invalidated.
 const NAMES_MAX: usize = 1 << 15;
 /// How long a reply waits for a stream that is behind the clock.
 const STREAM_PATIENCE: Duration = Duration::from_millis(5);
+/// The interval at which a waiting reply checks again.
 const PAUSE: Duration = Duration::from_millis(1);
 /// An invalidation that takes this long is blocked by its inode's eviction: replies stop waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
-/// For how long after a reply its [`Delivery`] is awaited: always, and if the kernel then still lacks the inode.
+/// For how long after a reply its [`Delivery`] is awaited. The first limit always applies. The second applies if the
+/// kernel still lacks the inode after the first.
 const DELIVERY_PATIENCE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(90)];
 /// Stalled workers at once. At the bound no further worker is started.
 const STALLED_MAX: usize = 32;
@@ -77,11 +80,11 @@ type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 /// Whether the kernel has the inode that a reply is about.
 #[derive(Clone, Copy, Debug)]
 pub enum InKernel {
-    /// It has.
+    /// The kernel has the inode already.
     Known,
     /// The reply introduces the inode, and leases its name for `ttl`.
     Introduced { delivery: Delivery, ttl: Duration },
-    /// The reply may introduce it, and nothing would show when the kernel has applied that.
+    /// The reply may introduce the inode, and nothing would show when the kernel has applied it. No lease is granted.
     Untracked,
 }
 
@@ -118,12 +121,13 @@ struct GroupLeases {
 
 #[derive(Debug, Default)]
 struct LeaseTable {
-    /// The stream and floor of the latest grant. The leases are valid while that stream is usable at this floor or a
-    /// lower one.
+    /// The cache's state at the latest grant. The leases are valid while the cache is usable with the same epoch, and
+    /// with this floor or a lower one. The epoch changes when all of the group's entries become invalid. The floor
+    /// rises when the mount sees a multi-group update in another group first, which older entries may predate.
     from: Option<Usable>,
     /// By the inode's key in invalidations.
     attrs: AttrLeases,
-    /// Keys of names, and of the directories that hold them.
+    /// Keys of the names with long leases, and of the directories that hold them.
     names: Names,
     /// [`NameLeases`] may have names of this group.
     has_brief_names: bool,
@@ -151,7 +155,9 @@ impl Lease {
 /// Revoked leases that the revoking thread invalidates itself.
 #[derive(Debug)]
 struct Invalidation {
+    /// The inodes whose attributes are to be invalidated.
     numbers: Vec<u64>,
+    /// All names of the mount are to be invalidated.
     names: bool,
 }
 
@@ -161,6 +167,7 @@ impl Invalidation {
     }
 }
 
+/// The invalidations that are left to the worker thread.
 #[derive(Debug, Default)]
 struct Queue {
     /// The sequence number of the latest item.
@@ -169,6 +176,7 @@ struct Queue {
     /// The start times of the items that are being sent, by sequence number.
     in_flight: BTreeMap<u64, Instant>,
     retries: Vec<Retry>,
+    /// The number of workers that are blocked in the kernel, and have been replaced.
     stalled: usize,
     closed: bool,
 }
@@ -196,6 +204,7 @@ impl Queue {
     }
 }
 
+/// An invalidation to repeat, because the kernel may have ignored it.
 #[derive(Clone, Copy, Debug)]
 struct Retry {
     number: u64,
@@ -229,6 +238,7 @@ impl KernelCaches {
         if self.mode == KernelCache::Off {
             return Ok(());
         }
+        // Long leases on names need this notification, so probe whether the kernel has it.
         if self.mode == KernelCache::Names {
             match device.forget_names() {
                 Ok(()) => self.has_epochs.store(true, Ordering::Release),
@@ -308,6 +318,8 @@ impl KernelCaches {
         if self.is_settled() {
             return;
         }
+
+        // First, each group's leases must be valid: wait briefly for a stream that is behind, or else revoke them all.
         let now = tokio::time::Instant::now;
         let until = now() + STREAM_PATIENCE;
         let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
@@ -325,6 +337,8 @@ impl KernelCaches {
                 let _ = tokio::time::timeout(PAUSE, progress).await;
             }
         }
+
+        // Then wait for the invalidations. Items that are queued from now on are not waited for.
         let last = self.queue.lock().sequence;
         while self.direct_pending.load(Ordering::Acquire) > 0 || self.must_wait_for(last) {
             let progress = self.progress.notified();
@@ -340,6 +354,7 @@ impl KernelCaches {
         if queue.closed || queue.first().is_none_or(|first| first > last) {
             return false;
         }
+
         let stalled =
             queue.in_flight.iter().find(|(_, since)| since.elapsed() >= STALL_TIMEOUT).map(|(sequence, _)| *sequence);
         let Some(sequence) = stalled else { return true };
@@ -365,6 +380,7 @@ impl KernelCaches {
         u32::try_from((self.started.elapsed() + delay).as_secs()).unwrap_or(u32::MAX)
     }
 
+    /// Revokes the leases that depend on these keys.
     fn keys_changed(&self, group: GroupId, keys: &[Key]) {
         let leases = self.groups.read().get(&group).cloned();
         let Some(leases) = leases else { return };
@@ -384,7 +400,7 @@ impl KernelCaches {
         let invalidation = leases.change(|table| {
             table.from = None;
             let revoked = std::mem::take(&mut table.attrs).into_values();
-            // They may be many, so all go to the worker.
+            // The leases may be many, so all are marked as files, which sends them to the worker.
             let mut revoked: Vec<Lease> = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
             if let Some(names) = self.names.get().filter(|_| std::mem::take(&mut table.has_brief_names)) {
                 revoked.extend(Lease::of_directories(names.revoke_group(group)));
@@ -394,8 +410,9 @@ impl KernelCaches {
         self.finish_invalidation(&invalidation);
     }
 
-    /// Queues what may block for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. Called while the
-    /// leases' table is locked, so that replies wait from the moment the table no longer shows them.
+    /// Queues what may block for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. With
+    /// `names`, all names are invalidated too. Called while the leases' table is locked, so that replies wait from the
+    /// moment the table no longer shows the leases.
     fn begin_invalidation(&self, revoked: Vec<Lease>, names: bool) -> Invalidation {
         let may_block = |lease: &Lease| lease.is_file || lease.delivery.is_some();
         let (queued, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(may_block);
@@ -428,6 +445,7 @@ impl KernelCaches {
         self.queued.notify_one();
     }
 
+    /// Sends the invalidations that cannot block, and wakes the replies that wait for them.
     fn finish_invalidation(&self, invalidation: &Invalidation) {
         if !invalidation.is_any() {
             return;
@@ -493,7 +511,9 @@ impl KernelCaches {
         }
     }
 
+    /// Invalidates an inode's attributes, if possible after the kernel has applied the reply that introduces the inode.
     fn invalidate_item(&self, Item { number, pause, delivery, .. }: Item) {
+        // Stays set while that reply is not known to be applied: the invalidation may then have overtaken it.
         let mut overtaken = delivery;
         let mut is_known = false;
         for patience in DELIVERY_PATIENCE {
@@ -554,6 +574,7 @@ impl KernelCaches {
         in_time
     }
 
+    /// Revokes the leases that are no longer valid, and drops the records of those that have ended.
     fn sweep(&self) {
         let now = self.seconds_after(Duration::ZERO);
         let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
@@ -601,6 +622,7 @@ impl GroupLeases {
 }
 
 impl LeaseTable {
+    /// Records a lease on attributes. False if it must not be granted.
     fn lease_attr(&mut self, usable: Usable, key: u64, mut lease: Lease) -> bool {
         if let Some(known) = self.attrs.get(&key) {
             // The kernel may know an inode by two numbers; only one gets a lease.
@@ -646,6 +668,7 @@ impl LeaseTable {
         self.attrs.len() + self.names.len() + usize::from(self.has_brief_names)
     }
 
+    /// True if the existing leases are still valid under `usable`, so that another may join them. Updates `from`.
     fn may_grant(&mut self, usable: Usable) -> bool {
         if self.count() == 0 {
             self.from = Some(usable);
@@ -658,6 +681,7 @@ impl LeaseTable {
         may
     }
 
+    /// True if the table's leases are valid under `usable`.
     fn is_within(&self, usable: Usable) -> bool {
         self.from.is_some_and(|from| from.epoch == usable.epoch && from.floor >= usable.floor)
     }

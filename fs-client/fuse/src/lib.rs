@@ -3,6 +3,10 @@
 //! A request that memory can answer is answered on the thread that received it; all others become tokio tasks.
 //! `kernel_cache` and `pages` keep the kernel's caches coherent. The kernel itself drops a file's pages when its
 //! size or mtime has changed, which it checks before each read.
+//!
+//! Throughout the crate, an inode's *number* is the one by which the kernel knows it: a directory can have several
+//! (`directory_aliases`). The mount's *top* is the directory of the volume that is mounted. A *successor* is the
+//! process that continues the mount after a reload or a crash (`takeover`).
 
 mod answers;
 mod attrs;
@@ -83,13 +87,17 @@ const REQUEST_BYTES_MAX: u32 = 1 << 20;
 struct FuseFilesystem {
     fs: Arc<Fs>,
     runtime: Handle,
+    /// The kernel's numbers for directories.
     aliases: Arc<DirectoryAliases>,
+    /// The attributes and names that the kernel caches.
     caches: Arc<KernelCaches>,
+    /// The invalidations of the kernel's page cache.
     pages: Arc<Pages>,
     counts: Arc<Counts>,
     requests: Arc<Requests>,
     interrupts: Arc<Interrupts>,
     handles: Arc<OpenHandles>,
+    /// Pauses requests for a handover, and refuses changes when the mount ends.
     gate: Arc<Gate>,
     reloads: Arc<Reloads>,
     /// What the kernel has offered, and the requested capabilities that it lacks.
@@ -98,7 +106,8 @@ struct FuseFilesystem {
     is_synchronous: bool,
 }
 
-/// Lasts until a callback returns. The order matters: its thread may stop when the last part is dropped.
+/// The guards that a callback holds until it returns. The `Passage` must be dropped last, because during a handover its
+/// drop blocks the thread.
 type Callback<'a> = (EnteredSpan, timing::Current, Option<Passage<'a>>);
 
 impl FuseFilesystem {
@@ -145,10 +154,11 @@ impl FuseFilesystem {
         begun
     }
 
-    /// Counts and times a request, and enters its span.
+    /// Admits a request at the gate, counts and times it, and enters its span.
     fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> Callback<'_> {
         let (pending, passage) = self.gate.admit(kind, request.request_id()).unzip();
         self.counts.add(kind);
+        // A thread that waits for this request has applied all earlier replies, which invalidations may be waiting for.
         if kind.is_awaited() {
             self.caches.heard_from(request.pid());
         }

@@ -1,4 +1,7 @@
 //! Lock requests of fcntl(2) and flock(2).
+//!
+//! A lock can expire while its holder still runs. A *fence* marks the writes that were made under a lock, so that none
+//! of them is committed after the lock has expired.
 
 use fs_client::fencing::Fence;
 use fs_client::fs::{FsResult, LockRequest};
@@ -21,11 +24,13 @@ impl FuseFilesystem {
 
     /// As [`FuseFilesystem::check_handle`], for a change of the contents, which must run under the returned fence.
     pub(super) fn fence(&self, ino: INodeNo, fh: impl Into<Option<FileHandle>>) -> FsResult<Option<Fence>> {
+        // The fence is taken first: otherwise the loss of a lock between the two calls would be missed.
         let fence = self.fs.locks().fence(InodeId(ino.0));
         self.check_handle(ino, fh).map(|()| fence)
     }
 
-    /// The kernel writes a page back through any handle that has mapped the file, whoever has changed the page.
+    /// Checks a write-back from a mapping. The kernel sends it through any handle that has mapped the file, whoever has
+    /// changed the page. So after the loss of a lock, the earliest handle that may have a mapping is checked.
     pub(super) fn check_mappers(&self, ino: InodeId) -> FsResult<()> {
         if !self.fs.locks().has_lost(ino) {
             return Ok(());

@@ -1,4 +1,6 @@
-//! A client behind a mount point.
+//! The life of a mount: checking the mount point, mounting, pausing for a handover, the last commit, and unmounting.
+//!
+//! Root mounts with mount(2). For other users the setuid *helper*, `fusermount3`, mounts and unmounts.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -104,7 +106,7 @@ impl Mount {
         };
         // A request may wait for one that the pause holds up, so a first attempt is given up soon.
         for patience in [250, 250, 500, 1000, 2000, 4000].map(Duration::from_millis) {
-            // Most is committed while programs still run.
+            // Commit most changes while programs still run, so that the commit during the pause is short.
             commit().await?;
             let closing = gate.close(self.filesystem.mountpoint.clone(), kernel.can_resend);
             if let Ok(paused) = tokio::time::timeout(patience, closing).await {
@@ -157,11 +159,12 @@ impl Mount {
         left.or(has_pending.then(|| Uncommitted { cause: fs_client::Cause::Waiting, count: 0, paths: Vec::new() }))
     }
 
+    /// Refuses further changes, and collects those that the kernel still holds in writable mappings.
     async fn drain(&self) {
         let FuseSession { gate, pages, .. } = &self.filesystem.served;
         gate.end_changes().await;
         pages.recall_mappings(self.client.fs()).await;
-        // The kernel may not have waited for the replies to its writes.
+        // The kernel may not have waited for the replies to its write-backs, so wait for those here.
         gate.end_changes().await;
     }
 
@@ -201,7 +204,7 @@ impl KernelMount {
     ) -> Result<KernelMount> {
         let mountpoint = locate(mountpoint).map_err(kernel_error("resolving the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
-        // A remount may have changed the flag.
+        // A remount may have changed whether an inherited mount is read-only, so the mount table decides.
         let entry = mounts::mounted_at(&path)?.filter(|_| inherited.is_some());
         fs.attrs().suspend_access_times(entry.map_or(options.read_only, |entry| entry.is_read_only));
         // The kernel's handshake blocks.
@@ -276,7 +279,8 @@ fn mountpoint_error(kind: ErrorKind, path: &Path, problem: impl std::fmt::Displa
     Failure::new(kind, format!("mount point {}: {problem}", path.display()))
 }
 
-/// Mounts as root; others need the helper.
+/// Mounts with mount(2). If that is not permitted, leaves the mounting to the helper. `is_partial`: the mounted
+/// directory is not the volume's root.
 fn mount(path: &Path, options: &MountOptions, is_partial: bool) -> Result<Target> {
     // The helper does not support nosymfollow, and a restriction must not be dropped silently.
     let helper = || match options.symlinks {

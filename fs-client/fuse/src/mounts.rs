@@ -67,6 +67,8 @@ impl MountEntry {
             answer.truncate(length);
             Ok(answer)
         };
+
+        // A thread of its own, because the call may block for ever, and may change the thread's ids.
         let (sender, answered) = std::sync::mpsc::channel();
         std::thread::Builder::new().spawn(move || sender.send(ask())).map_err(|_| Errno::AGAIN)?;
         answered.recv_timeout(timeout).unwrap_or(Err(Errno::TIMEDOUT))
@@ -103,8 +105,9 @@ pub fn source(region: &str, config: &Path) -> String {
     format!("{region}@{}", config.display())
 }
 
-/// The kernel's option `max_read`. A value above the size of a request has no effect, so it marks a partial mount even
-/// when that is dead. The table shows no other free text but the source, which must match fstab.
+/// The kernel's option `max_read`, which doubles as the mark of a partial mount. Values above the size of a request
+/// have no effect, so a partial mount uses twice that size. The mount table shows the mark even when the mount's
+/// process is dead. The table has no other free field but the source, which must match fstab.
 pub(crate) fn read_option(is_partial: bool) -> String {
     format!("max_read={}", crate::REQUEST_BYTES_MAX << u32::from(is_partial))
 }
@@ -156,6 +159,7 @@ pub fn detach_bound(point: &Path) -> anyhow::Result<usize> {
     detach_each(point, |_| ())
 }
 
+/// Lazily unmounts the GlobalFS mounts that are stacked at this point, and calls `first` before each unmount.
 fn detach_each(point: &Path, first: fn(&MountEntry)) -> anyhow::Result<usize> {
     let mut detached = 0;
     while let Some(entry) = mounted_at(point)? {
@@ -173,8 +177,8 @@ fn detach_each(point: &Path, first: fn(&MountEntry)) -> anyhow::Result<usize> {
     Ok(detached)
 }
 
-/// Locks the directory that a mount is about to cover. A process that still has work after the unmount keeps the
-/// result until it ends, for [`wait_finished`].
+/// Takes a shared lock on the directory that a mount is about to cover. A process that still has work after the unmount
+/// keeps the returned file open until it ends, so that [`wait_finished`] can wait for the lock.
 pub fn note_unfinished(point: &Path) -> io::Result<fs::File> {
     let covered = fs::File::open(point)?;
     covered.try_lock_shared()?;
@@ -199,6 +203,7 @@ pub fn abort(entry: &MountEntry) {
     let _ = fs::write(format!("/sys/fs/fuse/connections/{}/abort", entry.minor), b"1");
 }
 
+/// Parses a line in the format of `proc_pid_mountinfo(5)`.
 fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
     let device = std::str::from_utf8(fields.nth(2)?).ok()?;

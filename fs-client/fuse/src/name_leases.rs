@@ -1,5 +1,8 @@
 //! Short leases on names that exist, which the mount expires one by one. What is mounted on a name stays.
 //!
+//! A *lease* is a reply with a TTL, within which the kernel uses the name without asking. If the name changes
+//! meanwhile, the kernel's copy is *stale*, and must not be used once a program may have seen a later state.
+//!
 //! An expiry (`FUSE_EXPIRE_ONLY`) takes the directory's lock, which a request that waits for this mount may hold. So
 //! replies cannot wait for it. Instead the mount *closes* the directory: it invalidates the directory's attributes,
 //! which takes no lock. The kernel checks a directory's permissions before it uses any name in it, so it now asks for
@@ -72,7 +75,7 @@ impl Place<'_> {
 /// The duration of a lease.
 #[derive(Clone, Copy, Debug)]
 pub enum Term {
-    /// A new lease, in a directory that was last modified so long ago.
+    /// A new lease, in a directory that was last modified this long ago.
     New { unchanged_for: Duration },
     /// The lease that a renamed name brings along.
     Until(Instant),
@@ -94,8 +97,9 @@ pub struct NameLeases {
     table: Mutex<Table>,
     /// The number of closed directories, for a check without the lock.
     closed: AtomicUsize,
-    /// Something has happened that a closed directory may wait for.
+    /// Notified when a request ends or a thread has applied its reply, which a closed directory may be waiting for.
     progress: Notify,
+    /// Notified when a directory is no longer closed.
     opened: Notify,
     senders: Arc<Semaphore>,
 }
@@ -104,7 +108,7 @@ pub struct NameLeases {
 struct Table {
     /// By the kernel's number.
     directories: Map<Directory>,
-    /// The directory that each key concerns.
+    /// For each key that a lease depends on, the number of the lease's directory.
     numbers: Map<u64>,
     /// Unanswered requests that may hold a directory's lock, by its number.
     requests: Map<u32>,
@@ -117,6 +121,7 @@ struct Table {
     pruned: Instant,
 }
 
+/// A reply that was sent to a thread, and that the kernel may not have applied yet.
 #[derive(Debug)]
 struct Applying {
     /// The directories whose names the reply changes. Empty once it is applied.
@@ -135,7 +140,8 @@ struct Directory {
     stale: BTreeMap<Key, StaleName>,
     /// A task is removing the stale names.
     is_closed: bool,
-    /// Modification times come from another machine's clock, so the mount also remembers this.
+    /// When leases here were last revoked. It limits new leases as the modification time does, which alone is not
+    /// enough because it comes from another machine's clock.
     closed_at: Option<Instant>,
 }
 
@@ -151,9 +157,11 @@ struct Lease {
     until: Instant,
 }
 
+/// A revoked lease that the kernel may still use.
 #[derive(Debug)]
 struct StaleName {
     lease: Lease,
+    /// Tells this revocation from later ones, which an expiry that is under way does not cover.
     serial: u64,
     /// The kernel drops the name when it applies a reply.
     is_removed: bool,
@@ -162,8 +170,9 @@ struct StaleName {
 /// What a closed directory needs next.
 enum Step {
     Done,
-    /// Waiting: for these threads, or else for requests.
+    /// Wait for these threads to apply their replies, and for the requests that may hold the directory's lock.
     Wait(Vec<Thread>),
+    /// Expire these names, which are those revoked up to `serial`. Their leases end by `until` in any case.
     Expire {
         names: Vec<Box<[u8]>>,
         serial: u64,
@@ -291,6 +300,8 @@ impl NameLeases {
         for key in keys {
             let Some(&number) = table.numbers.get(&key.0) else { continue };
             let Some(dir) = table.directories.get_mut(&number) else { continue };
+            // The directory's home key revokes all its names, its inode key the listed ones, and a name's key that
+            // name.
             let is_home = *key == key_home(dir.ino);
             let revoked = if is_home || *key == key_inode(dir.ino) {
                 dir.take_leases(|lease| is_home || lease.is_listed)
@@ -319,8 +330,8 @@ impl NameLeases {
         self.close(&mut table, place.number, vec![(place.key(), lease)])
     }
 
-    /// The kernel takes a name away when `thread` applies its reply, so the name needs no expiry. Returns
-    /// its lease, which goes along if the name moves to the directory with the number `to`.
+    /// Records that the kernel removes a name when `thread` applies its reply, so that the name needs no expiry.
+    /// Returns the name's lease, which goes along if the name moves to the directory with the number `to`.
     pub fn removed(&self, place: Place<'_>, to: Option<u64>, thread: Thread) -> Option<HeldName> {
         let (key, now, mut table) = (place.key(), Instant::now(), self.table.lock());
         let dir = table.directories.get_mut(&place.number)?;
@@ -340,7 +351,7 @@ impl NameLeases {
         Some(held)
     }
 
-    /// Makes leases stale. Returns the directory's number unless they had all ended.
+    /// Makes revoked leases stale and closes their directory. Returns its number, unless the leases had all ended.
     fn close(self: &Arc<Self>, table: &mut Table, number: u64, mut revoked: Vec<(Key, Lease)>) -> Option<u64> {
         let now = Instant::now();
         revoked.retain(|(_, lease)| lease.until > now);
@@ -376,6 +387,7 @@ impl NameLeases {
         }
     }
 
+    /// The task that removes the stale names of a closed directory, and then opens it.
     async fn reopen(self: Arc<Self>, number: u64) {
         let mut check_at = Instant::now() + PAUSE;
         loop {
@@ -391,6 +403,7 @@ impl NameLeases {
                     }
                 }
                 Step::Expire { names, serial, until } => {
+                    // If the expiry fails or blocks, the names are gone when their leases end.
                     if tokio::time::timeout_at(until, self.expire(number, names)).await != Ok(true) {
                         tokio::time::sleep_until(until).await;
                     }
@@ -406,7 +419,8 @@ impl NameLeases {
 
     /// Finds the threads that have applied their replies and made no further request.
     fn check_on(&self, threads: Vec<Thread>) {
-        // A thread also sleeps while it waits for the reply.
+        // A thread also sleeps while it waits for the reply. So sleep counts only if the thread has no open request,
+        // before and after the look at its state.
         let answered = |table: &Table, thread: Thread| {
             let applying = table.applying.get(&thread).filter(|applying| !applying.numbers.is_empty())?;
             (!table.requests_by_thread.contains_key(&thread.into())).then_some(applying.since)
@@ -450,6 +464,7 @@ impl Table {
         })
     }
 
+    /// Records that `thread` is about to get a reply that changes leases in the directory with this number.
     fn note_reply(&mut self, thread: Thread, number: u64, now: Instant) {
         let applying = self.applying.entry(thread).or_insert_with(|| {
             self.serial += 1;
@@ -469,12 +484,14 @@ impl Table {
         }
     }
 
-    /// Opens the directory if it has no stale names left.
+    /// Decides what a closed directory needs next. Opens the directory if it has no stale names left.
     fn next_step(&mut self, number: u64, now: Instant) -> Step {
         let Some(dir) = self.directories.get_mut(&number) else { return Step::Done };
         let is_awaited = |applying: &Applying| applying.numbers.contains(&number) && applying.is_recent(now);
         let threads: Vec<Thread> =
             self.applying.iter().filter(|(_, applying)| is_awaited(applying)).map(|(thread, _)| *thread).collect();
+
+        // A stale name is gone once its lease has ended, or the reply that removes it has been applied.
         dir.stale.retain(|_, stale| stale.lease.until > now && !(stale.is_removed && threads.is_empty()));
         let Some(until) = dir.stale.values().map(|stale| stale.lease.until).max() else {
             dir.is_closed = false;

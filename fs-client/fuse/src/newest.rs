@@ -1,4 +1,5 @@
-//! Close-to-open consistency for directories, `globalfs sync` and `globalfs clock`.
+//! Requests that wait until the mount shows the newest state, or that of a clock token: opening a directory under
+//! close-to-open consistency, `globalfs sync` and `globalfs clock`.
 
 use bytes::Bytes;
 use fs_client::Errno;

@@ -1,10 +1,11 @@
 //! Passes other clients' changes of open files on to the kernel.
 //!
-//! Streams report most changes at once, and `pages` handles them. When a stream ends, changes may be missed: all open
-//! files of its group are then invalidated, after a pause, and no reply waits for that. The pause is needed because an
-//! invalidation makes the kernel ignore attributes that are on their way; after it, a reader that reacts to the lost
-//! stream has made its request, even on a busy machine. Reads are correct meanwhile if size or mtime show the change,
-//! as the kernel fetches the attributes before each read.
+//! A group's stream of invalidations reports most changes at once, and `pages` handles them. When a stream ends,
+//! changes may be missed. All open files of its group are then invalidated, after a pause, and no reply waits for that.
+//!
+//! The pause is needed because an invalidation makes the kernel ignore attributes that are on their way. By the end of
+//! the pause, a reader that reacts to the lost stream has made its request, even on a busy machine. Reads are correct
+//! meanwhile if size or mtime show the change, as the kernel fetches the attributes before each read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -32,12 +33,16 @@ pub fn notify_of_changes(fs: &Arc<Fs>, pages: Arc<Pages>) -> std::io::Result<()>
     let (was_full, of_groups) = (overflown.clone(), pages.clone());
     let run = move || invalidate_groups(&receiver, &was_full, &weak, &of_groups);
     std::thread::Builder::new().name("fuse-notify".into()).spawn(run)?;
+
+    // The attributes of a changed file have been fetched again: tell the kernel if the file has grown.
     let (weak, grown) = (Arc::downgrade(fs), pages.clone());
     fs.attrs().changed_files().on_refresh(Box::new(move |attr| {
         if let Some(fs) = weak.upgrade() {
             grown.file_grown(&fs, attr);
         }
     }));
+
+    // The mount's cache has dropped an inode, only its attributes, or all entries of a group.
     let (open, changed_files) = (fs.table().open_keys().clone(), fs.attrs().changed_files().clone());
     fs.cache().on_drop(Box::new(move |dropped| match dropped {
         Invalidation::Key(key) => {
@@ -62,6 +67,7 @@ pub fn notify_of_changes(fs: &Arc<Fs>, pages: Arc<Pages>) -> std::io::Result<()>
     Ok(())
 }
 
+/// The thread's loop. Each message names a group whose cached entries were all dropped, and the time of that.
 fn invalidate_groups(
     receiver: &Receiver<(Instant, GroupId)>,
     overflown: &AtomicBool,

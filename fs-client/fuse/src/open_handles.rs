@@ -1,4 +1,5 @@
-//! The handles that the kernel holds, as a successor of this process needs them.
+//! The handles that the kernel holds. Each is recorded, so that the process which continues the mount after a reload or
+//! a crash can restore them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::opening::{OpenHandle, note_opened};
 
-/// So many inodes with lost changes are named in the log.
+/// At most this many inodes with lost changes are named in the log.
 const LOGGED_MAX: usize = 100;
 
 #[derive(Debug)]
@@ -27,11 +28,13 @@ pub(crate) struct OpenHandles {
 #[derive(Debug)]
 struct Open {
     ino: InodeId,
+    /// The state of the listing; `None` for a file.
     directory: Option<Arc<Directory>>,
     _recorded: Recorded,
 }
 
 impl OpenHandles {
+    /// Restores the previous process's handles, if there was such a process.
     pub fn restore(fs: &Arc<Fs>) -> OpenHandles {
         let handover = fs.handover();
         let lost = handover.inherited().filter_map(|record| match record {
@@ -50,6 +53,7 @@ impl OpenHandles {
                 handles.broken.insert(number);
             }
             if let Some(file) = fs.table().file(ino) {
+                // The kernel's cache of the file is unknown, so assume that it has pages, with zero padding anywhere.
                 file.kernel_view.note_open();
                 file.kernel_view.note_padding(0);
                 note_opened(fs, ino, handles.add_file(ino, FileHandle(number)));
@@ -77,7 +81,7 @@ impl OpenHandles {
         handle
     }
 
-    /// False if the previous process has removed it, and died before its reply.
+    /// Removes a handle. False if the previous process has removed it already, and died before its reply.
     pub fn remove(&self, handle: FileHandle) -> bool {
         self.open.lock().remove(&handle.0).is_some()
     }

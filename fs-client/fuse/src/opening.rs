@@ -1,4 +1,10 @@
 //! open(2) of files: permission checks, handle numbers, and how the kernel caches a handle's data.
+//!
+//! A file that is removed while it is open must stay readable. A group keeps such files only for sessions that are
+//! registered in it, so an open may have to register first, and must wait for this mount's own removals of the file. If
+//! the file is gone, the open fails with `ESTALE`, which makes the kernel look the name up again.
+//!
+//! A *draft* is a new, open file that only this mount knows so far. Its create is sent later, with its data.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,11 +26,11 @@ use crate::{FuseFilesystem, errno};
 
 impl FuseFilesystem {
     pub(super) fn open_file(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        // The kernel does not know it if the region has become a mirror after the mount.
+        // The kernel takes the mount for writable if the region has become a mirror only after the mount was made.
         if flags.0 & libc::O_ACCMODE != libc::O_RDONLY && (self.fs.is_read_only() || is_past(InodeId(ino.0))) {
             return reply.error(errno(Errno::EROFS));
         }
-        // Opened and closed by the kernel's number, whatever file that stands for.
+        // Handles are counted under the kernel's number, even if that was a draft's and now stands for another file.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
         if flags.0 & libc::O_ACCMODE != libc::O_RDONLY
             && let Err(error) = self.fs.check_writable(node)
@@ -35,6 +41,8 @@ impl FuseFilesystem {
         let caching = caching_flags(flags.0, &self.fs);
         let handle = self.next_handle(flags.0).with_caching(caching);
         let opening = OpenGuard::begin(&self.fs, node, handle);
+
+        // The handle is registered before these checks, as `is_gone` requires.
         let removal = self.fs.names().removal_of(node.ino);
         if removal.is_none() && self.fs.names().is_gone(node.ino) {
             let fs = self.fs.clone();
@@ -44,12 +52,15 @@ impl FuseFilesystem {
             };
             return self.answer_to(req, work, move |_| reply.error(errno(Errno::ESTALE)));
         }
+
+        // Answer at once if there is nothing to wait for. `asks`: close-to-open consistency needs the newest state.
         let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.keeps_open_files(node.home);
         if is_kept && removal.is_none() && !asks && opening.is_settled() && self.caches.is_settled() {
             opening.end();
             return reply.opened(self.handles.add_file(node.ino, handle), with_keep_cache(caching, &self.fs, node.ino));
         }
+
         let fs = self.fs.clone();
         let work = async move {
             if asks {
@@ -89,6 +100,7 @@ impl FuseFilesystem {
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let caching = caching_flags(flags, &self.fs);
         let handle = self.next_handle(flags).with_caching(caching);
+
         // Reserving inode numbers for drafts spawns a task, and this FUSE thread is outside the runtime.
         let context = self.runtime.enter();
         if may_be_draft(flags)
@@ -101,6 +113,7 @@ impl FuseFilesystem {
             return reply.created(&NO_TTL, &file_attr(&self.fs, &attr), GENERATION, handle, caching);
         }
         drop(context);
+
         let (request, pages) = (self.caches.begin_request(parent.0, None), self.pages.clone());
         let work = async move {
             let _request = request;
@@ -310,6 +323,7 @@ pub(super) fn caching_flags(flags: i32, fs: &Arc<Fs>) -> FopenFlags {
 
 /// Adds `FOPEN_KEEP_CACHE` if the kernel's pages of the file that was just opened are still valid.
 fn with_keep_cache(caching: FopenFlags, fs: &Arc<Fs>, ino: InodeId) -> FopenFlags {
+    // The cached data version describes the pages only if the file has no unsaved data and stands for no other.
     let is_certain =
         fs.table().stands_for(ino).is_none() && fs.table().file(ino).is_some_and(|file| !file.is_unsaved());
     let attr = fs.attrs().cached_attr(ino).filter(|_| is_certain);

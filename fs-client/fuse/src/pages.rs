@@ -12,8 +12,11 @@
 //!   the new size. That is put off while the file may be mapped for writing: the pages may hold newer data than the
 //!   mount.
 //!
+//! A *store* is the notification by which the mount writes into the kernel's page cache. A file's *kernel view* is the
+//! mount's record of the pages and the size that the kernel may have.
+//!
 //! The kernel pads a file's last page with zeros, and takes a new size *before* it drops any page. A reader in between
-//! would get the zeros. So no reply, and no store, gives it a size while it may have padding below that:
+//! would get the zeros. So no reply, and no store, gives the kernel a size while it may have padding below that size:
 //!
 //! * Each size is first announced to the file's kernel view. A read that is under way then goes on to that size.
 //! * A page that has its padding already is invalidated first, however long that takes.
@@ -49,21 +52,23 @@ pub struct Pages {
     pending: Mutex<BTreeMap<InodeId, Invalidation>>,
     /// The length of `pending`, for a check without the lock.
     count: AtomicUsize,
+    /// Notified when an invalidation or a raise ends.
     ended: Notify,
 }
 
 #[derive(Debug)]
 struct Invalidation {
     since: Instant,
-    /// The file has changed again.
+    /// The file has changed again since the invalidation began, so it must be repeated.
     again: bool,
 }
 
-/// An open file's pages from an offset on, and any with padding, until they are invalidated.
+/// An invalidation that has begun: of an open file's pages from an offset on, and of any with padding.
 pub struct Outdated {
     pages: Arc<Pages>,
     file: Arc<OpenFile>,
     from: u64,
+    /// The lowest offset at which a page may have padding.
     padded: Option<u64>,
 }
 
@@ -144,6 +149,7 @@ impl Pages {
         self.runtime.spawn_blocking(move || pages.drop_all(&file));
     }
 
+    /// Invalidates all pages of a file, and repeats that for as long as the file changes meanwhile.
     fn drop_all(self: &Arc<Self>, file: &Arc<OpenFile>) {
         let ino = file.ino;
         loop {
@@ -192,6 +198,7 @@ impl Pages {
         Outdated { pages: self.clone(), file: file.clone(), from, padded: file.kernel_view.begin_drop() }
     }
 
+    /// Announces a size to the file's kernel view, and returns whether padding below it is still in the way.
     fn announce(&self, file: &OpenFile, size: u64) -> Padding {
         match file.kernel_view.announce(size) {
             Padding::Cached if self.pending.lock().contains_key(&file.ino) => Padding::Dropping,
@@ -212,11 +219,12 @@ impl Pages {
     /// For a reply that cannot wait: unless it may have these attributes, makes the kernel ignore them.
     pub fn withhold_size(&self, fs: &Fs, shown: &Attr) {
         if !self.may_tell_size(fs, shown.ino, shown) {
+            // A negative offset invalidates only the attributes.
             self.send_invalidation(shown.ino, -1);
         }
     }
 
-    /// Returns when a reply may have this size.
+    /// Returns when a reply may have this size: the padding below it is gone, and the size is raised if it must be.
     pub async fn prepare_size(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId, size: u64) {
         let Some(file) = fs.table().file(ino) else { return };
         if self.begin_raise(&file, size).await {
@@ -226,13 +234,14 @@ impl Pages {
         }
     }
 
-    /// Does a raise that has begun. False if the byte has not arrived in time.
+    /// Completes a raise that has begun: removes the padding and stores the last byte. False if the store timed out.
     async fn raise(self: &Arc<Self>, fs: &Arc<Fs>, file: &Arc<OpenFile>, size: u64) -> bool {
         let _raising = Raising { pages: self, file, size };
         self.remove_padding(file, || file.kernel_view.padding_below(size)).await;
         tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true)).await.is_ok()
     }
 
+    /// Waits for any other raise that is in the way. True if this size needs a raise, which the caller must complete.
     async fn begin_raise(&self, file: &OpenFile, size: u64) -> bool {
         let mut has_waited = false;
         loop {
@@ -245,7 +254,7 @@ impl Pages {
         }
     }
 
-    /// True if there was any padding.
+    /// Invalidates pages, or waits for their invalidation, until `padding` reports none. True if there was any padding.
     async fn remove_padding(self: &Arc<Self>, file: &Arc<OpenFile>, padding: impl Fn() -> Padding) -> bool {
         let mut was_padded = false;
         loop {
@@ -259,7 +268,8 @@ impl Pages {
         }
     }
 
-    /// Stores a file's last byte. Call [`Pages::remove_padding`] first.
+    /// Gives the kernel a file's size by storing the last byte. Call [`Pages::remove_padding`] first. `is_raising`: the
+    /// caller has begun a raise.
     async fn extend(self: &Arc<Self>, fs: &Arc<Fs>, file: Arc<OpenFile>, size: u64, is_raising: bool) {
         let (pages, last) = (self.clone(), size - 1);
         let byte = match fs.reads().read(fs.node(file.ino), last, 1).await {
@@ -278,6 +288,9 @@ impl Pages {
                 }
                 outdated.invalidate_now();
             };
+
+            // A store must not overwrite a byte that a program has changed in a mapping. Outside a raise it is put off
+            // while the file may be mapped. In a raise it is safe as long as no program can know the size.
             if !is_raising {
                 file.kernel_view.store(write);
             } else if file.kernel_view.is_news(size) {

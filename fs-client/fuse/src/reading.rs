@@ -12,7 +12,8 @@ use metadata::wire::types::{InodeId, NodeRef};
 use crate::answers::reply_data;
 use crate::{FuseFilesystem, REQUEST_BYTES_MAX, errno};
 
-/// A read that must not end before a size that the kernel has learned meanwhile; see [`crate::pages`].
+/// A read that must not end before a size that the kernel has learned meanwhile: the kernel would pad the page with
+/// zeros, and take them for content. See [`crate::pages`].
 struct PageRead {
     /// `None` if the read bypasses the page cache.
     file: Option<Arc<OpenFile>>,
@@ -21,10 +22,13 @@ struct PageRead {
 }
 
 impl PageRead {
+    /// Counts the sizes that were announced for the file. Take the count before the data are fetched.
     fn announcements(&self) -> u64 {
         self.file.as_ref().map_or(0, |file| file.kernel_view.announcements())
     }
 
+    /// True if `bytes` may be the reply: they fill the request, or no greater size can have been announced since
+    /// `announcements` was taken.
     fn is_complete(&self, bytes: &[u8], announcements: u64) -> bool {
         let end = self.offset + bytes.len() as u64;
         bytes.len() >= self.size as usize
@@ -61,6 +65,7 @@ impl FuseFilesystem {
         let size = size.min(REQUEST_BYTES_MAX);
         // Read-ahead spawns tasks, and this FUSE thread is outside the runtime.
         let _context = self.runtime.enter();
+
         let file = self.fs.table().file(ino).filter(|_| fills_pages);
         let read = PageRead { file, offset, size };
         let announcements = read.announcements();

@@ -1,4 +1,9 @@
 //! Starts a FUSE session: the handshake, and the threads that serve the kernel.
+//!
+//! A mount can outlive its process. After a reload or a crash, a *successor* inherits `/dev/fuse` and the *handover
+//! records*, which the previous process has kept in shared memory. The kernel does not repeat the handshake, and still
+//! has the previous process's unanswered requests and cached entries. A successor deals with all three before it reads
+//! its first request.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -31,9 +36,13 @@ const NO_RESEND_VARIABLE: &str = "GLOBALFS_TEST_NO_RESEND";
 pub(crate) struct FuseSession {
     /// True once the kernel has ended the session.
     pub ended: tokio::sync::watch::Receiver<bool>,
+    /// Pauses requests for a handover, and refuses changes when the mount ends.
     pub gate: Arc<Gate>,
+    /// Invalidates the kernel's page cache.
     pub pages: Arc<Pages>,
+    /// The requests to replace this process.
     pub reloads: Arc<Reloads>,
+    /// What the kernel has offered in the handshake.
     pub kernel: Kernel,
     /// Limitations of this kernel, for the user.
     pub warnings: Vec<String>,
@@ -125,11 +134,15 @@ pub(crate) fn serve(
     config.n_threads = Some(options.threads.max(1));
     // Must match the options with which the device was mounted.
     config.mount_options = vec![MountOption::DefaultPermissions];
+
+    // The session takes ownership of `filesystem`, so the parts that are needed afterwards are cloned first.
     let filesystem = FuseFilesystem::new(fs.clone(), runtime.clone(), options);
     let (handshake, requests) = (filesystem.handshake.clone(), filesystem.requests.clone());
     let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
     let (gate, reloads, top, handover) =
         (filesystem.gate.clone(), filesystem.reloads.clone(), fs.table().top(), fs.handover());
+
+    // Each arm runs a handshake, whose `init` callback fills `handshake`. A successor replays the recorded one.
     let (session, inherited) = match target {
         Target::Device(device) => (Session::from_fd(filesystem, device, config.acl, config)?, None),
         Target::Helper(mountpoint) => {
@@ -141,28 +154,40 @@ pub(crate) fn serve(
             (kernel.resume(filesystem, &device, config)?, Some((kernel, ended)))
         }
     };
+
+    // `missing` has the capabilities that the kernel lacks. Each call of `device` duplicates the session's descriptor.
     let ((mut kernel, missing), device) = (*handshake.lock(), || Device::of(&session, top));
     if !missing.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) {
         caches.start_names(NameLeases::new(device()?, runtime));
     }
     caches.start(device()?)?;
     pages.start(session.notifier());
+
+    // A successor clears up after the previous process, which has sent no reply since the instant `ended`.
     if let Some((recorded, ended)) = inherited {
+        // Only the record has `can_resend`, which is no part of the handshake.
         kernel = recorded;
         kernel.settle_requests(handover, &device()?);
         takeover::invalidate(fs, device()?, pages.clone())?;
         if caches.has_name_leases() {
-            // Nothing records which names the kernel has, and no reply may contradict them.
+            // Nothing records which names the kernel has cached, and no reply may contradict them. So wait until all of
+            // the previous process's leases on names have ended.
             std::thread::sleep(name_leases::OUTLASTED_AFTER.saturating_sub(ended.elapsed()));
         }
     } else {
+        // Probe whether the kernel supports resending.
         kernel.can_resend = std::env::var_os(NO_RESEND_VARIABLE).is_none() && device()?.resend().is_ok();
     }
+
+    // In this order: `store` needs complete records, and the inherited records are needed until a successor would get
+    // those of this process.
     kernel.record(handover);
     store(session.as_fd())?;
     handover.discard_inherited();
+
     pruning::start(fs, device()?, options.inode_bytes_max)?;
     notify_of_changes(fs, pages.clone())?;
+
     let (over, ended) = tokio::sync::watch::channel(false);
     let served = FuseSession {
         ended,
@@ -175,6 +200,8 @@ pub(crate) fn serve(
         #[cfg(all(test, feature = "system-tests"))]
         counts: counts.clone(),
     };
+
+    // No request is read before `session.run()`.
     std::thread::Builder::new().name("fuse".into()).spawn(move || {
         if let Err(error) = session.run() {
             tracing::warn!(%error, "the FUSE session has failed; remount the file system");
@@ -186,6 +213,7 @@ pub(crate) fn serve(
     Ok(served)
 }
 
+/// The options for `fusermount3`. `top` is the directory that is mounted.
 fn helper_options(options: &MountOptions, top: InodeId) -> Vec<MountOption> {
     let either = |yes, on, off| if yes { on } else { off };
     vec![

@@ -1,5 +1,8 @@
 //! Detects that a waiting caller was interrupted. The kernel's INTERRUPT request does not name the signal, and many
 //! signals are no reason to fail. The signal stays pending until the reply, so it can be read from `/proc`.
+//!
+//! `/proc` also tells a caller's user, and whether it sleeps. A caller outside the mount's container is *invisible*:
+//! the kernel gives it the thread id 0.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +11,7 @@ use rustix::process::{Pid, test_kill_process};
 
 /// The delay before the first poll, which quick requests never reach. Later polls are rarer.
 const LOOK_FIRST: Duration = Duration::from_millis(250);
+/// The longest pause between two polls.
 const LOOK_LAST: Duration = Duration::from_millis(500);
 const SYSCALL_READ_TIMEOUT: Duration = Duration::from_millis(250);
 const SYSCALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -70,12 +74,14 @@ fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
     })
 }
 
-/// The kernel may cut the program's name inside a character.
+/// The thread's `proc_pid_status(5)`. Decoded lossily, because the kernel may cut the program's name inside a
+/// character.
 fn status_of(thread: u32) -> Option<String> {
     Some(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?).into_owned())
 }
 
-/// A thread that `/proc` lacks may only be hidden: it is another user's, or there is no `/proc`.
+/// True if the thread no longer exists. Its absence from `/proc` does not prove that: it may be another user's and
+/// hidden, or there may be no `/proc`.
 fn is_gone(thread: u32) -> bool {
     let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);
     pid.is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH))

@@ -1,4 +1,8 @@
-//! Continues a FUSE connection that another process has served.
+//! Continues a FUSE connection that another process has served, after a reload or a crash.
+//!
+//! The kernel does not notice the change of process. So the new process replays the handshake from the previous one's
+//! records, makes sure that each unanswered request is failed or sent again, and invalidates the attributes and pages
+//! that the kernel has cached.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -26,15 +30,18 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Inherited {
     /// The opened `/dev/fuse`.
     pub device: OwnedFd,
-    /// The previous process has sent no reply since.
+    /// An instant after which the previous process has sent no reply.
     pub ended: Instant,
 }
 
-/// The kernel's side of the handshake.
+/// What the kernel has offered in the FUSE handshake, and whether it can resend requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Kernel {
+    /// The minor version of the protocol, whose major version is 7.
     pub minor: u32,
+    /// The bits of the kernel's `InitFlags`.
     pub capabilities: u64,
+    /// The kernel can send all unanswered requests again (Linux 6.9 or newer).
     pub can_resend: bool,
 }
 
@@ -52,8 +59,8 @@ impl Kernel {
         found.ok_or_else(|| io::Error::other("the previous process has not recorded the FUSE handshake"))
     }
 
-    /// fuser starts a session only with a handshake, which the kernel does not repeat. So it gets a copy through a
-    /// socket, and the device then takes the socket's place.
+    /// Starts a session on an inherited device. fuser starts a session only with a handshake, which the kernel does not
+    /// repeat. So fuser gets a copy of the handshake through a socket, and the device then takes the socket's place.
     #[allow(unsafe_code)]
     pub fn resume<F: Filesystem>(self, filesystem: F, device: &OwnedFd, config: Config) -> io::Result<Session<F>> {
         // `fuse_in_header`, and `fuse_init_in` from the eleventh word on.
@@ -91,7 +98,9 @@ impl Kernel {
             let _ = device.resend();
             return;
         }
-        // Odd ids are those of interrupts.
+
+        // The previous process may have read requests without recording them, and their callers would wait for ever. So
+        // fail every id near the latest recorded one. Odd ids are those of interrupts.
         let latest = handover.inherited_request();
         for id in (latest.saturating_sub(UNRECORDED_SPAN).max(2)..latest + UNRECORDED_SPAN).step_by(2) {
             device.fail(id);
@@ -121,6 +130,8 @@ pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, pages: Arc<Pages>) -> io:
             pages.outdated(&file, 0).invalidate_now();
         }
     })?;
+
+    // Wait until the thread has done the attributes and drops `progress`, or until it stalls.
     while steps.recv_timeout(STALL_TIMEOUT).is_ok() {}
     Ok(())
 }

@@ -49,12 +49,14 @@ impl Requests {
 
 /// One request under way.
 pub struct Timing {
+    /// Where the request is recorded when it ends; `None` if it is not to be recorded.
     requests: Option<Arc<Requests>>,
     kind: RequestKind,
     began: Instant,
     bytes: u64,
-    /// Only while somebody watches.
+    /// The entry for the access log, made only while somebody watches that log.
     access: Option<Box<Access>>,
+    /// Counts the request as unanswered, so that a handover waits for it.
     _pending: Option<Pending>,
 }
 
@@ -68,7 +70,7 @@ impl Drop for Timing {
     }
 }
 
-/// Ends the thread's request, unless that has gone to a task.
+/// When dropped, ends the timing of the thread's request, unless a task has taken the request over.
 pub struct Current(());
 
 impl Drop for Current {
@@ -165,7 +167,7 @@ impl FuseFilesystem {
         None
     }
 
-    /// A line with the number to go on from, then the accesses.
+    /// The accesses after the number `after`. They follow a line with the number to pass in the next call.
     fn accesses(&self, request: &Request, after: &[u8]) -> Result<Vec<u8>, Errno> {
         if !is_owner_or_root(request.pid()) {
             return Err(Errno::EACCES);

@@ -22,7 +22,8 @@ use crate::{FuseFilesystem, errno};
 pub(super) struct WriteRequest {
     fs: Arc<Fs>,
     file: Arc<OpenFile>,
-    /// The file that this former draft stands for. Its readers on this mount must see the write.
+    /// Set if the handle was opened on a draft (a new file that only this mount knew) that has become another file.
+    /// That file's readers on this mount must see the write, so the write is synchronous.
     other: Option<Arc<OpenFile>>,
     /// Ignored for an append.
     offset: u64,
@@ -40,6 +41,7 @@ pub(super) struct WriteRequest {
     interrupt: Option<InterruptWatch>,
     interrupts: Arc<Interrupts>,
     recipient: ErrorRecipient,
+    /// Keeps the write from being committed after the lock under which it was made has expired.
     fence: Option<Fence>,
 }
 
@@ -47,9 +49,11 @@ pub(super) struct WriteRequest {
 pub(super) struct MappedWrite {
     fs: Arc<Fs>,
     ino: InodeId,
+    /// Tells a successor, after a crash, that the file has lost these data.
     _unsaved: Recorded,
 }
 
+/// Fails a write. No program gets the error of a write-back from a mapping, so that is recorded as lost data.
 pub(super) fn refuse_write(mapped: Option<MappedWrite>, error: Errno, reply: ReplyWrite) {
     if let Some(MappedWrite { fs, ino, .. }) = &mapped {
         fs.losses().note(*ino, error);
@@ -106,6 +110,7 @@ impl FuseFilesystem {
         })
     }
 
+    /// `None` unless the request is a write-back from a mapping.
     pub(super) fn mapped_write(&self, ino: INodeNo, write_flags: WriteFlags) -> Option<MappedWrite> {
         let ino = InodeId(ino.0);
         write_flags.contains(WriteFlags::FUSE_WRITE_CACHE).then(|| MappedWrite {
@@ -129,11 +134,15 @@ impl FuseFilesystem {
             Ok(written) => written,
             Err(error) => return refuse_write(mapped, error, reply),
         };
+
+        // Reply at once if the data are buffered, and neither a commit nor a page invalidation must come first.
         let is_done = written == WriteOutcome::Done && !writing.is_synchronous;
         let outdated = if is_done { writing.outdated_pages(&self.pages, count) } else { None };
         if is_done && outdated.is_none() {
             return reply.written(count);
         }
+
+        // The task needs a copy of the data only if they are not buffered yet.
         let data = if matches!(written, WriteOutcome::FlushFirst) { data.to_vec() } else { Vec::new() };
         let pages = self.pages.clone();
         let work = async move {
@@ -227,7 +236,7 @@ impl WriteRequest {
     /// Waits until the data are buffered.
     async fn take(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
         if let Some(other) = &self.other {
-            // The oldest first.
+            // Commit the older writes first: this file's, then the other's.
             self.fs.writes().write_back(&self.file).await?;
             let flushed = self.fs.writes().write_back(other).await;
             // Dropped data are reported to their own writers.
@@ -250,11 +259,14 @@ impl WriteRequest {
             taken => taken,
         };
         self.note_direct();
+
+        // `Settle`: the data are buffered, but room must be made. That runs in a task, so it survives an interrupt.
         let WriteRequest { append, is_synchronous, thread, ref interrupt, .. } = *self;
         let (fs, file) = (self.fs.clone(), self.file.clone());
         let settling =
             (written == WriteOutcome::Settle).then(|| tokio::spawn(async move { fs.writes().settle(&file).await }));
-        // Not in a task of its own, which would use up the report of a loss after an interrupt.
+        // The sync does not get a task of its own: after an interrupt, that task would consume the report of a loss,
+        // and no program would get it.
         let rest = async {
             if let Some(settling) = settling {
                 settling.await.map_err(|_| Errno::EIO)?;

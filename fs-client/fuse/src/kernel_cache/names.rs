@@ -1,5 +1,9 @@
 //! Decides which names the kernel may keep. [`NameLeases`] has the short leases. With [`KernelCache::Names`], a name
 //! that has a subscription of its own gets a long one, which only [`Device::forget_names`] can end.
+//!
+//! A *lease* is a reply with a TTL, within which the kernel uses the name without asking. A name is leased only if it
+//! is *noted*: the mount has cached it, and the group's stream of invalidations will report its change. A *listed* name
+//! was cached from a listing and has no subscription of its own, so any change of its directory revokes it.
 
 use std::time::SystemTime;
 
@@ -11,8 +15,9 @@ use super::*;
 use crate::convert::system_time;
 use crate::name_leases::{DirectoryRequest, HeldName, Place, Term};
 
-/// A directory that only the mount has changed counts as unchanged for at most this long. Leases of half that time save
-/// nearly all lookups, and keep the wait short if the mount then removes such a name beside a thread that computes.
+/// A directory that only this mount has changed counts as unchanged for at most this long. Leases of half that time
+/// save nearly all lookups. They also keep the wait short if the mount then removes such a name while a thread that got
+/// the lease keeps computing, in which case the lease has to run out.
 const OWN_CHANGES_CREDIT: Duration = Duration::from_millis(250);
 
 impl KernelCaches {
@@ -66,7 +71,7 @@ impl KernelCaches {
     /// use its names.
     pub async fn settle_names(self: &Arc<Self>, number: u64) {
         if let Some(names) = self.names.get() {
-            // This may close the directory.
+            // Settling may revoke leases, and so close the directory.
             self.settle().await;
             names.opened(number).await;
         }
@@ -107,12 +112,14 @@ impl KernelCaches {
     /// Before the reply to a successful rename. The kernel moves a lease along with its name.
     pub fn name_renamed(&self, from: Place<'_>, to: Place<'_>, is_exchange: bool, thread: Thread) {
         let Some(names) = self.names.get() else { return };
+        // The leases that move from `from` to `to` and, in an exchange, the other way.
         let forth = names.removed(from, Some(to.number), thread);
         let back = names.removed(to, is_exchange.then_some(from.number), thread).filter(|_| is_exchange);
         for (place, held) in [(to, forth), (from, back)] {
             let Some(HeldName { ino, until }) = held else { continue };
             let is_wanted = |noted: NotedName| noted.dirent.is_some_and(|dirent| Some(dirent.ino) == ino);
             let grant = |usable, noted| self.lease_briefly(place, usable, noted, Term::Until(until), thread);
+            // The kernel keeps the lease anyway. If it cannot be recorded at its new place, it is revoked at once.
             if self.lease_noted(place, is_wanted, grant).is_none() {
                 let invalidation = self.leases_of(place.dir.home).change(|_| {
                     self.begin_invalidation(Lease::of_directories(names.revoke_arriving(place, until, thread)), false)
@@ -138,6 +145,7 @@ impl KernelCaches {
         (noted() == Some(before) && self.cache.usable(home) == Some(usable)).then_some(ttl)
     }
 
+    /// Records a short lease on a name that exists, and returns its TTL.
     fn lease_briefly(
         &self,
         place: Place<'_>,
@@ -154,8 +162,10 @@ impl KernelCaches {
         })
     }
 
+    /// Records a long lease, which takes two keys: the name's and its directory's. False if it must not be granted.
     pub(super) fn lease_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
         let leases = self.leases_of(home);
+        // Long leases can only be ended all at once.
         if leases.table.lock().names.len() + 2 > NAMES_MAX {
             self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
         }
