@@ -1,4 +1,11 @@
 //! What a tenant's client has heard from the nodes about its rights.
+//!
+//! A tenant may use only certain subvolumes. Its client begins each connection with an *introduction*, and the node
+//! answers with a *welcome* (the session's id and the tenant's rights) or a *denial*. Nodes answer from a versioned
+//! *access document*, and learn of its changes at different times. So the client ignores answers from older versions
+//! than it has seen.
+//!
+//! A *voucher* proves that the tenant may fetch a blob of another subvolume, which a file of a clone may refer to.
 
 use std::sync::Arc;
 
@@ -26,9 +33,12 @@ pub struct Tenancy {
 
 #[derive(Debug)]
 struct State {
+    /// The version of the access document that `welcome` comes from.
     version: u64,
     welcome: Arc<Welcome>,
+    /// Zero until the rights first change; from then on raised with every accepted welcome.
     revision: u64,
+    /// Set once the session is locked out.
     denial: Option<Denial>,
 }
 
@@ -69,7 +79,7 @@ impl Tenancy {
         self.state.read().welcome.clone()
     }
 
-    /// The newest access document that a node has answered from.
+    /// The version of the newest access document from which a node has welcomed this client.
     pub(crate) fn version(&self) -> u64 {
         self.state.read().version
     }
@@ -87,12 +97,15 @@ impl Tenancy {
     /// Takes a node's answer. A node with an older document may not know this machine yet, so its denial is not final.
     pub(crate) fn learn(&self, (version, result): Answer) -> Result<(), Denial> {
         let mut state = self.state.write();
+
+        // Nodes assign another session id after the tenant's rights were reduced, which ends this session.
         let own = |welcome: Box<Welcome>| {
             if welcome.session == state.welcome.session { Ok(welcome) } else { Err(Denial::Narrowed) }
         };
         match result.and_then(own) {
             Ok(welcome) if version >= state.version => {
-                // Each node learns of a change at its own time, and any of them may be a primary.
+                // Each node learns of a change at its own time, and any of them may be a primary. So after a first
+                // change, every welcome makes the session register again.
                 state.revision += u64::from(state.revision > 0 || *welcome != *state.welcome);
                 (state.version, state.welcome) = (version, welcome.into());
                 Ok(())
@@ -115,7 +128,7 @@ impl Tenancy {
         self.vouchers.get(&blob)
     }
 
-    /// False if a file's map must be read again, for a voucher that was evicted.
+    /// False if the blob needs a voucher that was evicted. The file's map must then be read again.
     pub(crate) fn can_fetch(&self, blob: BlobId) -> bool {
         self.state.read().welcome.grant.may_read(blob.label()) || self.voucher(blob).is_some()
     }

@@ -15,7 +15,7 @@ pub struct Warmed {
     pub next: Option<u64>,
     /// The file's bytes in the blobs of this step. Holes and inline bytes need no cache.
     pub bytes: u64,
-    /// Those that are cached; after an eviction, those that were.
+    /// How many of `bytes` are cached; after an eviction, how many were.
     pub cached: u64,
     /// Why some blob was left out.
     pub problem: Option<String>,

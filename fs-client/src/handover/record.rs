@@ -1,4 +1,7 @@
-//! What a mount's process records for its successor.
+//! The records from which a mount's next process, its *successor*, continues after a reload or a crash.
+//!
+//! The kernel keeps its inodes, handles and requests when the process is replaced, so the successor must know them, and
+//! must report the data that were lost with the old process. Each record is one such fact in a slot of shared memory.
 
 use metadata::wire::subvolume::Label;
 use metadata::wire::types::{InodeId, NodeRef};
@@ -6,7 +9,8 @@ use multicast::Moment;
 use multicast::ids::{Generation, GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
-/// Raise it when a record or a negotiated FUSE capability is added. A process reads its own format and all lower ones.
+/// The version of the records. Raise it when a record or a negotiated FUSE capability is added. A process reads its own
+/// format and all lower ones.
 pub const FORMAT: u32 = 5;
 
 /// One fact. Add variants only at the end, and change none.
@@ -45,41 +49,43 @@ pub enum Record {
     Handle { number: u64, ino: InodeId, may_write: bool, is_broken: bool },
     /// An owner may hold locks, and has last asked through this handle.
     Lock { ino: InodeId, owner: u64, handle: u64 },
-    /// An open file has data that exist only in the process, or a directory has such a file's name.
+    /// An open file has data that exist only in the process, or a directory has the name of such a file.
     Unsaved(InodeId),
-    /// A flush has dropped data of an open file, and so many handles have been told. Only in format 2 and below.
+    /// A flush has dropped data of an open file, and `reported` handles have been told. Only in format 2 and below.
     Loss { ino: InodeId, errno: i32, reported: usize },
     /// A journal has a change of this inode that is not committed.
     JournaledInode(InodeId),
-    /// Such a change was lost, and no `fsync` has reported that.
+    /// A journal has lost a change of this inode, and no `fsync` has reported the loss.
     LostInode(InodeId),
-    /// This login or service may have built on such a change.
+    /// This login or service may have built on a change that a journal has lost or not yet committed.
     JournaledOrigin(u64),
     /// The kernel's side of the FUSE handshake.
     Kernel { minor: u32, capabilities: u64, can_resend: bool },
     /// A request of the kernel that has no reply yet.
     Request { id: u64, is_repeatable: bool },
-    /// The mount has begun as one of a mirror.
+    /// The mount's first process began as the mount of a mirror.
     Mirror,
-    /// An open file has updates that the regions it waits for may lack.
+    /// An open file has updates that may not have reached the regions which its policy with `sync` waits for.
     Unsynced(InodeId),
     /// A file has lost data; see [`crate::fs::losses`].
     Lost { ino: InodeId, errno: i32, opened_below: u64, exempt_from: Option<u64>, is_heard: bool, is_named: bool },
-    /// This handle's `fsync` has reported that.
+    /// This handle's `fsync` has reported the file's `Lost` record.
     Told { ino: InodeId, handle: u64 },
     /// An `fsync` has no reply yet.
     Syncing(InodeId),
-    /// A block of the memory has a piece of a buffered write. Later writes to a file have greater numbers.
+    /// A block of the shared memory has a copy of a piece of a buffered write. Later writes to a file have greater
+    /// numbers.
     Kept { ino: InodeId, number: u64, offset: u64, block: u32, len: u16, kill_privileges: bool },
     /// The cluster to which all these numbers belong: its fingerprint, and the number of its restore if that is known.
     Cluster { fingerprint: [u8; 32], restored: Option<u64> },
     /// Whether a journal has lost changes since the last commit of the whole mount.
     JournalOwes(bool),
-    /// A lock of this handle has expired, when the handles below that number had been opened.
+    /// A lock of this handle has expired. The handles below `opened_below` were opened before the expiry.
     LostLock { ino: InodeId, handle: u64, opened_below: u64 },
     /// The generation to which a group's part of the clock belongs.
     Generation(GroupId, Generation),
-    /// A failover may have discarded updates of these inodes, and no wait has reported that.
+    /// A failover may have discarded updates of the inodes `first..=last`, and no wait for other regions has reported
+    /// that.
     Discarded { first: InodeId, last: InodeId },
 }
 

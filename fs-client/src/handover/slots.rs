@@ -1,5 +1,8 @@
 //! Small records in shared memory, which outlive their process. A write takes no system call, and a record appears and
 //! disappears with one store, so the memory is consistent whenever the process dies.
+//!
+//! The memory is an array of slots. Slot 0 is the header. Each other slot has one record, or is free if its length byte
+//! is zero.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// A record's length in one byte, and the record.
+/// The size of a slot: one byte for the record's length, then the record.
 pub const SLOT_BYTES: usize = 64;
 const WORDS: usize = SLOT_BYTES / 8;
-/// The words of slot 0.
+/// The header's word with the highest slot that was ever allocated.
 const SLOTS_USED: usize = 0;
+/// The header's word that is nonzero once a record could not be stored.
 const HAS_OVERFLOWED: usize = 1;
+/// The header's word for `Slots::set_mark`.
 const MARK: usize = 2;
 
 /// The mapping lasts as long as the process. Only the pages that were used take memory.
@@ -49,7 +54,8 @@ impl Slots {
         &self.file
     }
 
-    /// Stores what `encode` writes. If that fails or no slot is free, [`read`] refuses the memory from then on.
+    /// Stores a record and returns its slot. `encode` writes the record and returns its length. If `encode` fails or no
+    /// slot is free, [`read`] refuses the memory from then on.
     pub fn insert(&self, encode: impl FnOnce(&mut [u8]) -> Option<usize>) -> Option<u32> {
         let mut bytes = [0; SLOT_BYTES];
         let Some((len, slot)) = encode(&mut bytes[1..]).and_then(|len| Some((len, self.allocate()?))) else {
@@ -57,7 +63,8 @@ impl Slots {
             return None;
         };
         bytes[0] = len as u8;
-        // The word with the length comes last.
+
+        // The word with the length is stored last, so the slot counts as free until the record is complete.
         for (word, bytes) in self.slots[slot as usize].iter().zip(bytes.as_chunks().0).rev() {
             word.store(u64::from_ne_bytes(*bytes), Ordering::Release);
         }
@@ -79,7 +86,7 @@ impl Slots {
         self.free.lock().push(slot);
     }
 
-    /// Sets a number that changes too often for a record.
+    /// Sets the *mark*, a number that changes too often for a record: the id of the kernel's latest request.
     pub fn set_mark(&self, mark: u64) {
         self.slots[0][MARK].store(mark, Ordering::Release);
     }

@@ -9,10 +9,12 @@ use multicast::ids::GroupId;
 use super::Engine;
 use crate::error::{Error, Result};
 
+/// The pause after all nodes were asked in vain.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Engine {
-    /// Asks one node after the other, the nearest first. Fails with [`Error::Refused`] if all that answer refuse.
+    /// Asks one node after the other, the nearest first, until one answers or the deadline has passed. Fails with
+    /// [`Error::Refused`] if all nodes that answer refuse.
     pub(super) async fn ask_any(&self, request: Request) -> Result<Reply> {
         let (began, mut why) = (Instant::now(), String::new());
         let deadline = began + self.config.patience();
@@ -33,6 +35,8 @@ impl Engine {
                     Err(failure) => why = failure.to_string(),
                 }
             }
+
+            // A refusal is final only if no node is temporarily unavailable: such a node may yet grant the request.
             refusal.filter(|_| !may_pass).map_or(Ok(()), Err)?;
             tokio::time::sleep(PAUSE).await;
         }

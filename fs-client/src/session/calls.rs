@@ -1,4 +1,10 @@
 //! Drives a [`Call`] over the links until it is answered or its deadline has passed.
+//!
+//! A call is one update, read or registration, with all its attempts. `client-core` decides which node to ask and
+//! whether to retry; this file waits, sends and keeps the deadline.
+//!
+//! A group executes updates only for a session that is *registered* in it, and closes a session that stays silent. To
+//! *follow* a group is to subscribe to a replica's *stream* of invalidations, which allows caching its answers.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -23,6 +29,7 @@ use crate::error::{Error, Result};
 use crate::waiting;
 
 impl Engine {
+    /// Sends an update to its *coordinator*, one of the groups that execute it, and returns the outcome.
     pub(super) async fn settle(&self, update: &Update) -> Result<Outcome> {
         if self.is_read_only.load(Ordering::Relaxed) && !matches!(*update.op, FsOp::ReleaseOrphans { .. }) {
             return Err(Errno::EROFS.into());
@@ -33,20 +40,26 @@ impl Engine {
             self.discover(group).await?;
         }
         self.check_reach(&groups, Purpose::Quorum)?;
-        // An update of several groups counts against another one, so that it cannot starve the coordinator's own.
+
+        // An update of several groups takes its permit from a group other than the coordinator, so that such updates
+        // cannot starve those of the coordinator alone.
         let counted = groups.iter().copied().find(|id| *id != group).unwrap_or(group);
         let _permit = self.permits(counted)?.updates.acquire().await.map_err(|_| Error::Closing)?;
         let call = async {
             for &group in &groups {
                 self.renew_session(group).await?;
             }
-            // The file may have left the group of its lock after that had expired.
+
+            // A write under a lock must not be sent once the lock has expired. The file may have left the lock's group
+            // since the expiry, so the session is checked in that group too.
             if let Some(fence) = update.fence.as_ref().filter(|fence| !groups.contains(&fence.group)) {
                 self.ensure_session(fence.group).await?;
                 self.renew_session(fence.group).await?;
             }
             self.run(Call::update(group, update.clone()), self.config.patience()).await
         };
+
+        // After a failure, `rest` keeps the update's id if an attempt may have been logged.
         match self.watched(&groups, Purpose::Quorum, call).await.inspect_err(|_| update.rest())? {
             Reply::Updated { outcome, .. } => Ok(outcome),
             _ => unreachable!("only an outcome answers an update"),
@@ -67,6 +80,8 @@ impl Engine {
         self.read_for(purpose, group, op, behind).await
     }
 
+    /// Reads from a state that includes the session's clock and `behind`. `Purpose::Quorum` makes the read
+    /// linearizable.
     pub(super) async fn read_for(
         &self,
         purpose: Purpose,
@@ -79,7 +94,8 @@ impl Engine {
         let _permit = self.permits(group)?.reads.acquire().await.map_err(|_| Error::Closing)?;
         let asking = self.ask(group, op, behind, purpose, self.config.patience());
         if behind.is_some() {
-            // A group that never reaches a foreign clock is not therefore unreachable.
+            // `behind` may be a clock that the group never reaches, so a long wait does not show that the group is
+            // unreachable.
             return asking.await;
         }
         self.watched(&[group], purpose, asking).await
@@ -116,8 +132,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Registers the session again if the group may have closed it. An update that went first would often fail: once an
-    /// attempt has no answer, its outcome in an expired session cannot be learned.
+    /// Registers the session again if the group may have closed it. This must precede an update, which would otherwise
+    /// often fail: once an attempt has no answer, its outcome in an expired session cannot be learned.
     async fn renew_session(&self, group: GroupId) -> Result<()> {
         let is_in_doubt = || self.needs_renewal(group, now_ms());
         if is_in_doubt() {
@@ -137,22 +153,28 @@ impl Engine {
             || self.core().may_have_expired(group, now_ms)
     }
 
+    /// The revision of a tenant's rights; always zero for other clients.
     fn revision(&self) -> u64 {
         self.config.tenancy.as_ref().map_or(0, |tenancy| tenancy.revision())
     }
 
+    /// Fails if this is a tenant's client whose access has ended.
     pub(super) fn check_admitted(&self) -> Result<()> {
         self.config.tenancy.iter().try_for_each(|tenancy| tenancy.check())
     }
 
-    /// Boxed, because [`Engine::run`] calls it in turn.
+    /// Registers or renews the session in a group. Boxed, because [`Engine::run`] calls it in turn.
     pub(super) fn register(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let revision = self.revision();
+
+            // Only a full registration gives the session a tenant's new rights in the group.
             let has_news = self.permits(group)?.revision.load(Ordering::Relaxed) < revision;
             let begin = if has_news || !self.group(group)?.is_registered() { Call::register } else { Call::renew };
             let call = begin(self.core(), group, self.config.label.clone(), now_ms());
 
+            // Recorded before the request, so that the mount's next process knows every group that may have the
+            // session.
             self.dispatcher.records.note_group(group);
             self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await?;
             self.permits(group)?.revision.store(revision, Ordering::Relaxed);
@@ -160,7 +182,7 @@ impl Engine {
         })
     }
 
-    /// The call's answer. The deadline is `patience` after the application has begun to wait.
+    /// Makes attempts until the call is answered. The deadline is `patience` after the application has begun to wait.
     fn run(&self, mut call: Call, patience: Duration) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             let (session, group, started) = (self.core(), call.group(), waiting::since());
@@ -178,6 +200,7 @@ impl Engine {
                     Step::Send(node) => (node, false),
                     Step::FollowAndSend(node) => (node, true),
                 };
+
                 let (link, sent_at) = (self.link(node)?, Instant::now());
                 let until = deadline.min(sent_at + self.config.timeouts.attempt);
                 let retry = match self.attempt(&call, &link, follow, until).await {
@@ -191,15 +214,18 @@ impl Engine {
                     Err(failure) => call.handle_failure(session, node, &failure),
                 };
                 self.act_on(call.take_hints());
+
                 why = Some(retry.why);
                 let pause = backoff.pause(retry.at_once, random() as u16);
                 if Instant::now() + backoff.longest() >= deadline {
-                    // The call fails no earlier: only a whole deadline of silence lets later calls fail at once.
+                    // No time is left for another attempt, but the call must not fail early: only a whole deadline of
+                    // silence lets later calls fail at once.
                     tokio::time::sleep_until(deadline.into()).await;
                 } else if !pause.is_zero() {
                     tokio::time::sleep(pause).await;
                 }
             }
+
             let why = why.unwrap_or_else(|| "earlier requests of the same system call used up the deadline".into());
             let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             tracing::warn!(%group, why, elapsed_ms, "a request timed out; see `globalfs status`");
@@ -207,6 +233,7 @@ impl Engine {
         })
     }
 
+    /// Sends the call once. With `follow`, it first subscribes to the group's stream at that node.
     async fn attempt(
         &self,
         call: &Call,
@@ -228,6 +255,7 @@ impl Engine {
         link.call(request, expect, until).await
     }
 
+    /// Applies what an attempt has revealed about primaries, nodes and the session.
     fn act_on(&self, hints: Hints) {
         if let Some(group) = hints.new_primary_of {
             self.choose_stream(group);
@@ -243,7 +271,7 @@ impl Engine {
         }
     }
 
-    /// Subscribes to the replica that reads go to, if that is another one than before.
+    /// Subscribes to the replica that the group's reads go to, unless the stream comes from there already.
     pub(super) fn choose_stream(&self, id: GroupId) {
         let reader = self.core().groups().get(&id).and_then(|group| group.route().reader(|id| self.may_be_up(id)));
         if let Some(link) = reader.and_then(|reader| self.links.get(reader)) {
@@ -252,6 +280,7 @@ impl Engine {
         }
     }
 
+    /// Takes the group's stream from this link from now on. Does nothing while the link has no connection.
     pub(super) fn follow(&self, group: GroupId, link: &Link) {
         if let Some(connection) = link.connection()
             && self.core().follow(group, connection)

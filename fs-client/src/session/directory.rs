@@ -1,4 +1,8 @@
 //! Keeps the groups' members and the nodes' addresses up to date. The configuration only says which nodes to ask first.
+//!
+//! A background task asks a few nodes at intervals for their `Directory`: the members of each group, and how far the
+//! node's replicas have applied their logs. The client is *in doubt* when something suggests a change, such as a new
+//! connection or a hint from a failed attempt. It then starts a round early, and asks more nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -39,7 +43,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// To the nodes of the configuration. Must be called inside a tokio runtime.
+    /// Creates links to the nodes of the configuration. Must be called inside a tokio runtime.
     pub fn new(nodes: &[NodeInfo], endpoint: Endpoint, dispatcher: Arc<Dispatcher>) -> Links {
         let links = Links { endpoint, dispatcher, links: RwLock::default() };
         for node in nodes {
@@ -104,7 +108,9 @@ impl Engine {
                 }
                 tokio::time::sleep(PAUSE).await;
                 let Some(engine) = weak.upgrade() else { return };
-                // Nobody reads a voter that lags, near as it may be, until it is known to have caught up.
+
+                // No read goes to a lagging voter, however near, until it is known to have caught up. So rounds are
+                // frequent while a voter lags.
                 interval = if engine.lagging().is_empty() { INTERVAL } else { PAUSE };
             }
         });
@@ -117,8 +123,8 @@ impl Engine {
         lagging.filter(is_connected).collect()
     }
 
-    /// The nodes to ask: near learners, lagging voters and one connected node. In doubt all connected nodes, and all
-    /// nodes if no voter of some group can be read: a far learner may be.
+    /// The nodes to ask: near learners, lagging voters and one connected node. In doubt, all connected nodes are asked
+    /// too. If in addition some group has no readable voter, all nodes are asked: a far learner may be readable.
     fn informants(&self, in_doubt: bool) -> BTreeSet<ReplicaId> {
         let routes = || self.core().groups().values().map(|group| group.route());
         let mut asked: BTreeSet<ReplicaId> = routes().flat_map(|route| route.near_learners()).collect();
@@ -129,6 +135,7 @@ impl Engine {
             asked.extend(connected().next());
             return asked;
         }
+
         let is_lost =
             routes().any(|route| route.voters().iter().all(|&id| !self.may_be_up(id) || route.is_lagging(id)));
         match is_lost {
@@ -145,6 +152,7 @@ impl Engine {
             let (name, region, address) = (name.clone(), region.clone(), address.clone());
             self.links.add(NodeInfo { number: *number, name, region, address });
         }
+
         let session = self.core();
         let is_local = |id| self.links.get(id).map(|link| link.node.region == self.config.region);
         for &GroupMembers { group, ref members, applied } in &directory.groups {

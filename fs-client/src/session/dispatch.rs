@@ -23,6 +23,7 @@ const REPLY_KINDS: [&str; 6] = ["update", "name", "attributes", "listing", "cont
 pub struct Dispatcher {
     pub(super) session: Session,
     pub(super) records: SessionRecords,
+    /// The removed inodes that events have reported, until the session releases them.
     pub(super) orphans: Arc<OrphanBox>,
     /// Wakes the task that asks nodes for the groups' members.
     pub(super) refresh_members: Notify,
@@ -30,7 +31,8 @@ pub struct Dispatcher {
     pub(super) new_members: Notify,
     /// Wakes the task that sends keep-alives.
     pub(super) keep_alive: Notify,
-    /// Replaced at each new generation, in which indexes mean other entries.
+    /// How far other regions are known to have each group's log. Replaced when a failover begins a new *generation* of
+    /// a log, because indexes then mean other entries.
     pub(super) confirmed: watch::Sender<Arc<Confirmed>>,
     /// Replies from nodes, by kind.
     pub(super) replies: Counts<{ REPLY_KINDS.len() }>,
@@ -75,11 +77,14 @@ impl Dispatcher {
             if !forks.is_empty() {
                 self.handle_forks(forks);
             }
-            // Last, so that a successor either finds the results of a fork or discovers it again.
+
+            // Recorded last, so that the mount's next process either finds the results of a fork in the records, or
+            // discovers the fork again.
             self.records.note_generations(newest);
         });
     }
 
+    /// Reacts to *forks*: failovers after which a group's log may lack its former last entries.
     fn handle_forks(&self, forks: &[Fork]) {
         for &Fork { group, has_seen_discarded } in forks {
             if has_seen_discarded {
@@ -94,7 +99,7 @@ impl Dispatcher {
     }
 
     pub(super) fn handle_event(&self, link: &Link, connection: ConnectionId, event: &Event) {
-        // An orphan is one whichever stream reports it.
+        // The orphans are valid even if the event belongs to a stream that the session no longer follows.
         self.orphans.put(event.group, &event.orphans);
         if self.session.handle_event(connection, event) {
             self.subscribe(event.group, link, connection);
@@ -102,7 +107,7 @@ impl Dispatcher {
         self.records.note_clock(&self.session);
     }
 
-    /// Sends the node something to answer. It reports the groups' levels before it does.
+    /// Sends the node a request only to make it answer. The node reports the groups' levels before its reply.
     pub(super) fn ping(&self, link: &Link) {
         link.post(Request::KeepAlive { session: self.session.id() }, Expect::Other);
     }

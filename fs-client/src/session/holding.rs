@@ -26,7 +26,7 @@ impl Engine {
         self.core().holding_positions()
     }
 
-    /// See [`super::volume::Volume::report_holding`].
+    /// See [`super::volume::Volume::report_holding`]. Sends nothing if `open` is too long for one report.
     pub(super) fn send_holding(&self, through: Vec<(GroupId, LogIndex)>, open: Vec<InodeId>) {
         if open.len() > HOLDING_INODES_MAX {
             return;

@@ -1,5 +1,12 @@
 //! The driver of a mount's [`Journals`]: a [`Volume`] that answers updates of leased inodes at once, and passes
 //! everything else on in the right order. The decisions are in `client-core`.
+//!
+//! With `durability=fsync`, a mount takes *leases* on inodes: the sole right to change them. It executes an update of
+//! leased inodes on its own copy of their rows, answers the caller, and keeps the update as an *entry* in the group's
+//! *journal*. A background task commits the entries in *batches*. A *position* orders the entries of all journals.
+//!
+//! An entry is *lost* if its journal ends without committing it, for example after the group has revoked the leases.
+//! `fsync` then fails, and so do updates of an *origin* (a login or a service) that may have built on the entry.
 
 mod at_risk;
 mod full_bucket;
@@ -35,7 +42,7 @@ use crate::tenancy::Tenancy;
 use crate::token::ClockToken;
 use crate::{origin, waiting};
 
-/// So many of a journal's lost updates are logged one by one.
+/// At most this many of a journal's lost updates are logged one by one.
 const LOGGED_MAX: usize = 100;
 
 /// The metadata as a mount with `durability=fsync` sees them.
@@ -43,20 +50,21 @@ pub struct Journaling {
     inner: Arc<dyn Volume>,
     journals: Arc<Mutex<Journals>>,
     at_risk: at_risk::AtRisk,
-    /// Held from a decision until the kernel's outdated copies are revoked. The cache locks `journals` under its own
-    /// lock, so that one cannot serve.
+    /// Held from a decision until the kernel's outdated copies are revoked. The lock of `journals` cannot be held that
+    /// long: revoking takes the cache's lock, and the cache locks `journals` under its own lock.
     deciding: Mutex<()>,
-    /// Wakes the sender: a batch is due earlier than it thinks.
+    /// Wakes `send_batches`, because a batch is due earlier than that task expects.
     due: Arc<Notify>,
-    /// Wakes the callers that wait.
+    /// Wakes the callers in `until` when a batch is answered or the bucket has refused an upload.
     answered: Notify,
+    /// How long a call may wait for the journals.
     patience: Duration,
     refusals: Mutex<full_bucket::Refusals>,
     on_loss: Box<dyn Fn(&Loss) + Send + Sync>,
     tenancy: Option<Arc<Tenancy>>,
 }
 
-/// Counts sleep: after it, the leases may long be gone.
+/// The time for leases. It includes suspensions of the machine, during which the groups may revoke the leases.
 #[cfg(not(test))]
 fn now() -> Duration {
     net::since_boot()
@@ -100,8 +108,8 @@ impl Journaling {
         journaling
     }
 
-    /// Returns when the accepted changes of an inode, or of all, are committed. Fails once after any was lost;
-    /// `pass_on` gets the inode before its loss is forgotten here.
+    /// Returns when the accepted changes of `ino`, or of all inodes, are committed. Fails once after such a change was
+    /// lost; `pass_on` gets the inode before its loss is forgotten here.
     pub async fn sync(&self, ino: Option<InodeId>, pass_on: impl Fn(InodeId) + Sync) -> Result<()> {
         let position = self.journals.lock().position();
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
@@ -125,7 +133,7 @@ impl Journaling {
         self.until_committed(GroupId::GLOBAL, |journals| journals.commit(position, None).then_some(())).await
     }
 
-    /// Answers no update early for so long.
+    /// Answers no update before its commit for this long.
     pub fn pause(&self, duration: Duration) {
         self.journals.lock().pause(now() + duration);
     }
@@ -145,11 +153,13 @@ impl Journaling {
         self.journals.lock().holds(node.home, node.ino)
     }
 
-    /// The outcome of an update in a journal, and the position of its entry if it has succeeded. `None` if it is to be
-    /// sent as a command of its own. See [`Caller::is_uploading`].
+    /// Offers an update to its group's journal. Returns its outcome, and the position of its entry if it has succeeded;
+    /// `None` if the caller must send it as a command of its own. `is_uploading` says that the update names blobs which
+    /// are not in the bucket yet; see [`Caller::is_uploading`].
     pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
         let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
-        // A node would refuse the whole batch for one such entry.
+
+        // A node would refuse a whole batch for one entry that the tenant may not make.
         let is_allowed =
             |tenancy: &Arc<Tenancy>| tenancy.check().is_ok() && tenancy.welcome().check_update(&update.op).is_ok();
         let may_journal = self.tenancy.iter().all(is_allowed) && !update.is_uncertain() && self.has_journals(group);
@@ -158,8 +168,10 @@ impl Journaling {
             let journals = self.journals.lock();
             Caller { after: journals.position(), losses: journals.losses(), origin, may_journal, is_uploading }
         };
+
         let decide = |journals: &mut Journals| {
-            // Entries need no fence, because leases end with the session too. But a new lease must not take this one.
+            // An entry needs no fence against an expired lock, because leases end with the session too. But an update
+            // whose lock has expired already must not enter a journal under a new lease.
             if update.is_fenced_off() {
                 return Some(Err(Errno::EIO.into()));
             }
@@ -172,6 +184,7 @@ impl Journaling {
                     Some(Ok(Some((outcome.inspect(|done| self.at_risk.add(&update.op, done, origin)), position))))
                 }
                 UpdateStep::Send => Some(Ok(None)),
+                // The caller's origin may have built on lost entries.
                 UpdateStep::Stop => {
                     self.at_risk.refresh(journals);
                     Some(Err(Error::AfterLoss))
@@ -198,6 +211,8 @@ impl Journaling {
         self.inner.settle(update).await
     }
 
+    /// Runs `decide` on the journals, and then acts on its effects: wakes the sender if a batch has become due earlier,
+    /// and revokes the kernel's copies that are now outdated.
     fn with<T>(&self, decide: impl FnOnce(&mut Journals) -> T) -> T {
         let _deciding = self.deciding.lock();
         let mut journals = self.journals.lock();
@@ -206,6 +221,7 @@ impl Journaling {
         if journals.next_poll().is_some_and(|due| before.is_none_or(|before| due < before)) {
             self.due.notify_one();
         }
+
         let outdated = journals.outdated().to_vec();
         drop(journals);
         if !outdated.is_empty() {
@@ -217,7 +233,8 @@ impl Journaling {
         decision
     }
 
-    /// As [`Journaling::until`], for a decision that waits for earlier entries. Fails early if they wait for room.
+    /// As [`Journaling::until`], for a decision that waits for earlier entries. Fails early with the bucket's error if
+    /// a journal waits for room in the bucket.
     async fn until_committed<T>(
         &self,
         group: GroupId,
@@ -229,7 +246,8 @@ impl Journaling {
         self.until(group, decide).await?
     }
 
-    /// Asks after each answered batch until there is a decision, or the deadline has passed.
+    /// Calls `decide` now and after each answered batch, until it returns `Some` or the deadline has passed. `group` is
+    /// only named in the error.
     async fn until<T>(&self, group: GroupId, mut decide: impl FnMut(&mut Journals) -> Option<T>) -> Result<T> {
         let since = waiting::since();
         loop {
@@ -264,7 +282,8 @@ impl Journaling {
         (self.on_loss)(loss);
     }
 
-    /// A group of a later level may execute an entry otherwise than this program's copy.
+    /// Whether the group is within reach and its level allows journals. A group of a later level than this program
+    /// knows might execute an entry differently from the mount.
     fn has_journals(&self, group: GroupId) -> bool {
         (JOURNAL_LEVEL..=Level::NEWEST).contains(&self.level(group)) && self.is_within_reach(group)
     }
@@ -276,6 +295,7 @@ impl Drop for Journaling {
     }
 }
 
+/// The background task that sends each batch when it is due.
 async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
     while let Some(journaling) = journaling.upgrade() {
         let progress = journaling.cache().progress();
@@ -326,6 +346,8 @@ impl Volume for Journaling {
         Box::pin(async move {
             let (progress, after) = (self.cache().progress(), self.journals.lock().position());
             loop {
+                // `Ok` is an answer from the leased rows. `Err` means that a replica must be asked, and has the id of
+                // the journal that now holds leases in the group.
                 let decide = |journals: &mut Journals| match journals.read(progress, group, &op, after) {
                     ReadStep::Answer(result) => Some(Ok(result)),
                     ReadStep::Send => Some(Err(journals.holder(group))),
@@ -335,6 +357,9 @@ impl Volume for Journaling {
                     Ok(result) => return Ok(result),
                     Err(holder) => holder,
                 };
+
+                // A replica lacks the uncommitted entries, so `amend` corrects the attributes of leased inodes. If the
+                // journal has ended meanwhile, `amend` cannot, and the read is repeated.
                 let mut result = self.inner.read(group, op.clone()).await?;
                 if self.with(|journals| journals.amend(progress, group, holder, &mut result)) {
                     return Ok(result);

@@ -10,7 +10,7 @@ use multicast::ids::GroupId;
 use super::Engine;
 use crate::config::Timeouts;
 
-/// A group of which so many keep-alives in a row were not answered may have closed the session, or will soon.
+/// After this many unanswered keep-alives in a row, a group may have closed the session, or will soon.
 const MISSED_MAX: u32 = 3;
 
 /// Milliseconds since the machine started, including suspension, during which the groups' leases run on.
@@ -52,7 +52,7 @@ impl Engine {
             }
         }
         for link in self.links.all() {
-            // If this one cannot be sent, the next is soon enough.
+            // A keep-alive that cannot be sent is not repeated: the next one is soon enough.
             link.post(Request::KeepAlive { session: session.id() }, Expect::Alive { sent_ms: now_ms });
         }
     }

@@ -1,4 +1,8 @@
-//! One node: a connection that is kept alive once it was wanted, and the calls under way on it.
+//! The link to one node: its connection, and the calls under way on that connection.
+//!
+//! A link connects when it is first *wanted*, and from then on reconnects after each loss. Calls should not wait for a
+//! dead node while other replicas could answer, so the link also tracks whether the node may be up. A connected node is
+//! *silent* if it owes replies and sends nothing; its callers then try other nodes.
 //!
 //! Replies and events are handled on one task per connection, in the order in which they came; a caller wakes up only
 //! after cache and clock know what its reply says.
@@ -27,18 +31,19 @@ use super::keep_alive::now_ms;
 use crate::config::NodeInfo;
 use crate::tenancy::{Tenancy, introduce};
 
+/// The pause between attempts to connect doubles from this up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A connection that has lasted so long was not refused.
+/// A connection that has lasted this long was not refused by the node.
 const LASTING: Duration = Duration::from_secs(5);
 /// Handshakes take one or two round trips; what takes longer than this is probably down.
 const CONNECT_PATIENCE: Duration = Duration::from_millis(1500);
-/// A node that has calls to answer and sends nothing at all, not even an acknowledgement, for this and four round trips
-/// is not asked any more while others live. Its connection may go on: it may only be busy.
+/// A node is silent once it has owed replies and sent nothing, not even an acknowledgement, for this long plus four
+/// round trips. It is then not asked while other nodes live. Its connection stays open: the node may only be busy.
 const SILENCE: Duration = Duration::from_millis(600);
 /// How often the link checks for silence, and pings a quiet node.
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
-/// Attempts to connect to one node beside each other are begun this far apart at least.
+/// Concurrent attempts to connect to one node begin at least this far apart.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 /// Frames handled at one wake-up.
 const BATCH_MAX: usize = 256;
@@ -47,14 +52,18 @@ const BATCH_MAX: usize = 256;
 pub struct Link {
     /// The node.
     pub node: NodeInfo,
-    /// The address that nodes have first given for it, and the last other one.
+    /// The first address that other nodes have reported for this node, and the latest one that differs from both that
+    /// and the configured address.
     reported: Mutex<(Option<String>, Option<String>)>,
     endpoint: Endpoint,
     state: Mutex<State>,
+    /// Wakes `run` when the link is first wanted, or is closed.
     wanted: Notify,
+    /// Signals that another node says that this node works; see `Link::vouch`.
     vouched: Notify,
     /// Wakes [`listen`], which sleeps while no reply is owed.
     called: Notify,
+    /// The generation of the present connection, if there is one. Also sent after each failed attempt to connect.
     up: watch::Sender<Option<u64>>,
     next_request: AtomicU64,
     tenancy: Option<Arc<Tenancy>>,
@@ -62,7 +71,9 @@ pub struct Link {
 
 struct State {
     live: Option<Live>,
+    /// The unanswered requests, by their number.
     calls: BTreeMap<u64, PendingReply>,
+    /// The number of connections so far, which tells one from the next.
     generation: u64,
     is_wanted: bool,
     closed: bool,
@@ -70,7 +81,7 @@ struct State {
     failures: u32,
     /// When the link began to try to connect.
     trying_since: Option<Instant>,
-    /// Connected, but nothing comes.
+    /// The node is connected but sends nothing; see `SILENCE`.
     is_silent: bool,
     /// The last connection was lost, or the last attempt to connect failed.
     is_doubtful: bool,
@@ -92,7 +103,8 @@ struct PendingReply {
 }
 
 impl Link {
-    /// Notes where another node says that this one is.
+    /// Notes the address that another node reports for this node. A change of that address means that the node has
+    /// moved.
     pub fn learn_address(&self, address: &str) {
         let (first, moved) = &mut *self.reported.lock();
         if first.get_or_insert_with(|| address.into()) != address && address != self.node.address {
@@ -158,7 +170,8 @@ impl Link {
         }
     }
 
-    /// Another node says that this one works: a new attempt to connect starts without waiting for the last.
+    /// Starts a new attempt to connect without waiting for the last one, because another node says that this node
+    /// works.
     pub fn vouch(&self) {
         let state = self.state.lock();
         if state.is_wanted && state.live.is_none() {
@@ -181,7 +194,7 @@ impl Link {
         self.up.send_replace(None);
     }
 
-    /// Waits for a connection, at most until `until` and not longer than is reasonable while other nodes live.
+    /// Waits for a connection. Gives up at `until`, after `CONNECT_PATIENCE`, or when an attempt fails.
     pub async fn connected(&self, until: Instant) -> Result<(), NoReply> {
         self.want();
         let mut up = self.up.subscribe();
@@ -191,7 +204,8 @@ impl Link {
                 if up.borrow_and_update().is_some() {
                     return Ok(());
                 }
-                // Each failed attempt is told as well, so that nobody waits for a dead node while others live.
+
+                // `up` also signals each failed attempt, so that no caller waits for a dead node while others live.
                 if up.changed().await.is_err() || self.state.lock().failures > failures {
                     return Err(self.not_connected());
                 }
@@ -215,6 +229,7 @@ impl Link {
             let span = tracing::debug_span!("call", peer = self.node.name, request, op, group);
             let is_redirectable = !matches!(body, Request::Operate(_) | Request::Status);
             let frame = encode_to_node(&ToNode { request, body });
+
             let (reply, answered) = oneshot::channel();
             let sender = {
                 let mut state = self.state.lock();
@@ -227,6 +242,7 @@ impl Link {
                 self.called.notify_one();
                 sender
             };
+
             let _withdraw = Withdraw { link: self, request };
             let answer = async {
                 send(&sender, frame).await.map_err(|error| NoReply::NotSent(error.to_string()))?;
@@ -239,7 +255,8 @@ impl Link {
         })
     }
 
-    /// Sends a request whose reply only the dispatcher wants. False if there is no connection or no room.
+    /// Sends a request without waiting; only the dispatcher gets the reply. False if there is no connection, or the
+    /// send queue is full.
     pub fn post(&self, body: Request, expect: Expect) -> bool {
         let request = self.next_request.fetch_add(1, Ordering::Relaxed);
         let frame = encode_to_node(&ToNode { request, body });
@@ -308,6 +325,7 @@ impl Drop for Withdraw<'_> {
     }
 }
 
+/// The link's task: connects, serves the connection and reconnects, until the link is closed or a tenant's access ends.
 async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -322,6 +340,7 @@ async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
             link.wanted.notified().await;
             continue;
         }
+
         match connect_soon(&link).await {
             Ok((sender, receiver, connection)) => {
                 let begun = Instant::now();
@@ -341,8 +360,8 @@ async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
 
 type Channel = (FrameSender, FrameReceiver, net::Connection);
 
-/// One attempt, and another beside it when another node says that the node works: a handshake whose first datagrams met
-/// a dead node repeats them at growing intervals only.
+/// Makes one attempt to connect, and a concurrent one whenever another node says that this node works. A new attempt is
+/// faster, because a handshake whose first datagrams met a dead node repeats them only at growing intervals.
 async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
     let mut attempts = JoinSet::new();
     attempts.spawn(connect(link.clone()));
@@ -366,8 +385,9 @@ async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
     }
 }
 
+/// Opens a channel to the node. A tenant's client also introduces itself.
 async fn connect(link: Arc<Link>) -> net::Result<Channel> {
-    // The configured address may be this machine's own way to the node, so it is tried too.
+    // If the node has moved, the configured address is still tried too: it may be this machine's own route to the node.
     let moved = link.reported.lock().1.clone().map(|address| NodeInfo { address, ..link.node.clone() });
     let attempts =
         Vec::from_iter([&link.node].into_iter().chain(&moved).map(|node| Box::pin(open_channel(&link.endpoint, node))));
@@ -414,7 +434,7 @@ async fn serve(
     dispatcher.session.handle_lost(id, now_ms());
 }
 
-/// Handles what comes until the channel ends; says why.
+/// Handles incoming frames until the channel ends, and returns the reason for the end.
 async fn receive(
     link: &Arc<Link>,
     dispatcher: &Arc<Dispatcher>,
@@ -449,16 +469,18 @@ async fn receive(
 
 /// Notices a node that is silent while calls are under way. Never ends.
 async fn listen(link: &Arc<Link>, dispatcher: &Arc<Dispatcher>, connection: &net::Connection) -> Infallible {
+    // `heard` changes whenever anything arrives from the node, and `since` is the start of its present silence.
     let (mut heard, mut since) = (connection.heard(), Instant::now());
     let mut ticks = tokio::time::interval(LISTEN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        // Timers are most of what an idle mount costs its machine.
+        // The task sleeps until the next call, because timers are most of what an idle mount costs its machine.
         if !link.has_calls() && !link.state.lock().is_silent {
             link.called.notified().await;
             (heard, since) = (connection.heard(), Instant::now());
             ticks.reset();
         }
+
         let asleep = Instant::now();
         ticks.tick().await;
         let now = connection.heard();
@@ -471,9 +493,11 @@ async fn listen(link: &Arc<Link>, dispatcher: &Arc<Dispatcher>, connection: &net
             since = Instant::now();
         } else if since.elapsed() >= SILENCE + 4 * connection.rtt() {
             link.note_silence(true);
-            // Calls that have no other node to go to get the same time again.
+
+            // Calls that have no other node to go to return here, and get the same time again.
             since = Instant::now();
         } else {
+            // A node that is only slow with a reply answers the ping, and so does not count as silent.
             dispatcher.ping(link);
         }
     }
@@ -501,8 +525,8 @@ impl Link {
         !self.state.lock().calls.is_empty()
     }
 
-    /// When the node falls silent, its callers are woken to try other nodes. Posted requests stay, because nothing
-    /// would repeat them on this connection, and so do those that only this node can answer.
+    /// When the node falls silent, its calls are dropped, which wakes their callers to try other nodes. Posted requests
+    /// stay, because nothing would repeat them on this connection, and so do requests that only this node can answer.
     fn note_silence(&self, is_silent: bool) {
         let mut state = self.state.lock();
         let mut calls = BTreeMap::new();
@@ -551,7 +575,8 @@ impl Link {
 
     fn complete(&self, dispatcher: &Arc<Dispatcher>, id: ConnectionId, request: u64, reply: Reply) {
         let call = self.state.lock().calls.remove(&request);
-        // A reply to a call that has been given up teaches nothing that is needed.
+
+        // If the caller has given up, the reply is dropped: the session needs nothing from it.
         if let Some(PendingReply { expect, reply: caller, .. }) = call {
             let _ = caller.send(dispatcher.handle_reply(id, expect, reply));
         }

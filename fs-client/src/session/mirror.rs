@@ -1,4 +1,4 @@
-//! Open files on a read-only mirror.
+//! Keeps removed files readable while they are open on a read-only mirror, a region that only follows the cluster.
 //!
 //! A group keeps a removed file until every session has released it, so hundreds of mounts would each answer every
 //! removal at the source. A mirror's mounts therefore have no sessions. They tell their region's nodes which files they
@@ -21,7 +21,7 @@ use crate::config::ClientConfig;
 use crate::error::Result;
 use crate::fs::Fs;
 
-/// A removed file is held for so many of the mounts' intervals in any case: by then each has reported it.
+/// A removed file is held for at least this many report intervals: by then each mount that has it open has reported so.
 const INTERVALS_HELD: u32 = 2;
 
 /// Starts the task that reports a mount's open files at every keep-alive.
@@ -42,6 +42,7 @@ pub(crate) fn spawn_reporter(fs: &Arc<Fs>, engine: &Arc<Engine>, interval: Durat
 #[derive(Debug)]
 pub struct OrphanHolder {
     engine: Arc<Engine>,
+    /// The time between two reports of a mount.
     interval: Duration,
     /// Each removed file with the time at which it became known here.
     held: BTreeMap<GroupId, BTreeMap<InodeId, Instant>>,
@@ -62,10 +63,12 @@ impl OrphanHolder {
                 held.entry(ino).or_insert_with(Instant::now);
             }
         }
+
         let (engine, interval) = (&*self.engine, self.interval);
         let opening = groups.iter().filter(|group| !engine.is_session_open(**group));
         // What fails is tried again in the next step.
         join_all(opening.map(|group| timeout(interval, engine.open_session(*group)))).await;
+
         let releases = self.held.iter_mut().map(|(&home, held)| {
             let due =
                 held.iter().filter(|(ino, since)| since.elapsed() >= interval * INTERVALS_HELD && !is_open(**ino));

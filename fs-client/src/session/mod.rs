@@ -1,5 +1,9 @@
 //! The driver of a [`Session`]: it supplies connections, timers and bounds on concurrency. The decisions are in
 //! `client-core`.
+//!
+//! `Engine` implements `Volume`, the interface through which the file system reads and updates metadata. `calls` runs
+//! each request with its retries, `link` keeps the connection to one node, and `dispatch` hands replies and events to
+//! the session. Most other modules add one task or one kind of request to the engine.
 
 mod any_node;
 mod calls;
@@ -66,11 +70,14 @@ pub struct Engine {
     links: Links,
     /// Has an entry for every group that the session knows.
     permits: AppendOnlyMap<GroupId, Permits>,
+    /// The groups that are silent.
     reach: Arc<Reach>,
     /// Updates fail with `EROFS`.
     is_read_only: AtomicBool,
     config: ClientConfig,
+    /// The numbers and cached answers of `.snapshots` and of a mounted snapshot.
     past: past::Past,
+    /// The attempts under way to fetch more of a quota for a group.
     rounds: quota::Rounds,
 
     update_counts: writers::UpdateCounts,
@@ -103,6 +110,8 @@ impl Permits {
     }
 }
 
+/// The session that the configuration continues, or else the one in the handover's records. A tenant's id is the one
+/// that the nodes have assigned.
 fn new_session(config: &ClientConfig) -> Session {
     let SessionResume { session, next } = config.past.unwrap_or_else(|| SessionResume {
         session: SessionId(config.handover.session()),
@@ -112,7 +121,8 @@ fn new_session(config: &ClientConfig) -> Session {
     let groups = config.groups.iter().map(|group| {
         let nodes = group.voters.iter().filter_map(|id| config.nodes.iter().find(|node| node.number == *id));
         let voters: Vec<Member> = nodes.map(member).collect();
-        // If all founders are gone, any node may know their successors.
+
+        // If none of the group's first voters is configured any more, any node may know the present ones.
         (group.id, if voters.is_empty() { config.nodes.iter().map(member).collect() } else { voters })
     });
     let settings = SessionConfig {
@@ -172,7 +182,7 @@ impl Engine {
         self.core().progress().clock()
     }
 
-    /// Adds `clock` to the session's causal past, once its groups have answered from states that include it. If one
+    /// Adds `clock` to the session's causal past, once its groups have answered from states that include it. If a group
     /// does not, nothing changes: the clock may come from another cluster.
     pub async fn adopt(&self, clock: &VectorClock) -> Result<()> {
         let named = clock.iter().chain(clock.iter_effects()).map(|(group, _)| group);
@@ -209,7 +219,7 @@ impl Engine {
         self.is_read_only.store(is_read_only || self.config.is_read_only(), Ordering::Relaxed);
     }
 
-    /// These groups were deleted: calls to them fail from now on.
+    /// Marks these groups as deleted: calls to them fail from now on.
     pub fn forget_groups(&self, groups: &[GroupId]) {
         for group in groups.iter().filter_map(|id| self.core().groups().get(id)) {
             group.mark_deleted();
@@ -238,6 +248,7 @@ impl Engine {
             permits.updates.close();
             permits.reads.close();
         }
+
         let mut closing = tokio::task::JoinSet::new();
         let until = Instant::now() + self.config.timeouts.close.min(Duration::from_secs(2));
         for (&id, group) in self.core().groups().iter().filter(|(_, group)| group.is_registered()) {
@@ -276,6 +287,7 @@ impl std::fmt::Debug for Engine {
 
 impl Volume for Engine {
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
+        // The reserved group does not exist: it is the home of the inodes of past states.
         if update.destinations.iter().any(|destination| destination.group == GroupId::RESERVED) {
             return Box::pin(std::future::ready(past::settle(&update.op)));
         }

@@ -1,4 +1,8 @@
 //! Probes silent groups in the background, and fails calls at once that would wait for them in vain.
+//!
+//! Without this, each call to a group that is cut off would wait a whole deadline. A call that waits long marks its
+//! groups as silent, and a task then sends them *probes*, small reads, until they answer. Once a probe has failed and
+//! the silence has lasted a deadline, new calls fail at once. With `OnCut::Block` nothing is probed, and calls wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,14 +18,15 @@ use crate::config::OnCut;
 use crate::error::{Error, Result};
 use crate::waiting;
 
-/// A group that keeps a call waiting for so long is probed.
+/// A group that keeps a call waiting for this long is probed.
 const SUSPICIOUS: Duration = Duration::from_secs(1);
-/// The pause between two probes, and the time that a group has to answer one.
+/// The pause between two probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
+/// The time that a group has to answer a probe.
 const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Engine {
-    /// Asks silent groups until they answer, each at its own pace.
+    /// Starts the task that keeps one probing task running for each silent group and purpose.
     pub(super) fn spawn_prober(self: &Arc<Self>) {
         let (weak, reach) = (Arc::downgrade(self), self.reach.clone());
         tokio::spawn(async move {

@@ -1,5 +1,9 @@
 //! Fetches room for a group that has used up its share of a [quota](metadata::wire::subvolume). The refused client does
 //! this itself, so `EDQUOT` reaches a program only when the whole subvolume is full.
+//!
+//! A subvolume spans groups, so its quota is divided into *shares*, which each group uses without asking. A group's
+//! *account* has its usage and share; the *ledger*, in the global group, has the quota and all shares. In a *round*,
+//! the client reads these rows and moves unused room to the refusing group. It then sends its update again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -20,7 +24,7 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::waiting;
 
-/// A group that takes longer is left out of a round.
+/// A group that takes longer than this, plus four round trips, to answer is left out of a round.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// How long a refused update waits for the room of removed files, which all mounts must report as closed.
 const FREEING: Duration = Duration::from_secs(12);
@@ -36,6 +40,7 @@ pub struct Shares {
     pub accounts: BTreeMap<GroupId, Account>,
     /// The groups that did not answer.
     pub silent: Vec<GroupId>,
+    /// Some group has removed inodes that may be about to make room.
     is_freeing: bool,
 }
 
@@ -55,7 +60,8 @@ struct Round {
 
 type LatestRound = tokio::sync::Mutex<Option<Round>>;
 
-/// The rounds that updates are waiting for. Those that were refused together share one.
+/// The latest round for each subvolume and group that updates are waiting for. Updates that were refused together share
+/// one round.
 #[derive(Default)]
 pub(super) struct Rounds(Mutex<BTreeMap<(Label, GroupId), Weak<LatestRound>>>);
 
@@ -81,7 +87,9 @@ impl Engine {
         if lacks_room(&outcome) { Box::pin(self.repeat_with_room(update)).await } else { Ok(outcome) }
     }
 
+    /// Alternates rounds and new attempts, until the update fits, the subvolume is full, or the deadline has passed.
     async fn repeat_with_room(&self, update: &Update) -> Result<Outcome> {
+        // The refusal is the outcome of the old id, so each further attempt must be a new command.
         update.forget_id();
         let (since, (node, growth)) = (waiting::since(), update.op.growth().ok_or(Errno::EDQUOT)?);
         let label = match self.read(node.home, ReadOp::GetAttr { ino: node.ino }).await? {
@@ -89,24 +97,31 @@ impl Engine {
             Ok(_) => return Err(Errno::EIO.into()),
             Err(error) => return Ok(Err(error)),
         };
+
         let latest = self.rounds.join(label, node.home);
         loop {
             let refused_at = Instant::now();
             let mut turn = latest.lock().await;
+
+            // Another update's round is good enough if it began after this update's refusal.
             let round = match turn.take().filter(|round| round.began >= refused_at) {
                 Some(round) => round,
                 None => waiting::awaited(since, self.round(label, (node.home, growth))).await?,
             };
+
+            // The subvolume is certainly full only if no silent group has a share and no removed file will free room.
             let Room { quota, free, silent, is_freeing } = round.room;
             let is_freeing = is_freeing && since.elapsed() < FREEING.min(self.config.patience() / 2);
             let is_full = !free.covers(quota.limited(growth)) && silent.is_none() && !is_freeing;
             *turn = Some(round);
             drop(turn);
-            // Even if it is full: a write that replaces bytes needs less than its length.
+
+            // The update is sent even if the subvolume is full: a write that replaces bytes needs less than its length.
             let outcome = self.settle(update).await?;
             if is_full || !lacks_room(&outcome) {
                 return Ok(outcome);
             }
+
             update.forget_id();
             if since.elapsed() >= self.config.patience() {
                 let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -117,6 +132,7 @@ impl Engine {
         }
     }
 
+    /// Runs a round. A tenant's client asks a node to run it.
     async fn round(&self, label: Label, (group, growth): (GroupId, Amount)) -> Result<Round> {
         let began = Instant::now();
         if self.config.tenancy.is_none() {
@@ -128,7 +144,7 @@ impl Engine {
         }
     }
 
-    /// Moves room to a group that wants it.
+    /// Moves room to a group. `wanting` is that group and the amount that its update adds.
     pub(crate) async fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Room> {
         let shares = self.shares(label).await?;
         let free = self.rebalance(label, &shares, Some(wanting)).await?.free();
@@ -144,6 +160,8 @@ impl Engine {
         let mut global = global?;
         let ledger = global.ledger.take();
         answers.push((GroupId::GLOBAL, Some(global)));
+
+        // The ledger may name groups that were founded since this client last learned the list of groups.
         let mut founded: Vec<GroupId> = ledger.iter().flat_map(|ledger| ledger.groups.keys()).copied().collect();
         founded.retain(|group| {
             !groups.contains(group) && !self.core().groups().get(group).is_some_and(|known| known.is_deleted())
@@ -151,6 +169,7 @@ impl Engine {
         for group in founded {
             answers.push(self.status_if_quick(group, label).await);
         }
+
         let mut shares = Shares::default();
         for (group, answer) in answers {
             shares.silent.extend(answer.is_none().then_some(group));
@@ -165,10 +184,11 @@ impl Engine {
         Ok(shares)
     }
 
-    /// A failover has lost the ledger. The accounts have all that it had.
+    /// Opens the ledger again after a failover has lost it. The accounts have all that the ledger had.
     async fn reopen_ledger(&self, label: Label, shares: &Shares) -> Result<Ledger> {
         let (_, quota) = Account::total(shares.accounts.values());
-        // Another client may have been first.
+
+        // The outcome is ignored: another client may have opened the ledger first.
         let _ = self.settle(&Update::new(FsOp::Ledger { label, change: LedgerChange::Open(quota) })).await?;
         Ok(Ledger { quota, ..Ledger::default() })
     }

@@ -9,7 +9,7 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What a group is needed for. Any replica may do for the one while there is no quorum for the other.
+/// What a group is needed for. The two are tracked apart, because a group without a quorum may still answer reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     /// A causal read: some replica.
@@ -61,7 +61,7 @@ impl Reach {
         }
         silent.remove(&(group, purpose));
         if purpose == Purpose::Quorum {
-            // A quorum has replicas.
+            // A group whose quorum answers can also answer causal reads.
             silent.remove(&(group, Purpose::Read));
         }
     }
@@ -71,7 +71,7 @@ impl Reach {
         self.silent.lock().keys().copied().collect()
     }
 
-    /// How long the group has been silent, if that is for longer than `patience` and certain.
+    /// How long the group has been silent, if that is at least `patience` and a failed probe has confirmed the silence.
     pub fn silent_for(&self, group: GroupId, purpose: Purpose, patience: Duration, now: Instant) -> Option<Duration> {
         let silent = self.silent.lock();
         let silence = silent.get(&(group, purpose)).filter(|silence| silence.is_confirmed)?;

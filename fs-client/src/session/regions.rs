@@ -1,4 +1,12 @@
-//! Requests to all nodes of one region.
+//! Requests to all nodes of a region: waits until its replicas have a group's log, and a mirror's reports of open
+//! files.
+//!
+//! A commit is durable on a quorum, which may lie within one region. Under a policy with `sync`, a file must outlive
+//! the loss of regions, so `close` and `fsync` wait until enough regions have each group's log up to the client's
+//! clock. `client_core::copies` decides which regions count. A region *confirms* by answering a read at that clock.
+//!
+//! The wait for the file's own group, its *home*, lasts until the deadline. The wait for another group may end early,
+//! if that group loses its quorum: its replicas may then never get its last entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,17 +30,18 @@ use crate::enough::enough;
 use crate::error::{Error, Result};
 use crate::waiting;
 
+/// The pause before nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Open files in one report.
 const REPORTED_MAX: usize = 1 << 14;
-/// A voter of a third region that is silent for so long no longer holds up files with `sync`.
+/// A voter of a third region that is silent for this long no longer holds up files with `sync`.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A clock's index and newest effect in one group.
 type Position = (LogIndex, LogIndex);
 
-/// The position up to which each region is known to have each group's log. Under `None` is the one up to which nobody
-/// waits any more, because the group has lost its quorum.
+/// The position up to which each region is known to have each group's log. The entry without a region is the position
+/// up to which waiting was given up, because the group had lost its quorum.
 #[derive(Default)]
 pub(super) struct Confirmed(Mutex<BTreeMap<(GroupId, Option<String>), Position>>);
 
@@ -63,7 +72,8 @@ impl Engine {
         Ok(self.voter_links(group)?.iter().map(|link| link.node.region.clone()).collect())
     }
 
-    /// The region's nodes are asked before it is denied, because a new learner may not be known yet.
+    /// Whether the region has a replica of the group. If none is known, the region's nodes are asked, because this
+    /// client may not have heard of a new learner yet.
     pub(super) async fn has_replica_in(&self, region: &str, group: GroupId) -> Result<bool> {
         let members = self.group(group)?.route().members();
         let is_known = members.into_iter().filter_map(|id| self.links.get(id)).any(|link| link.node.region == region);
@@ -86,13 +96,14 @@ impl Engine {
             let confirmed = current.borrow_and_update().clone();
             tokio::select! {
                 biased;
-                // A new generation has changed the clock and the voters.
+                // A failover has changed the clock and the voters, so the wait starts again.
                 _ = current.changed() => {}
                 result = self.await_groups(&confirmed, policy, losses, home) => return result,
             }
         }
     }
 
+    /// Waits for `home`, and for every group in the client's clock that still exists.
     async fn await_groups(&self, confirmed: &Confirmed, policy: &[String], losses: usize, home: GroupId) -> Result<()> {
         self.await_current_members(home).await?;
         let clock = self.clock();
@@ -104,6 +115,7 @@ impl Engine {
         try_join_all(waits).await.map(drop)
     }
 
+    /// Returns when enough regions have one group's log up to `clock`, or the wait for that group is given up.
     async fn await_group(
         &self,
         confirmed: &Confirmed,
@@ -114,9 +126,14 @@ impl Engine {
     ) -> Result<()> {
         self.await_current_members(group).await?;
         let (voters, seen) = (self.voter_regions(group)?, (clock.index(group), clock.effects(group)));
+
+        // `need.count` of the regions in `need.among` must confirm. Those that have done so before are not asked again.
         let mut need = log_need(writer, &voters);
         let known = need.among.extract_if(.., |region| confirmed.has(group, Some(region), seen)).count();
         need.count = need.count.saturating_sub(known);
+
+        // `enough` asks the regions concurrently. One without a replica is exempt, unless the policy requires it to
+        // have the file's own group.
         let copied = enough(need, |region| async move {
             let has_replica = self.await_replica(&region, group, clock).await?;
             if has_replica {
@@ -129,6 +146,7 @@ impl Engine {
             }
             Ok(has_replica)
         });
+
         if is_home || !may_give_up(writer, &voters) {
             return copied.await;
         }
@@ -141,7 +159,8 @@ impl Engine {
         }
     }
 
-    /// The voters' regions decide which others must confirm, and a force moves the voters.
+    /// Waits until the client knows the group's members since its last failover. A failover changes the voters, and
+    /// their regions decide which other regions must confirm.
     async fn await_current_members(&self, group: GroupId) -> Result<()> {
         let since = waiting::since();
         while !self.core().knows_current_members(group) {
@@ -168,7 +187,9 @@ impl Engine {
         }
     }
 
-    /// False if the region has no replica. A replica answers only from entries that are on its disk.
+    /// Returns true when a replica in the region has the group's log up to `clock`, or false if the region has no
+    /// replica. An answer to a read proves durability, because a replica answers only from entries that are on its
+    /// disk.
     async fn await_replica(&self, region: &str, group: GroupId, clock: &VectorClock) -> Result<bool> {
         let since = waiting::since();
         let deadline = since + self.config.patience();
@@ -186,6 +207,7 @@ impl Engine {
                     Ok(_) | Err(_) => may_have_replica = true,
                 }
             }
+
             if !may_have_replica {
                 return Ok(false);
             }

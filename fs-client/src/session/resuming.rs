@@ -1,5 +1,9 @@
 //! The session's part of a [handover](crate::handover): its clock, the groups in which it is registered, and what
 //! tells whether a failover has discarded its updates.
+//!
+//! When a mount's process is replaced, its successor continues the same session. The process keeps these records up to
+//! date, so that the successor reads nothing older than programs have seen, keeps the session registered, and reports
+//! the discarded updates that are still unreported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,16 +26,19 @@ use crate::handover::{Handover, Record, RecordList, Recorded};
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct SessionRecords {
+    /// `None` if the client has no handover.
     clock: Option<Mutex<RecordList>>,
+    /// The groups in which the session may be registered.
     groups: Mutex<RecordList>,
+    /// The generation of each group's log, which a failover changes.
     generations: Mutex<RecordList>,
-    /// By the first and the last inode of each record.
+    /// The ranges of inodes with unreported discarded updates, by their first and last inode.
     discarded: Mutex<BTreeMap<(InodeId, InodeId), Recorded>>,
     handover: Handover,
 }
 
 impl SessionRecords {
-    /// Also makes the session depend on all that the previous process has seen.
+    /// Takes over the previous process's records, and makes the session depend on all that it has seen.
     pub fn restore(handover: Handover, session: &Session) -> SessionRecords {
         let list = || Mutex::new(RecordList::new(handover));
         let records = SessionRecords {
@@ -54,7 +61,8 @@ impl SessionRecords {
                 Record::Clock { group, index, effects } => {
                     clock.advance(group, index);
                     if effects.0 > 0 {
-                        // This process knows no outcome of them, so they count as another session's.
+                        // This process knows the outcome of none of these commands, so they count as another session's.
+                        // The inverted id is simply one that differs from the session's own.
                         clock.advance_effects(group, effects, SessionId(!session.id().0));
                     }
                 }
@@ -117,7 +125,8 @@ fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
 }
 
 impl Engine {
-    /// The previous process's locks may have expired unnoticed, so even the first registrations need a probe.
+    /// The previous process's locks may have expired unnoticed. With a fence in a group, even the first registration
+    /// there begins with a probe that detects such an expiry.
     pub(super) fn inherit_fences(&self) {
         let has_locks = self.config.handover.inherited().any(|record| matches!(record, Record::Lock { .. }));
         let Some(fences) = self.fences().filter(|_| has_locks) else { return };
@@ -128,8 +137,9 @@ impl Engine {
         }
     }
 
-    /// Registers wherever the previous process had: those groups wait for this session's keep-alives and holdings. Call
-    /// it once the open files are known, or the removed ones among them are released.
+    /// Registers in each group in which the previous process had registered: those groups wait for this session's
+    /// keep-alives and reports of open files. Call it only once the open files are known; otherwise the removed ones
+    /// among them would be released.
     pub(crate) fn resume(self: &Arc<Self>) {
         for record in self.config.handover.inherited() {
             let Record::Registered(group) = record else { continue };
@@ -144,6 +154,8 @@ impl Engine {
 
     async fn resume_in(&self, home: GroupId) -> Result<()> {
         self.open_session(home).await?;
+
+        // The closing batch ends the previous process's journal, whose leases would otherwise have to time out.
         if self.config.settings.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
             let _ =
                 self.update(FsOp::Batch(Journals::closing_batch(home, self.config.handover.first_number()))).await?;

@@ -94,18 +94,20 @@ impl Engine {
         }
     }
 
-    /// Takes the counts of updates, if there are any and a node that knows such reports.
+    /// Takes the counts of updates, and returns their report with the link to send it on. `None` if there are no
+    /// counts, or no connected node understands such reports.
     pub(super) fn writers_report(&self) -> Option<(Arc<Link>, Request)> {
         let report = self.update_counts.take(&self.config.region, self.config.tenancy.is_some())?;
         Some((self.nearest_link(DIALECT_OF_WRITERS)?, Request::ReportWriters(report)))
     }
 
+    /// A connected node with at least this protocol version, preferably a live one in the client's region.
     fn nearest_link(&self, dialect: u16) -> Option<Arc<Link>> {
         let usable = self.links.all().into_iter().filter(|link| link.dialect() >= Some(dialect));
         usable.min_by_key(|link| (!link.may_be_up(), link.node.region != self.config.region))
     }
 
-    /// The reports that a node has received within so many seconds; `None` if its version keeps none.
+    /// The reports that a node has received within the last `seconds`; `None` if its version keeps none.
     pub(crate) async fn writers_at(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
         // This connects, which settles the dialect.
         self.ask_node(node, Request::Members).await?;

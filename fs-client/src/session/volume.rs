@@ -1,4 +1,10 @@
 //! The file system's interface to the metadata: updates, reads, and a coherent cache.
+//!
+//! `Engine` implements it with requests to the nodes, and `Journaling` wraps it for `durability=fsync`.
+//!
+//! A session is *registered* in each group that it updates or opens files in. A group keeps an *orphan*, an inode
+//! without a name, while a registered session may have it open. A *fence* marks the writes under a lock, so that none
+//! is committed after the lock has expired. A *stream* is a replica's sequence of invalidations for the cache.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -95,7 +101,8 @@ pub trait Volume: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Promises that the session needs no inodes removed up to these positions but `open`. The report may be lost.
+    /// Promises that, of the inodes removed up to these positions, the session needs only those in `open`. The report
+    /// may be lost.
     fn report_holding(&self, _through: Vec<(GroupId, LogIndex)>, _open: Vec<InodeId>) {}
 
     /// Registers the session in `group`, so that files held open there are kept for it. Returns at once when that was
@@ -126,12 +133,12 @@ pub trait Volume: Send + Sync + 'static {
         true
     }
 
-    /// How long an answer from the farthest node takes, of those that this client is connected to.
+    /// The longest round-trip time to a node that this client is connected to.
     fn distance(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// False if nothing of `group` can be held for this session, because it was never registered there.
+    /// False if `group` can keep no orphan for this session, because the session was never registered there.
     fn may_hold(&self, group: GroupId) -> bool;
 
     /// The part of a mount's report that is about nodes.
@@ -140,8 +147,8 @@ pub trait Volume: Send + Sync + 'static {
     /// True while updates are refused because the client's region is a mirror.
     fn is_read_only(&self) -> bool;
 
-    /// Returns when all that this client has seen would outlive the loss of so many regions, as far as the replicas in
-    /// those of `policy` can ensure that. Each of these must have a replica of `home`.
+    /// Returns when all that this client has seen would outlive the loss of `losses` regions, as far as the replicas in
+    /// the regions of `policy` can ensure that. Each of those regions must have a replica of `home`.
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
     /// Returns when each region with a replica of the group has all of its log that this client has seen.
@@ -149,12 +156,14 @@ pub trait Volume: Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// Tells whether a force has discarded an update. `None` where groups are never forced.
+    /// The log positions of the session's updates, which tell whether a failover (a *force*) has discarded one. `None`
+    /// where groups are never forced.
     fn update_positions(&self) -> Option<&UpdatePositions> {
         None
     }
 
-    /// A wait has failed for a discarded update of this inode, so the mount's next process need not report it.
+    /// Notes that a wait for other regions has failed for a discarded update of this inode, so that the mount's next
+    /// process need not report it.
     fn note_discard_reported(&self, _ino: InodeId) {}
 
     /// True if a region has no replica of a group. Asks nobody if one is known there.

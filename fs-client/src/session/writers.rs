@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 
 use crate::fs::Fs;
 
-/// Updates in further directories are not counted until the next report.
+/// The most directories that are counted between two reports. Updates in further ones are left out.
 const DIRECTORIES_MAX: usize = 1 << 14;
-/// Outdated parents may form a loop.
+/// Bounds the walk to the root, because outdated parents may form a loop.
 const ANCESTORS_MAX: usize = 64;
 
 /// The updates that are yet to be reported.
@@ -29,8 +29,10 @@ pub(super) struct UpdateCounts {
 
 #[derive(Default)]
 struct Pending {
+    /// By directory and group: the directory's subvolume, if it is known, and the number of updates.
     updates: BTreeMap<(InodeId, GroupId), (Option<Label>, u64)>,
-    /// Noted with the first update, because a directory may be removed and forgotten before the report.
+    /// The parent of each counted directory and of its ancestors. Noted with the first update, because a directory may
+    /// be removed and forgotten before the report.
     parents: HashMap<InodeId, InodeId>,
 }
 
@@ -39,7 +41,7 @@ impl UpdateCounts {
         let _ = self.fs.set(fs);
     }
 
-    /// Needs no request: a file whose directory this client does not know is left out.
+    /// Counts an update. Sends no request, so a file whose directory this client does not know is left out.
     pub(super) fn note(&self, op: &FsOp) {
         let Some(fs) = self.fs.get().and_then(Weak::upgrade) else { return };
         let Some(key @ (dir, _)) = directory_of(&fs, op) else { return };

@@ -1,5 +1,8 @@
 //! The journals' part of a [handover](crate::handover). Programs outlive a crash of the mount's process, so its
 //! uncommitted entries must be reported like those of any lost journal.
+//!
+//! The process therefore keeps records of the inodes that such entries change, and of their *origins*: the logins or
+//! services that made them. The next process counts all of those entries as lost.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +13,16 @@ use parking_lot::Mutex;
 
 use crate::handover::{Handover, Record, RecordList};
 
-/// The inodes and origins that would have to hear of a loss. They change under the journals' lock.
+/// The records of the inodes and origins to which a loss would have to be reported. They change under the journals'
+/// lock.
 pub(super) struct AtRisk(Mutex<RecordList>);
 
 impl AtRisk {
+    /// Tells `journals` of the losses that the previous process has left, and records them for this process.
     pub fn restore(handover: Handover, journals: &mut Journals) -> AtRisk {
         let (mut inodes, mut origins) = (BTreeSet::new(), BTreeSet::new());
+
+        // Whether the next commit of the whole mount must report a loss.
         let mut owes_loss = None;
         for record in handover.inherited() {
             match record {
@@ -29,7 +36,8 @@ impl AtRisk {
                 _ => {}
             }
         }
-        // Format 2 does not say.
+
+        // Format 2 has no `JournalOwes` record.
         let owes_loss = owes_loss.unwrap_or(!inodes.is_empty());
         journals.resume(handover.first_number(), inodes, origins, owes_loss);
         let at_risk = AtRisk(Mutex::new(RecordList::new(handover)));
@@ -37,7 +45,7 @@ impl AtRisk {
         at_risk
     }
 
-    /// An update has become an entry.
+    /// Records the inodes and the origin of an update that has become an entry.
     pub fn add(&self, op: &FsOp, done: &Done, origin: Option<Origin>) {
         let mut records = self.0.lock();
         let created = if let Done::Node { attr, .. } = done { Some(attr.ino) } else { None };
@@ -49,7 +57,7 @@ impl AtRisk {
         }
     }
 
-    /// Entries were committed, or a loss was reported.
+    /// Replaces all records, after entries were committed or a loss was reported.
     pub fn refresh(&self, journals: &Journals) {
         let lost = journals.lost_inodes().into_iter().map(Record::LostInode);
         let origins = journals.origins_at_risk().map(|origin| Record::JournaledOrigin(origin.0));

@@ -1,5 +1,8 @@
 //! Entries whose blobs the bucket has refused for lack of room. They stay in their journal, and calls that would have
 //! to wait for them get the bucket's error instead.
+//!
+//! Such an entry is *held*: its uploader keeps trying, and the journal commits nothing from that entry on. A call fails
+//! only for an attempt that began after the call did, because room may have been freed since an earlier attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +21,13 @@ pub(super) struct Refusal {
     /// When the refused attempt began.
     tried: Instant,
     error: datastore::Error,
+    /// Wakes the uploader, because a caller waits for the result of a new attempt.
     is_awaited: Arc<Notify>,
 }
 
 impl Journaling {
-    /// Keeps the entry at `position`, whose upload has been refused in an attempt that began at `tried`. The result is
-    /// notified when a caller waits for another attempt. `None` if the entry is lost already.
+    /// Keeps the entry at `position`, whose upload has been refused in an attempt that began at `tried`. The returned
+    /// `Notify` fires when a caller waits for another attempt. `None` if the entry is lost already.
     pub fn hold(&self, position: Position, tried: Instant, error: datastore::Error) -> Option<Arc<Notify>> {
         let is_awaited = Arc::new(Notify::new());
         self.with(|journals| {

@@ -17,7 +17,7 @@ use crate::session::Engine;
 /// A file's map is fetched from a multiple of this, so that a reader's successive requests share an answer.
 const MAP_ALIGNMENT: u64 = 64 << 20;
 
-/// A group and a [`ReadOp::At`].
+/// The key of a cached answer: the group, and the fields of a [`ReadOp::At`].
 type Question = (GroupId, Moment, Bytes);
 
 /// The cached answers, weighed in entries of the metadata cache.
@@ -55,7 +55,7 @@ impl Answers {
         self.0.insert(question(group, moment, op), Arc::new(answer));
     }
 
-    /// Caches an answer, and what it says about the reads that usually follow.
+    /// Caches an answer, and the answers that it implies: a listing answers lookups, and a lookup gives attributes.
     fn learn(&self, group: GroupId, moment: Moment, op: &ReadOp, answer: &ReadAnswer) {
         match (op, answer) {
             (ReadOp::ReadDir { dir, .. }, ReadAnswer::Entries { entries, .. }) => {
@@ -67,7 +67,7 @@ impl Answers {
             (_, ReadAnswer::Lookup(Some((_, Some(attr))))) => {
                 self.insert(group, moment, &ReadOp::GetAttr { ino: attr.ino }, ReadAnswer::Attr(attr.clone()));
             }
-            // Such pages are large, and read once.
+            // Pages of sorted listings are large and read once, so they are not cached.
             (ReadOp::Sorted { .. }, _) => return,
             _ => {}
         }
@@ -84,6 +84,8 @@ impl Engine {
     /// Reads a real inode as it was at a moment. `ESTALE` if the moment is no longer kept.
     pub(super) async fn read_then(&self, group: GroupId, moment: Moment, op: &ReadOp) -> Result<ReadResult> {
         let &ReadOp::Content { ino, offset, len } = op else { return self.read_cached(group, moment, op).await };
+
+        // Ask for the file's map from an aligned offset, and then drop the pieces that end before the wanted offset.
         let lead = offset % MAP_ALIGNMENT;
         let aligned = ReadOp::Content { ino, offset: offset - lead, len: len.saturating_add(MAP_ALIGNMENT) };
         let mut result = self.read_cached(group, moment, &aligned).await?;
@@ -95,6 +97,8 @@ impl Engine {
         };
         extents.retain(|extent| extent.offset + extent.len > offset);
         inline.retain(|(start, bytes)| start + bytes.len() as u64 > offset);
+
+        // The aligned answer was cut off before the wanted offset.
         if more && extents.is_empty() && inline.is_empty() {
             return self.read_cached(group, moment, op).await;
         }
@@ -113,6 +117,8 @@ impl Engine {
         })
     }
 
+    /// False if a tenant lacks the voucher, the proof of its right, for a blob of this answer. The read must then be
+    /// sent again, so that the node sends the voucher again.
     fn has_vouchers(&self, answer: &ReadAnswer) -> bool {
         let (ReadAnswer::Content { content, .. }, Some(tenancy)) = (answer, &self.config.tenancy) else { return true };
         content.blobs().all(|blob| tenancy.can_fetch(blob))

@@ -1,5 +1,10 @@
 //! Shows past states as inodes of a group that does not exist: the `.snapshots` directories, and the root of a mounted
 //! snapshot. The layers above treat them like any other inodes that their cache never has.
+//!
+//! A *moment* names one consistent state of all groups, and a *bookmark* names a moment by a snapshot or a time. Each
+//! entry of a `.snapshots` directory is a *view*: the tree below one real directory, its *top*, at one moment. A read
+//! of a past inode is translated to the real inode, sent to the real group with the moment, and the inodes in the
+//! answer are renumbered for the view.
 
 mod ancestors;
 mod answers;
@@ -122,8 +127,11 @@ impl Engine {
             // Only updates need the other reads.
             _ => return Err(Errno::EROFS.into()),
         };
+
+        // From here on `op` names the real inode. Without a view, the subject is that inode's `.snapshots` directory.
         *ino = found.ino;
         let Some(view) = &found.view else { return self.read_snapshots(directory(found.ino, found.home), &op).await };
+
         let mut result = self.read_then(found.home, view.moment, &op).await?;
         if let Ok(ReadAnswer::Attr(top)) = &mut result
             && top.ino == view.top
@@ -167,7 +175,7 @@ impl Engine {
         Ok(Attr { mode: 0o555, nlink: 1, parent: Some(dir.ino), ..Attr::blank(node) })
     }
 
-    /// The snapshots that have the directory, all on one page.
+    /// The snapshots in which the directory exists, after the cookie `after`, all on one page.
     async fn list_snapshots(&self, dir: NodeRef, after: u64) -> Result<Vec<ListEntry>> {
         let Ok(ReadAnswer::Snapshots(all)) = self.read_behind(GroupId::GLOBAL, ReadOp::Snapshots, None).await? else {
             return Err(Errno::EIO.into());
@@ -183,6 +191,7 @@ impl Engine {
         Ok(entries.into_iter().flatten().collect())
     }
 
+    /// The moment that a bookmark names, if there is one.
     async fn resolve(&self, bookmark: Bookmark) -> Result<Option<Moment>> {
         let seen = self.core().progress().seen(GroupId::GLOBAL);
         if let Some(moment) = self.past.recent.lock().moment(&bookmark, seen) {
@@ -191,7 +200,8 @@ impl Engine {
         let op = ReadOp::Resolve(bookmark.clone());
         let mut result = self.read_behind(GroupId::GLOBAL, op.clone(), None).await?;
         if result.is_err() {
-            // Whoever has just taken a snapshot expects to find it, though this client has heard nothing of that.
+            // A user who has just taken a snapshot expects to find it, but this client's clock may not include it yet.
+            // So the read is repeated at the primary.
             result = self.read_for(super::Purpose::Quorum, GroupId::GLOBAL, op, None).await?;
         }
         let Ok(ReadAnswer::Moment(moment)) = result else { return Ok(None) };
@@ -199,7 +209,7 @@ impl Engine {
         Ok(Some(moment))
     }
 
-    /// The attributes that a real directory had at a moment, if it existed.
+    /// The attributes of the entry `name` in the `.snapshots` of `dir`. `None` if `dir` did not exist at that moment.
     async fn top_of_view(&self, dir: NodeRef, name: &Bytes, moment: Moment) -> Result<Option<Box<Attr>>> {
         let Some(mut attr) = self.directory_at(dir.ino, dir.home, Some(moment)).await? else { return Ok(None) };
         self.guard_past_top(&mut attr, moment).await;
@@ -208,8 +218,9 @@ impl Engine {
         Ok(Some(attr))
     }
 
+    /// Finds the root of a mounted snapshot, by looking up its path at its moment.
     async fn find_root(&self, PastDirectory { names, bookmark }: &PastDirectory) -> Result<PastInode> {
-        // The answer comes after the nodes' report of their levels.
+        // This read only makes the level known: a node reports its groups' levels before its first answer.
         let _ = self.read_behind(GroupId::GLOBAL, ReadOp::Usage, None).await?;
         if self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL {
             return Err(Errno::ENOENT.into());
@@ -225,6 +236,7 @@ impl Engine {
         Ok(PastInode { view: Some(Arc::new(View { top: dir.ino, name: 0, moment })), ino: dir.ino, home: dir.home })
     }
 
+    /// The reference by which the mount knows `real` in a view; without a view, that of the `.snapshots` of `real`.
     fn issue(&self, view: Option<&Arc<View>>, real: NodeRef) -> Result<NodeRef> {
         if self.config.settings.root.is_some() && view.is_some_and(|view| view.top == real.ino) {
             return Ok(directory(InodeId::ROOT, GroupId::RESERVED));
@@ -232,6 +244,7 @@ impl Engine {
         Ok(self.past.numbers.lock().issue(view, real).ok_or(Errno::ENOSPC)?)
     }
 
+    /// Replaces the real inodes in an answer by those of the view.
     fn renumber(&self, view: &Arc<View>, answer: &mut ReadAnswer) -> Result<()> {
         let entry = |node: &mut NodeRef, attr: &mut Option<Box<Attr>>| {
             *node = self.issue(Some(view), *node)?;
@@ -251,7 +264,8 @@ impl Engine {
     }
 
     fn renumber_attr(&self, view: &Arc<View>, attr: &mut Attr) -> Result<()> {
-        // Only listings show the parent's number, so it does no harm if that lived in another group.
+        // The top of a view is its own parent. Any other parent is assumed to be in its child's group: only listings
+        // show the parent's number, so a wrong group does no harm.
         let parent =
             attr.parent.map(|parent| directory(if attr.ino == view.top { attr.ino } else { parent }, attr.home));
         attr.parent = parent.map(|parent| self.issue(Some(view), parent)).transpose()?.map(|parent| parent.ino);

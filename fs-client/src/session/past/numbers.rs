@@ -1,8 +1,10 @@
 //! Inode numbers for past states.
 //!
-//! `cp` and `diff` take two files with one number for the same, and the kernel allows a directory only one path. So each
-//! entry of a `.snapshots` directory is a *view* with numbers of its own. A number consists of the reserved group, a slot,
-//! and the low bits of the real number. A slot stands for all the rest, so there is no table of single inodes.
+//! `cp` and `diff` treat two files with one number as the same file, and the kernel allows a directory only one path.
+//! So each entry of a `.snapshots` directory is a *view* with numbers of its own.
+//!
+//! A number consists of the reserved group, a *slot*, and the low bits of the real number. The slot stands for the
+//! view, the inode's group and the high bits of the real number, so there is no table of single inodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,9 +15,10 @@ use multicast::ids::GroupId;
 
 use crate::handover::{Handover, Record, Recorded};
 
+/// This many low bits of the real number are kept.
 const LOW_BITS: u32 = 24;
 const LOW_MASK: u64 = (1 << LOW_BITS) - 1;
-/// Slots are never reused, so that an old number cannot name another file.
+/// The slots that a number has room for. They are never reused, so that an old number cannot name another file.
 const SLOTS_IN_ALL: u64 = 1 << 24;
 /// Slots that are remembered, at about 150 bytes each. Numbers in older ones are stale.
 const SLOTS_MAX: usize = 1 << 16;
@@ -43,9 +46,12 @@ pub(super) struct PastInode {
 /// The slots in use.
 #[derive(Debug, Default)]
 pub(super) struct Numbers {
+    /// Each slot, by the first inode of its range: the one whose low bits are zero.
     slots: HashMap<PastInode, u64>,
+    /// The inverse of `slots`, with each slot's record for the mount's next process.
     meanings: BTreeMap<u64, (PastInode, Recorded)>,
     handover: Handover,
+    /// The next unused slot.
     issued: u64,
 }
 
@@ -111,6 +117,7 @@ impl Numbers {
         self.meanings.insert(slot, (first, recorded));
     }
 
+    /// The inverse of `issue`. `None` if the number's slot is forgotten.
     pub(super) fn meaning(&self, number: InodeId) -> Option<PastInode> {
         let (first, _) = self.meanings.get(&(number.0 >> LOW_BITS & (SLOTS_IN_ALL - 1)))?;
         Some(PastInode { ino: InodeId(first.ino.0 | number.0 & LOW_MASK), ..first.clone() })

@@ -1,5 +1,6 @@
-//! Recent answers of the catalog. The kernel resolves a path through `.snapshots` anew for each system call, which would
-//! otherwise cost two requests every time.
+//! Caches for a second whether history is on, which moment a bookmark (a snapshot or a time) names, and the modes of
+//! past directories. The kernel resolves a path through `.snapshots` anew for each system call, which would otherwise
+//! cost two requests every time.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,14 +14,15 @@ use multicast::ids::LogIndex;
 const LIFETIME: Duration = Duration::from_secs(1);
 /// Most bookmarks that are remembered.
 const BOOKMARKS_MAX: usize = 16;
-/// Most modes that are remembered: those of one directory in all snapshots.
+/// Most modes that are remembered: enough for one directory in all snapshots.
 const MODES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     /// When history was last found to be on.
     pub(super) seen_on: Option<Instant>,
-    /// Each with the client's index of the global group before it asked, the oldest first.
+    /// The resolved bookmarks, the oldest first. Each has the client's index of the global group from before the
+    /// request, and the time of the answer.
     moments: Vec<(Bookmark, Moment, LogIndex, Instant)>,
     /// The modes with which past directories are shown.
     modes: HashMap<(InodeId, Moment), (u16, Instant)>,
