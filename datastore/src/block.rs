@@ -19,7 +19,8 @@ pub(crate) const TABLE_ATTRIBUTE: &str = "blockcrc32c";
 /// Hexadecimal digits per checksum in that attribute.
 const DIGITS: usize = 8;
 
-/// What appending a full block does to each bit of a checksum. `crc32c_combine` would derive that anew for every block.
+/// What appending a full block does to each bit of a checksum. A CRC is linear, so the effect on a whole checksum is
+/// the XOR of the entries for its set bits. `crc32c_combine` would derive this anew for every block.
 static SHIFT: LazyLock<[u32; 32]> =
     LazyLock::new(|| std::array::from_fn(|bit| crc32c::crc32c_combine(1 << bit, 0, BLOCK_BYTES as usize)));
 
@@ -58,6 +59,8 @@ impl BlockTable {
         if self.0.len() != blob.len_bytes.div_ceil(BLOCK_BYTES) as usize {
             return false;
         }
+
+        // Combine the blocks' checksums into that of the whole blob. Only the last block may be short.
         let shift = |sum: u32| (0..32).filter(|bit| sum >> bit & 1 == 1).fold(0, |shifted, bit| shifted ^ SHIFT[bit]);
         let before = full.iter().fold(0, |sum, block| shift(sum) ^ block);
         let whole = match blob.len_bytes % BLOCK_BYTES {
@@ -90,6 +93,7 @@ impl From<BlockTable> for Vec<u32> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Part {
     pub(crate) blob: BlobRef,
+    /// The block's index, or `None` for the whole blob.
     pub(crate) block: Option<u8>,
 }
 

@@ -1,4 +1,10 @@
 //! A region's bucket as the store uses it: every request passes its breaker, its limiter and the link.
+//!
+//! The circuit *breaker* stops requests to a bucket that keeps failing. The *limiter* bounds concurrent requests, and
+//! adapts to throttling. The *link* is the way to another region's bucket, and may be cut.
+//!
+//! A slow network must not be mistaken for a dead bucket. So timeouts stand still while this process's transfers with
+//! the bucket make progress, and a failure for lack of bandwidth does not count towards the breaker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +22,8 @@ use crate::read::nearest::Sightings;
 use crate::store::{StoreInner, StoreLimits, Traffic};
 use crate::{BlobStore, Bucket, Link, Region};
 
-/// A request that fails sooner, or so long after the last transfer has moved, did not fail for lack of bandwidth.
+/// A failure is blamed on a lack of bandwidth only if the request took longer than this, and some transfer with the
+/// bucket has made progress within this time.
 const CROWDED_AFTER: Duration = Duration::from_secs(2);
 
 /// The regions' buckets. They can be added and replaced at run time.
@@ -29,7 +36,8 @@ pub(crate) struct Backends {
 
 impl BlobStore {
     /// Switches a region to the bucket that `open` gives, once for each higher `generation`; the first bucket has
-    /// generation zero. If `open` gives none, the region has none: writes must not go on into the old one.
+    /// generation zero. If `open` gives no bucket, the region is left without one: writes must not go on into the old
+    /// bucket.
     pub fn replace(&self, region: Region, generation: usize, open: impl FnOnce() -> Option<Bucket>) {
         let StoreInner { backends, local, link, limits, .. } = &*self.shared;
         let mut generations = backends.generations.lock();
@@ -81,6 +89,7 @@ pub(crate) struct Backend {
     pub(crate) puts: ConcurrencyLimiter,
     /// How far ahead blobs that were written in this region are fetched.
     pub(crate) ahead: ReadAhead,
+    /// What this bucket has answered about the blobs of each region of origin.
     pub(crate) sightings: Sightings,
     pub(crate) last_failure: Mutex<Option<String>>,
     pub(crate) traffic: Mutex<Traffic>,
@@ -122,7 +131,7 @@ impl Backend {
     }
 
     /// Sends one request to the bucket, after waiting for its breaker, a free slot and the link. `None` if the breaker
-    /// stays open until the deadline.
+    /// stays open until the deadline. `bytes` is the length of a read, and zero for other requests.
     pub(crate) async fn request<T>(
         &self,
         deadline: Instant,
@@ -147,6 +156,8 @@ impl Backend {
         bytes: usize,
         attempt: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        // `queued` adds up the time that this request waits for a slot while other transfers make progress. That time
+        // extends the deadline.
         let transfers = self.bucket.transfers();
         let queued = Progress::default();
         let turn = self.requests.turn(|| deadline + queued.time());
@@ -154,14 +165,15 @@ impl Backend {
             return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for the bucket"));
         };
         if bytes > 0 && permit.is_outdated() {
-            // Fail the read early: another bucket may have the blob.
+            // The breaker has opened during the wait. Fail the read early: another bucket may have the blob.
             return Err(Failure::new(FailureKind::Transient, self.last_reason()));
         }
         // Reads get more time: a stall is detected separately.
         let reads = if bytes > 0 { self.deadline / 2 } else { Duration::ZERO };
         let limit = (deadline + queued.time()).min(Instant::now() + self.attempt_timeout.max(reads));
         let allowed = limit.saturating_duration_since(Instant::now());
-        // What is left before the deadline may be next to nothing.
+
+        // If the deadline leaves the attempt little time, its timeout says nothing about the bucket.
         let cut_short = allowed < self.attempt_timeout.min(self.deadline) / 2;
         let began = Instant::now();
         let timed = timeout_at(limit, async {
@@ -172,7 +184,9 @@ impl Backend {
             }
             attempt.await
         });
-        // An attempt that others crowd off the line may fail, but does not use up its caller's deadline.
+
+        // The timeout also stands still while other transfers make progress. An attempt that they starve of bandwidth
+        // may fail, but does not use up its caller's deadline.
         let result =
             transfers.follow(timed).await.unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
         {
@@ -181,12 +195,16 @@ impl Backend {
             traffic.failures += u64::from(result.is_err());
             traffic.microseconds += began.elapsed().as_micros() as u64;
         }
+
+        // Report to the limiter.
         match &result {
             Ok(_) => self.requests.increase(slot),
             // Keeping up the rate would get this client and all others throttled again.
             Err(failure) if failure.throttled => self.requests.decrease(slot),
             Err(_) => drop(slot),
         }
+
+        // Report to the breaker. A dropped permit counts neither for nor against the bucket.
         match &result {
             Ok(_) => permit.answered(),
             Err(failure) if failure.cut_short => drop(permit),
@@ -194,7 +212,7 @@ impl Backend {
                 *self.last_failure.lock() = Some(failure.reason.clone());
                 let is_crowded = began.elapsed() > CROWDED_AFTER && transfers.has_moved_within(CROWDED_AFTER);
                 match failure.kind {
-                    // The bucket works, and the line is full.
+                    // The bucket works, but the network is saturated.
                     FailureKind::Transient if is_crowded => drop(permit),
                     FailureKind::Transient => permit.failed(failure.slow),
                     // Asking again costs nothing, and a healed link is to be noticed at once.

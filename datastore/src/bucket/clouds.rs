@@ -33,14 +33,14 @@ const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "c
 const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
 /// Domains of stores that refuse a bucket's name in the path.
 const WITHOUT_PATH_STYLE: [&str; 2] = ["aliyuncs.com", "myqcloud.com"];
-/// The exceptions among them.
+/// Subdomains of `WITHOUT_PATH_STYLE` that do need the bucket's name in the path.
 const ONLY_PATH_STYLE: [&str; 1] = ["privatelink.aliyuncs.com"];
 
 /// What the configuration tells about a server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerTraits {
-    /// Whether it acknowledges only what it has stored whole. `None` if that must be tried, because it is of an unknown
-    /// kind.
+    /// Whether the server acknowledges only uploads that it has stored whole. `None` if that must be tried, because the
+    /// server is of an unknown kind.
     pub(crate) checks_uploads: Option<bool>,
     /// Whether a CRC can take the place of an S3 upload's SHA-256. `None` if that must be tried.
     pub(crate) checks_crc: Option<bool>,
@@ -55,7 +55,8 @@ pub(crate) struct CloudBucket {
     pub(crate) shown: String,
     /// The bucket's or container's own name.
     pub(crate) name: String,
-    /// It is none of the cluster's, so the library times out and repeats requests. For blobs, this crate does that.
+    /// The bucket is not one of the cluster's, so the client library times out and repeats requests. For the cluster's
+    /// buckets, this crate does that itself.
     pub(crate) is_foreign: bool,
     pub(crate) region_hint: RegionHint,
 }
@@ -73,7 +74,7 @@ impl CloudBucket {
         }
     }
 
-    /// Without TLS, only the signed SHA-256 keeps a forger from replacing an upload.
+    /// Whether requests use TLS. Without TLS, only the signed SHA-256 keeps a forger from replacing an upload.
     fn is_encrypted(&self) -> bool {
         !self.config.allow_http || self.config.endpoint.as_deref().is_some_and(|url| url.starts_with("https:"))
     }
@@ -107,13 +108,14 @@ impl CloudBucket {
         )))
     }
 
-    /// For values from the environment or the configuration. Those of a file were checked with their lines.
+    /// Refuses a setting from the environment or the configuration that has a stray character. The values of a
+    /// credentials file were checked when it was parsed.
     fn check_value(&self, key: impl AsRef<str>, value: Option<String>) -> Result<()> {
         let flaw = value.and_then(|value| credentials::flaw_of(key.as_ref(), &value));
         flaw.map_or(Ok(()), |flaw| Err(self.refused(flaw)))
     }
 
-    /// The library panics when it signs a request that has no valid URL.
+    /// Refuses an endpoint that gives no valid URL, because the client library would panic when it signs the request.
     fn check_url(&self, endpoint: &str) -> Result<()> {
         let url = format!("{endpoint}/{}", self.name);
         if Url::parse(&url).is_ok() && http::Uri::from_str(&url).is_ok() {
@@ -165,6 +167,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
             }
         }
     }
+
     let endpoint = match &config.endpoint {
         Some(endpoint) => Some(endpoint.clone()),
         None => builder.get_config_value(&S3Key::S3Endpoint).or_else(|| builder.get_config_value(&S3Key::Endpoint)),
@@ -176,8 +179,11 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let has_checksum = has(S3Key::Checksum);
     let how = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     cloud.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
-    // The server's certificate does not cover a host name made from a bucket name with dots.
-    // With the name in its host, such a store has accepted the path too, as the beginning of each key.
+
+    // By default the bucket is named in the path at a custom endpoint, unless the store refuses that. If the endpoint's
+    // host has the bucket's name already, even such a store has accepted the path, as the beginning of each key; the
+    // path must then stay. Without an endpoint, only a name with dots goes in the path, because the server's
+    // certificate does not cover a host name made from it.
     let needs_path = |endpoint: &str| {
         !is_of(endpoint, &WITHOUT_PATH_STYLE)
             || is_of(endpoint, &ONLY_PATH_STYLE)
@@ -188,6 +194,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
     }
+
     if endpoint.is_none_or(|endpoint| is_of(&endpoint, &OF_AMAZON)) && !has_checksum {
         // Buckets with Object Lock require a checksum, and SHA-256 is computed anyway.
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
@@ -216,6 +223,8 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
 
     let store = cloud.built(builder.clone().build())?;
     credentials.set(store.credentials());
+
+    // The variants of the client share the first one's credentials and connections.
     let builder = builder.with_credentials(Arc::clone(store.credentials())).with_http_connector(connector.reusing());
     let variant = |builder: AmazonS3Builder| Ok(Arc::new(cloud.built(builder.build())?) as Arc<dyn ObjectStore>);
     let by_crc = builder.clone().with_unsigned_payload(true).with_checksum_algorithm(Checksum::CRC64NVME);
@@ -308,7 +317,8 @@ fn is_of(url: &str, domains: &[&str]) -> bool {
     domains.iter().any(|domain| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')))
 }
 
-/// One spelling for the server of an endpoint. `None` for Amazon's and Microsoft's, which have many for each bucket.
+/// A canonical spelling of an endpoint's server. `None` for Amazon's and Microsoft's servers, which have many endpoints
+/// for each bucket.
 pub(super) fn server_at(endpoint: &str) -> Option<String> {
     if is_of(endpoint, &["amazonaws.com", "core.windows.net"]) {
         return None;

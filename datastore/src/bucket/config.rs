@@ -72,7 +72,8 @@ impl BucketConfig {
         self.endpoint.clone().or_else(of_file).or_else(|| self.account())
     }
 
-    /// Azure's account, within which containers are named. A credentials file that cannot be read here stands for it.
+    /// Azure's account, within which containers are named. If the credentials file does not give it here, the file's
+    /// path stands for the account.
     #[must_use]
     pub fn account(&self) -> Option<String> {
         let file = self.credentials_file.as_deref().filter(|_| self.url.starts_with("az://"))?;
@@ -80,7 +81,7 @@ impl BucketConfig {
         name.or_else(|| Some(file.display().to_string()))
     }
 
-    /// True if only a credentials file that cannot be read here would tell whether the two have one server.
+    /// True if only a credentials file that cannot be read here would tell whether the two buckets are on one server.
     #[must_use]
     pub fn is_server_in_doubt(&self, other: &BucketConfig) -> bool {
         let is_unknown = |config: &BucketConfig| config.endpoint.is_none() && matches!(config.pairs(), Some(Err(_)));
@@ -97,7 +98,7 @@ impl BucketConfig {
         is_left_to_files || self.server() == other.server() || self.is_server_in_doubt(other)
     }
 
-    /// `None` stands for the cloud's own.
+    /// The endpoint from the configuration, or else from the credentials file. `None` stands for the cloud's own.
     pub(super) fn endpoint_in_use(&self) -> Option<String> {
         self.endpoint.clone().or_else(|| {
             let pairs = self.pairs()?.ok()?;

@@ -46,7 +46,7 @@ pub(super) fn foreign(config: &BucketConfig) -> Result<Arc<dyn ObjectStore>> {
     Ok(cloud(config, &url, shown, true)?.0)
 }
 
-/// Also returns the URL for messages.
+/// The bucket's URL, and its form for messages, which has no secrets.
 pub(super) fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     let Ok(url) = Url::parse(&config.url) else {
         return Err(invalid("(unreadable URL)", "not a URL; specify a directory, s3://, gs:// or az://"));
@@ -61,6 +61,7 @@ pub(super) fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     Ok((url, shown))
 }
 
+/// The store for an `s3://`, `gs://` or `az://` URL. `is_foreign` is true for a bucket that is not the cluster's.
 fn cloud(
     config: &BucketConfig,
     url: &Url,
@@ -86,6 +87,7 @@ fn cloud(
             "`credentials` cannot be combined with `anonymous` or `credentials_file`: remove it",
         ));
     }
+
     install_tls_provider();
     let region_hint = RegionHint::default();
     let cloud = CloudBucket {

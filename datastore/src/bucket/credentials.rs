@@ -15,14 +15,15 @@ const CREDENTIALS_LEN_MAX: u64 = 64 << 10;
 /// The settings that become part of a request as they are.
 pub(super) const SENT_TO_S3: [S3Key; 3] = [S3Key::AccessKeyId, S3Key::Token, S3Key::Region];
 pub(super) const SENT_TO_AZURE: [AzureKey; 2] = [AzureKey::AccountName, AzureKey::Token];
+/// These and `INVISIBLE` are characters that get into a secret by pasting.
 const TYPOGRAPHIC_QUOTES: [char; 7] = ['“', '”', '„', '‘', '’', '«', '»'];
 const INVISIBLE: [char; 5] = ['\u{200b}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}'];
 
-/// No `Debug`: the value may be a secret.
+/// One setting. It has no `Debug`, because the value may be a secret.
 pub(crate) struct Pair {
     pub(crate) key: String,
     pub(crate) value: String,
-    /// Without its comment, unless the value needs its quotes.
+    /// The setting as a line for another file. It keeps the original's comment only if the value needs its quotes.
     pub(super) line: String,
 }
 
@@ -63,8 +64,8 @@ fn section_of(line: &str) -> Option<&str> {
     (after.is_empty() || after.trim_start().starts_with(['#', ';'])).then_some(name)
 }
 
-/// A value without its quotes and a comment behind it. A secret may have any character, so outside quotes only a mark
-/// between blanks ends it.
+/// A value without its quotes and without a comment behind it. A secret may contain `#` and `;`, so in an unquoted
+/// secret they begin a comment only between blanks. Every setting whose key does not end in `_id` counts as a secret.
 fn value_of<'t>(key: &str, text: &'t str) -> &'t str {
     let (text, is_secret) = (text.trim(), !key.ends_with("_id"));
     let quote = text.chars().next().filter(|first| *first == '"' || (*first == '\'' && text[1..].contains('\'')));
@@ -82,7 +83,8 @@ fn value_of<'t>(key: &str, text: &'t str) -> &'t str {
     in_single_quotes.unwrap_or_else(|| value.trim_matches('"'))
 }
 
-/// What is wrong with the value of a setting, without quoting it. The library panics at a header that is not ASCII.
+/// What is wrong with the value of a setting, in words that do not reveal the value. The client library panics at a
+/// header that is not ASCII.
 pub(super) fn flaw_of(key: &str, value: &str) -> Option<String> {
     let odd = match (S3Key::from_str(key), AzureKey::from_str(key)) {
         (Ok(key), _) if SENT_TO_S3.contains(&key) => value.chars().find(|one| !matches!(one, ' '..='~')),
@@ -103,7 +105,7 @@ impl<'a> Pairs<'a> {
         Pairs::parse(shown, file, &read(shown, file)?, config)
     }
 
-    /// The same for a file that has been read.
+    /// As `Pairs::read`, for a file whose `text` has been read already.
     pub(super) fn parse(shown: &'a str, file: &'a FilePath, text: &str, config: &BucketConfig) -> Result<Pairs<'a>> {
         let profile = config.profile.as_deref();
         let wanted = profile.unwrap_or("default");

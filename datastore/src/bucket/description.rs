@@ -9,7 +9,7 @@ use object_store::{Attribute, Attributes};
 use serde::{Deserialize, Serialize};
 
 const ENCODING: &str = "content-encoding";
-/// Begins a header's value that passes through the library in Base64.
+/// The prefix of a header's value that `disguise` has encoded in Base64.
 const DISGUISE: &str = "=?globalfs?";
 const HEADERS: [(&str, Attribute); 5] = [
     ("cache-control", Attribute::CacheControl),
@@ -62,7 +62,8 @@ impl Description {
         items.into_iter().filter_map(|(_, name)| Some(self.metadata.remove_entry(&name)?.0)).collect()
     }
 
-    /// Users of mounts can put any text here, and the library panics at one that is no header. Azure's names must also
+    /// The description as attributes of a put. Users of mounts can put any text here, and the client library panics at
+    /// text that is not a valid header. So values are encoded, and invalid names are left out. Azure's names must also
     /// be identifiers.
     pub(super) fn attributes(&self, is_for_azure: bool) -> Attributes {
         let headers = HEADERS.into_iter().filter_map(|(name, attribute)| Some((attribute, self.headers.get(name)?)));
@@ -78,7 +79,8 @@ impl Description {
     }
 }
 
-/// MinIO and Ceph return headers as they were put, and the library refuses an object with one that is not ASCII.
+/// Encodes the values of a response's headers that are not ASCII. MinIO and Ceph return headers as they were put, and
+/// the client library refuses an object with such a header.
 pub(super) fn disguise(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         let is_odd = !value.as_bytes().is_ascii() || value.as_bytes().starts_with(DISGUISE.as_bytes());
@@ -88,7 +90,7 @@ pub(super) fn disguise(headers: &mut HeaderMap) {
     }
 }
 
-/// What is not UTF-8 is taken for Latin-1, the old encoding of HTTP.
+/// Undoes `disguise`. Bytes that are not UTF-8 are read as Latin-1, the old encoding of HTTP.
 fn revealed(value: &str) -> String {
     let Some(Ok(bytes)) = value.strip_prefix(DISGUISE).map(|encoded| BASE64_STANDARD.decode(encoded)) else {
         return value.to_owned();
@@ -96,7 +98,7 @@ fn revealed(value: &str) -> String {
     String::from_utf8(bytes).unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect())
 }
 
-/// Encodes other text as S3 does, by RFC 2047.
+/// A value as a header. Text that is not printable ASCII is encoded as S3 does it, by RFC 2047.
 fn in_ascii(value: &str) -> String {
     match value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
         true => value.trim().to_owned(),

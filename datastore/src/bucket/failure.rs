@@ -38,7 +38,7 @@ const QUOTA_CODES: [&str; 3] = ["QuotaExceeded", "XMinioAdminBucketQuotaExceeded
 const THROTTLED_CODES: [&str; 5] = ["SlowDown", "ServerBusy", "RequestLimitExceeded", "Throttling", "TooManyRequests"];
 /// Error codes for objects that were moved to an archive tier and cannot be read.
 const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
-/// Ends the reason of such a failure.
+/// Appended to the reason of a failure with one of `ARCHIVED_CODES`.
 pub(crate) const ARCHIVED: &str = " (the object was moved to an archive, perhaps by a lifecycle rule: restore it)";
 /// Parts of the error codes for objects that may not be deleted yet.
 const RETAINED_CODES: [&str; 3] = ["RetentionPolicyNotMet", "BlobImmutableDueTo", "ObjectUnderActiveHold"];
@@ -167,6 +167,8 @@ impl Failure {
             FailureKind::Corrupt | FailureKind::Exists => {
                 "the object store is unreliable, or a proxy in between alters the data"
             }
+
+            // Without keys, the client asks the cloud's metadata service, which has a link-local address.
             FailureKind::Transient | FailureKind::Unreachable if self.reason.contains("169.254.") => {
                 "no credentials were found and this machine has no cloud identity: set them in the environment (for \
                  S3 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY) or specify a `credentials_file`"

@@ -1,14 +1,14 @@
 //! A folder as a bucket whose puts are durable when they return.
 //!
-//! The library's local store can flush too, but a crash of it leaves half-written files beside the objects, and of two
-//! writers that need the same new sub-folder the second does not wait until its creation is on disk. Reading, listing
-//! and deleting are the library's.
-//!
-//! A blob's [table of checksums](crate::block) is an extended attribute, where the file system has those.
-//!
 //! A put writes `.globalfs-unfinished/<unique>`, flushes it, renames it into place (never over another object, unless
 //! asked), and flushes the folder. A writer holds a lock on its temporary file, so the next process to open the bucket
 //! can recognise and remove the files of crashed writers.
+//!
+//! Reading, listing and deleting are left to the object store library's local store. That store can flush puts too, but
+//! has two flaws: a crash leaves half-written files beside the objects, and if two writers need the same new
+//! sub-folder, the second does not wait until its creation is on disk.
+//!
+//! A blob's [table of checksums](crate::block) is an extended attribute, where the file system has those.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -70,7 +70,7 @@ struct Folder {
 struct Identity {
     /// Device and inode number. On some file systems they change with every mount.
     numbers: (u64, u64),
-    /// The bucket's stamp, if it has one.
+    /// The bucket's stamp, the object that names its owner, if it has one.
     stamp: Option<Vec<u8>>,
 }
 
@@ -110,7 +110,7 @@ impl Folder {
             (&temporary.file).write_all(piece)?;
         }
         if let Some(table) = &object.table {
-            // Without it the blob is read whole.
+            // A failure does no harm: without its table, the blob is read whole.
             let _ = fsetxattr(&temporary.file, TABLE_XATTR, table.as_bytes(), XattrFlags::empty());
         }
         temporary.file.sync_data()?;
@@ -127,12 +127,14 @@ impl Folder {
         }
     }
 
+    /// Fails if the path no longer leads to the folder that was opened, as when its disk is unmounted.
     fn ensure_present(&self) -> io::Result<()> {
         let found = Identity::of(&self.root);
         let mut known = self.identity.lock();
         match found {
             Ok(found) if found.is_same(&known) => {
-                // A new bucket gets its stamp only after it was opened, and a successor has other sub-folders.
+                // The stamp may change: a new bucket gets one only after it was opened, and a bucket that replaces this
+                // one for the same owner has another. Such a bucket also has other sub-folders.
                 if found.stamp.is_some() && found.stamp != known.stamp {
                     self.durable.lock().clear();
                     known.stamp = found.stamp;
@@ -163,9 +165,13 @@ impl Folder {
         Ok(())
     }
 
+    /// Removes the temporary files that no writer has locked.
     fn remove_leftovers(&self) {
         let folder = self.root.join(TEMPORARY);
-        // Keeps writers out that have created their file and not yet locked it. NFS locks no folders.
+
+        // A writer holds a shared lock on the folder, the gate, from creating its file until it has locked that. The
+        // exclusive lock therefore ensures that an unlocked file has no writer. NFS locks no folders, so there only old
+        // files are removed.
         let Ok(gate) = File::open(&folder) else { return };
         let is_gated = flock(&gate, FlockOperation::LockExclusive).is_ok();
         let Ok(entries) = std::fs::read_dir(&folder) else { return };
@@ -187,7 +193,7 @@ struct Object {
     table: Option<String>,
 }
 
-/// Adds the table of a file that is open to the answer about it.
+/// Adds the blob's table of checksums to the result of a get, as the user metadata that an object store would return.
 fn with_table(mut found: GetResult) -> GetResult {
     let mut table = [0; TABLE_BYTES_MAX];
     if let GetResultPayload::File(file, _) = &found.payload
@@ -217,7 +223,9 @@ impl Temporary {
             }
             other => other?,
         };
-        // Not every file system has locks; without them leftovers stay, because their locks cannot be taken either.
+
+        // The shared lock keeps `remove_leftovers` out until the new file is locked. Not every file system has locks;
+        // without them leftovers stay, because their locks cannot be taken either.
         let _ = flock(&gate, FlockOperation::LockShared);
         let path = folder.join(format!("{:032x}", rand::random::<u128>()));
         let parent = gate.metadata()?;
@@ -255,7 +263,8 @@ fn create_like_parent(folder: &FilePath) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts run as root, and nodes as the bucket's owner. A file server may refuse the change, and then decides itself.
+/// Gives a file that root has created to its folder's owner, because mounts run as root and nodes as the bucket's
+/// owner. A file server may refuse the change, and then decides the owner itself.
 fn inherit_owner(new: &File, parent: &std::fs::Metadata) {
     if parent.uid() != 0 && rustix::process::geteuid().is_root() {
         let _ = std::os::unix::fs::fchown(new, Some(parent.uid()), Some(parent.gid()));
@@ -278,6 +287,7 @@ impl Identity {
         Ok(Identity { numbers: (metadata.dev(), metadata.ino()), stamp })
     }
 
+    /// Whether this folder, as found now, is the bucket that `other` has described before.
     fn is_same(&self, other: &Identity) -> bool {
         match (&self.stamp, &other.stamp) {
             (Some(one), Some(other)) => one == other || Stamp::have_one_owner(one, other),
@@ -348,7 +358,8 @@ impl ObjectStore for FolderStore {
         let is_ranged = options.range.is_some();
         match self.local.get_opts(location, options).await {
             Ok(found) if location.as_ref() == STAMP => {
-                // This remembers the stamp. A reader must also get one that is another owner's.
+                // Called only to remember the stamp. Its error is ignored: the reader must also get another owner's
+                // stamp.
                 let _ = self.folder.ensure_present();
                 Ok(found)
             }

@@ -1,4 +1,5 @@
-//! A bucket that is none of the cluster's, with objects of any name and size.
+//! A bucket that does not belong to the cluster, such as a source or target of `globalfs copy`. Its objects have any
+//! name and size.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,8 +19,9 @@ use super::failure::{BAD_CERTIFICATE, certificate_advice, explain_with_cause};
 use super::{connect, odd_keys};
 use crate::BucketConfig;
 
+/// Concurrent requests to one bucket.
 const REQUESTS_MAX: usize = 64;
-/// The size of a part, unless an object would then have too many.
+/// The size of a part of a multipart upload, unless an object would then have more than `PARTS_MAX`.
 const PART_BYTES: u64 = 8 << 20;
 const PARTS_MAX: u64 = 10_000;
 const PARTS_AT_ONCE: usize = 4;
@@ -49,9 +51,9 @@ pub struct ForeignObject {
 /// The answer to a read.
 #[derive(Debug)]
 pub struct ForeignPiece {
-    /// Those of the range.
+    /// The bytes of the requested range.
     pub bytes: Bytes,
-    /// That of the whole object.
+    /// The headers and user metadata of the whole object.
     pub description: Description,
     /// The version that the bytes are from.
     pub object: ForeignObject,
@@ -84,6 +86,8 @@ impl ForeignBucket {
         let mut listed = self.send(self.store.list_with_delimiter(Some(&prefix))).await?;
         // Consoles mark a folder by an object with the folder's own name.
         listed.objects.retain(|object| object.location != prefix);
+
+        // An empty blob on Azure may be the marker of a folder, and is then listed as a prefix.
         let mut prefixes = BTreeSet::from_iter(listed.common_prefixes.iter().map(name_of));
         let is_marker = async |object: &ObjectMeta| {
             let is_suspect = self.is_azure && object.size == 0;
@@ -105,7 +109,8 @@ impl ForeignBucket {
         Ok((objects, prefixes.into_iter().collect()))
     }
 
-    /// Azure's tools mark a folder by an empty blob without a slash at its end. One that cannot be read fails as a file.
+    /// Whether the blob marks a folder: Azure's tools use an empty blob without a slash at its end. A blob that cannot
+    /// be read counts as a file, and fails as one.
     async fn is_azure_marker(&self, key: &str) -> bool {
         self.describe(key)
             .await
@@ -129,12 +134,13 @@ impl ForeignBucket {
         }
     }
 
-    /// No listing has this.
+    /// An object's headers and user metadata, which no listing has.
     pub async fn describe(&self, key: &str) -> io::Result<Description> {
         Ok(self.read(key, None, 0..0).await?.description)
     }
 
-    /// Fails with [`io::ErrorKind::StaleNetworkFileHandle`] if the object no longer has this ETag.
+    /// Reads a range; an empty one fetches no content. Fails with [`io::ErrorKind::StaleNetworkFileHandle`] if the
+    /// object no longer has this ETag.
     pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<ForeignPiece> {
         let (key, head) = (path(key)?, range.is_empty());
         let options =
@@ -200,7 +206,7 @@ pub struct ForeignUpload {
     bucket: ForeignBucket,
     key: Path,
     attributes: Attributes,
-    /// Some stores require parts of equal size.
+    /// The size of every part but the last. Some stores require parts of equal size.
     part_bytes: usize,
     buffer: PutPayloadMut,
     multipart: Option<Box<dyn MultipartUpload>>,
@@ -218,6 +224,7 @@ impl ForeignUpload {
         Ok(())
     }
 
+    /// Starts to upload the buffer as a part, and waits until at most `left_running` parts are under way.
     async fn send_part(&mut self, left_running: usize) -> io::Result<()> {
         let bucket = self.bucket.clone();
         let multipart = match &mut self.multipart {
@@ -253,7 +260,7 @@ impl ForeignUpload {
     }
 }
 
-/// Azure quotes an ETag in headers but not in listings, and proxies mark it as weak.
+/// An ETag in a form for comparing. Azure quotes an ETag in headers but not in listings, and proxies mark it as weak.
 fn bare(etag: &str) -> &str {
     etag.trim_start_matches("W/").trim_matches('"')
 }

@@ -1,5 +1,8 @@
 //! Hedged requests: one that takes far longer than others of its kind is sent a second time, and the first answer
 //! counts. Object stores have a long tail, and a reader of many blobs would otherwise wait for the slowest.
+//!
+//! A repetition costs credit, which successful requests earn, so that a store that is slow for all requests does not
+//! get twice the load.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// A request is slow after this multiple of the usual time.
 const SLOW_FACTOR: u32 = 4;
-/// Shorter delays are as likely to come from this machine.
+/// No request is repeated on credit sooner than this: shorter delays are as likely to come from this machine.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// Requests that earn one repetition: 2 % more at most.
 const REQUESTS_PER_HEDGE: u32 = 50;
@@ -45,8 +48,9 @@ pub(super) struct Hedge(Mutex<State>);
 
 #[derive(Default)]
 struct State {
+    /// The moving average of the times of successful requests.
     usual: Option<Duration>,
-    /// In requests; see [`REQUESTS_PER_HEDGE`].
+    /// Each successful request adds one, and a repetition costs [`REQUESTS_PER_HEDGE`].
     credit: u32,
 }
 
@@ -74,6 +78,7 @@ impl Hedge {
         answer
     }
 
+    /// Returns when the request is to be sent again, which may be never.
     async fn await_turn(&self, began: Instant, delay_max: Option<Duration>) {
         let delay = self.0.lock().usual.map(|usual| (usual * SLOW_FACTOR).max(DELAY_MIN));
         if let Some(delay) = delay.filter(|delay| delay_max.is_none_or(|max| *delay < max)) {

@@ -66,6 +66,8 @@ impl ConcurrencyLimiter {
     /// Releases the permit of a slow or throttled request, and lowers the limit towards half the requests in flight.
     pub(crate) fn decrease(&self, turn: SemaphorePermit<'_>) {
         let mut now = self.now.lock();
+
+        // Only free permits and this request's own can be withdrawn now. Later failures lower the limit further.
         let busy = now.saturating_sub(self.turns.available_permits());
         let surplus = now.saturating_sub((busy / 2).max(1));
         *now -= self.turns.forget_permits(surplus);

@@ -1,5 +1,5 @@
-//! Lists a bucket. Shards are listed concurrently, because a request returns only a thousand names. After an error, a
-//! shard's listing resumes where it stopped.
+//! Lists a bucket's blobs. They are spread over 256 *shards*, sub-folders that are listed concurrently, because a
+//! request returns only a thousand names. After an error, a shard's listing resumes where it stopped.
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -30,10 +30,13 @@ impl BlobStore {
         until_error(stream::iter(listings).flatten_unordered(SHARDS_AT_ONCE).boxed())
     }
 
-    /// As [`BlobStore::list`], for one shard after the other, and with as few requests as can be.
+    /// As [`BlobStore::list`], for one shard after the other from `first_shard` on, and with as few requests as
+    /// possible.
     pub fn list_from(&self, region: Region, first_shard: u8) -> Objects {
         let Some(backend) = self.shared.backends.get(region) else { return self.list(region, None) };
         if backend.bucket.lists_in_order() {
+            // One listing covers all shards. It starts after the bare name of the first shard, which sorts before that
+            // shard's objects.
             let before = (first_shard > 0).then(|| Path::from(format!("{}/{first_shard:02x}", BlobId::FOLDER)));
             return self.listing(region, None, before);
         }
@@ -48,6 +51,7 @@ impl BlobStore {
     }
 }
 
+/// Ends the stream after its first error.
 fn until_error(all: Objects) -> Objects {
     let until_error = stream::unfold(Some(all), async |all| {
         let mut all = all?;
@@ -86,6 +90,8 @@ impl Listing {
             };
             self.objects = None;
             let next = Instant::now() + backoff.next_pause();
+
+            // An unsorted listing cannot resume, and a restart would yield objects twice.
             let can_go_on = self.last.is_none() || backend.bucket.lists_in_order();
             if failure.kind != FailureKind::Transient || !can_go_on || next >= deadline {
                 return Some((Err(bucket_error(backend, "list", failure)), None));

@@ -1,4 +1,10 @@
 //! One region's bucket: single attempts, no retries, no verification of blobs.
+//!
+//! `Bucket` also checks that a bucket is usable, and only the steps of such a check are retried here. A check writes,
+//! reads and deletes a *probe* object, and compares the *stamp*: a small object that names the cluster and region that
+//! own the bucket. A bucket with its owner's stamp is *marked*. The stamp is checked before anything is written or
+//! deleted, because other processes cannot find blobs in a wrong bucket, and a cluster deletes blobs that it does not
+//! know.
 
 pub(crate) mod backend;
 pub(crate) mod breaker;
@@ -218,6 +224,8 @@ impl Bucket {
             // Check the owner before writing anything.
             let is_marked = self.is_marked().await?;
             self.delete_probe().await?;
+
+            // Write a probe. The step gives `Some(failure)` for a full bucket that is only worth a warning.
             let id: u128 = rand::random();
             let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
             let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
@@ -237,6 +245,8 @@ impl Bucket {
                 self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
                 return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
             }
+
+            // Read the probe back, and delete it even if the read fails.
             *self.capabilities.undeleted_probe.lock() = Some(path.clone());
             let read = self
                 .check_step("read from it", async || {
@@ -249,10 +259,12 @@ impl Bucket {
                 })
                 .await;
             read.and(self.delete_probe().await)?;
+
             self.test_upload_checksums(&path, &content).await;
             self.note_put();
             self.note_read();
             self.measure_room().await;
+
             let mut warnings = Vec::new();
             if self.keeps_versions() {
                 warnings.push(
@@ -315,6 +327,7 @@ impl Bucket {
         }
     }
 
+    /// Runs one step of a check, with retries and a timeout for each attempt. `step` names it in the error.
     // With an `AsyncFnMut` bound, the compiler cannot prove that the callers' futures are `Send`.
     async fn check_step<T, F: Future<Output = Result<T, Failure>>>(
         &self,
@@ -353,7 +366,8 @@ impl Bucket {
         Error::Unusable { url: self.url.to_string(), step, reason: failure.reason, advice, class }
     }
 
-    /// Whether the bucket has its owner's stamp. Fails on any other stamp, and on an unused folder that may not be new.
+    /// Whether the bucket has its owner's stamp; true if no owner is expected. Fails on any other stamp, and on an
+    /// unused folder unless the configuration allows a new bucket.
     async fn is_marked(&self) -> Result<bool> {
         let Some(ownership) = &self.ownership else { return Ok(true) };
         let stamp = self.check_step("read from it", async || match self.read_stamp().await {
@@ -400,6 +414,7 @@ impl Bucket {
                     }
                 }
             }
+
             if !origins.is_empty() && !origins.iter().any(|origin| owner.is_home_of(*origin)) {
                 warnings.push(format!("of {owner} holds only other regions' blobs; check its `url`"));
                 return Ok(());
@@ -410,6 +425,7 @@ impl Bucket {
                  check its `url`"
                 ));
             }
+
             let stamp = match Stamp::new(owner).encode() {
                 Ok(stamp) => stamp,
                 Err(error) => {
@@ -453,7 +469,8 @@ impl Bucket {
             Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
             found => found?,
         };
-        // An oversized one is returned as empty, and so reported as damaged.
+
+        // An oversized object is returned as empty, and so reported as damaged.
         let len_bytes = found.meta.size;
         if len_bytes > bytes_max {
             return Ok(Some(Bytes::new()));
@@ -537,6 +554,7 @@ impl Bucket {
         self.capabilities.is_nearly_full.load(Ordering::Relaxed)
     }
 
+    /// Updates `is_nearly_full`. Only a folder's free space can be measured; any other bucket counts as having room.
     pub(crate) async fn measure_room(&self) {
         let Some(folder) = self.folder.clone() else {
             return self.capabilities.is_nearly_full.store(false, Ordering::Relaxed);
@@ -583,7 +601,8 @@ impl Bucket {
         }
         match self.delete_together(paths.clone()).await {
             Err(failure) if failure.unsupported => {
-                // Noted after a few, because all may take longer than the caller waits.
+                // The lack of a bulk delete is noted after the first few single deletions, because deleting all may
+                // take longer than the caller waits.
                 let later = paths.split_off(paths.len().min(DELETIONS_AT_ONCE));
                 self.delete_each(paths).await?;
                 self.capabilities.deletes_singly.store(true, Ordering::Relaxed);
