@@ -1,4 +1,8 @@
-//! The open files' part of a [handover](crate::handover).
+//! The open files' part of a [handover](crate::handover): a mount's new process rebuilds them from the records of its
+//! predecessor.
+//!
+//! After a crash, a file's buffered writes are either all repeated or all reported as lost. They can be repeated if
+//! they are *kept*, that is if the predecessor has copied each of them to shared memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +24,7 @@ impl Fs {
 
     /// Opens what the previous process had open, with its locks, its kept writes and its losses.
     pub(super) fn reopen_inherited(self: &Arc<Self>) {
+        // The handles come first, because the other records refer to open files.
         let mut handles = BTreeSet::new();
         for record in self.handover().inherited() {
             if let Record::Handle { number, ino, .. } = record {
@@ -28,6 +33,7 @@ impl Fs {
                 handles.insert(number);
             }
         }
+
         for record in self.handover().inherited() {
             match record {
                 Record::Inode { node: NodeRef { ino, .. }, stands_for: Some(other), .. }
@@ -59,6 +65,7 @@ impl Fs {
         self.resume_writes();
     }
 
+    /// Waits until a successor would start from this process's records, and no longer from the predecessor's.
     pub(super) async fn await_takeover(&self) {
         while self.handover().is_taking_over() {
             tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
@@ -71,7 +78,7 @@ impl Fs {
         for record in self.handover().inherited() {
             match record {
                 Record::Unsaved(ino) => _ = lost.insert(ino, Errno::EIO),
-                // Format 2 does not say who has heard of these, nor by which call.
+                // Records of format 2 do not say who has heard of the loss, nor by which call.
                 Record::Loss { ino, errno, .. } => _ = lost.insert(ino, Errno(errno)),
                 Record::Handle { ino, is_broken: true, .. } if !self.losses().has(ino) => {
                     lost.insert(ino, Errno::EIO);
@@ -81,10 +88,13 @@ impl Fs {
                 _ => {}
             }
         }
-        // Their handles are broken, which the next process must not take for a new loss.
+
+        // The handles of open files with uncommitted journal entries are broken now. The next process must not take
+        // that for a new loss.
         for &ino in journaled.iter().filter(|ino| self.table.is_open(**ino)) {
             self.losses().note_journaled(ino);
         }
+
         for (ino, mut pieces) in kept {
             pieces.sort_by_key(|(number, _)| *number);
             // Writes that follow lost ones would leave a gap.
@@ -92,6 +102,7 @@ impl Fs {
                 lost.insert(ino, Errno::EIO);
             }
         }
+
         for (ino, errno) in lost {
             for ino in std::iter::once(ino).chain(self.table.stands_for(ino)) {
                 self.losses().note(ino, errno);
@@ -102,7 +113,8 @@ impl Fs {
         }
     }
 
-    /// False if a piece cannot be read, or may have been written under a lock that is lost.
+    /// Buffers a file's kept writes again, and flushes them in the background. False if a piece cannot be read, or may
+    /// have been written under a lock that is lost.
     fn write_again(self: &Arc<Self>, ino: InodeId, pieces: &[(u64, Record)]) -> bool {
         let fence = self.locks().fence(ino);
         if self.locks().has_lost(ino) {
@@ -125,9 +137,10 @@ impl Fs {
                 is_taken
             })
         });
+
         let fs = self.clone();
         tokio::spawn(async move {
-            // Until then, a successor would issue the ids of this flush's blobs again.
+            // No flush may run before the takeover has ended: a successor would issue the ids of its blobs again.
             let work = file.work.lock().await;
             fs.await_takeover().await;
             drop(work);

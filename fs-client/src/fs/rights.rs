@@ -1,5 +1,5 @@
-//! A tenant's own use of its grant. The nodes enforce it; these checks keep a call from succeeding early and failing at
-//! its commit.
+//! Checks a tenant's calls against its *grant*: the subvolumes that it may use, and the owners that it may store. The
+//! nodes enforce the grant; these checks keep a call from succeeding early and failing at its commit.
 
 use metadata::wire::access::{Owners, Right, is_privileged};
 use metadata::wire::op::SetAttr;
@@ -19,13 +19,14 @@ impl Fs {
         self.tenancy.as_ref().is_some_and(|tenancy| tenancy.check().is_err())
     }
 
-    /// A new inode with the owner that it gets.
+    /// The new inode with the owner and group that the grant gives it in place of its creator's.
     pub(super) fn squashed(&self, entry: &NewEntry) -> NewEntry {
         let (uid, gid) = self.owners().of_creator(entry.uid, entry.gid);
         NewEntry { uid, gid, ..entry.clone() }
     }
 
-    /// Root and the user of `as_user` stand for the tenant's own ids, so that `cp -a` and `tar` work.
+    /// Maps the ids in a change of attributes, and checks the change against the grant. Root and the user of `as_user`
+    /// stand for the tenant's own ids, so that `cp -a` and `tar` work.
     pub(super) fn checked_change(&self, kind: FileKind, set: SetAttr) -> FsResult<SetAttr> {
         let (owners, local) = (self.owners(), self.as_user.unwrap_or_default());
         let (own, map) = (owners.of_creator(0, 0), |id, local, own| if id == 0 || id == local { own } else { id });

@@ -1,4 +1,9 @@
 //! The inode table: the home, reference counts and open state of each inode that the kernel knows or that is open.
+//!
+//! The kernel names an inode only by its number, but a request needs its *home*, the group that holds it. An entry
+//! stays while the kernel has a lookup count for the inode or a handle is open. To bound the table, the mount asks the
+//! kernel to forget the least recently used inodes. Each entry also has a handover record, from which the mount's next
+//! process restores it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::BuildHasherDefault;
@@ -24,7 +29,8 @@ const PATH_BYTES_MAX: usize = 4096;
 const ENTRY_BYTES: usize = size_of::<Entry>() + SLOT_BYTES + 72;
 /// What the mount keeps in addition for a directory, without two more copies of its name.
 const DIRECTORY_BYTES: usize = 400;
-/// The table is examined each time it may have grown by this fraction of its bound, and then left as far below it.
+/// The table is checked each time it may have grown by `1 / STEPS` of its bound, and is then trimmed to that much below
+/// the bound.
 const STEPS: usize = 16;
 
 /// Inode numbers are counters: spreading their low bits is all that a table needs.
@@ -54,7 +60,7 @@ type ByInode<T> = HashMap<u64, T, BuildHasherDefault<InoHasher>>;
 struct Shard {
     /// Boxed, because most slots of a hash table with constant turnover are empty.
     entries: ByInode<Box<Entry>>,
-    /// The state of the open regular files among them.
+    /// The state of those inodes of `entries` that are open regular files.
     files: ByInode<Arc<OpenFile>>,
 }
 
@@ -67,8 +73,9 @@ struct Entry {
     kind: FileKind,
     /// A directory's last known placement.
     placement: GroupId,
-    /// It waited for copies when the kernel last looked it up.
+    /// The inode's data policy made writers wait for copies in other regions when the kernel last looked it up.
     waits_for_copies: bool,
+    /// The number of the inode's subvolume, if it is known.
     label: Option<Label>,
     /// The kernel's lookup count.
     lookups: u64,
@@ -78,7 +85,8 @@ struct Entry {
     orphan: bool,
     /// [`Table::added`] when it was last looked up, opened or offered to the kernel to forget.
     used_at: u32,
-    /// For a draft that became another file: the inode to which its handles are redirected.
+    /// For a draft (a file whose creation was deferred) that ended up as another inode, as when its name was taken
+    /// meanwhile: the inode to which its handles are redirected.
     stands_for: Option<InodeId>,
     /// The size last sent to the kernel, in bytes.
     size: u64,
@@ -86,6 +94,7 @@ struct Entry {
     pages_of: Option<u64>,
     /// The directory and name by which the kernel last found it. It may be outdated.
     name: Option<(InodeId, Box<[u8]>)>,
+    /// Keeps the entry's handover record.
     recorded: Recorded,
 }
 
@@ -96,7 +105,7 @@ pub struct Table {
     open_keys: Arc<OpenKeys>,
     /// The number of entries that have been added so far. Wraps around.
     added: AtomicU32,
-    /// Gets a message after each so many of them.
+    /// A step and a channel. The channel gets a message each time that many entries have been added.
     growth: OnceLock<(u32, Sender<()>)>,
     /// The open inodes other than files, so that listing all that is open needs no scan of the table.
     open_others: Mutex<BTreeSet<InodeId>>,
@@ -154,6 +163,7 @@ impl Table {
         table
     }
 
+    /// Replaces the entry's handover record. Call it after a change of one of the fields below.
     fn record(&self, ino: InodeId, entry: &mut Entry) {
         let Entry { home, kind, placement, waits_for_copies, label, lookups, orphan, stands_for, .. } = *entry;
         let node = NodeRef { ino, kind, home };
@@ -168,7 +178,7 @@ impl Table {
         });
     }
 
-    /// Changes recorded fields of an entry. False if there is none that `is_meant`.
+    /// Changes an entry and renews its handover record. False if the inode has no entry, or `is_meant` rejects it.
     fn change(&self, ino: InodeId, is_meant: impl FnOnce(&Entry) -> bool, change: impl FnOnce(&mut Entry)) -> bool {
         let mut shard = self.shard(ino);
         let Some(entry) = shard.entries.get_mut(&ino.0).filter(|entry| is_meant(entry)) else { return false };
@@ -301,6 +311,7 @@ impl Table {
         for shard in self.shards.iter().filter(|_| excess > 0) {
             let mut shard = shard.lock();
             let now = self.added.load(Ordering::Relaxed);
+            // Each shard gives up a part of the excess in proportion to its size.
             let mut share = shard.bytes().saturating_mul(excess).div_ceil(bytes);
             let mut closed: Vec<_> = shard.entries.iter_mut().filter(|(_, entry)| entry.opens == 0).collect();
             closed.sort_by_cached_key(|(_, entry)| now.wrapping_sub(entry.used_at));
@@ -326,7 +337,8 @@ impl Table {
         self.shard(ino).entries.get(&ino.0)?.name.as_ref().map(|(dir, _)| *dir)
     }
 
-    /// An inode's path by those names. It begins with an inode's number if they do not lead to the root.
+    /// An inode's path, from the names that `note_name` has recorded. It begins with an inode's number if they do not
+    /// lead to the top.
     #[must_use]
     pub fn path(&self, mut ino: InodeId) -> String {
         let mut path = String::new();
@@ -432,7 +444,8 @@ impl Table {
         let orphan_of = std::mem::take(&mut entry.orphan).then_some(entry.home);
         let stood_for = entry.stands_for.take();
         if let Some(file) = files.remove(&ino.0) {
-            // Under the lock, so that the next opener finds either the data or their loss.
+            // Uncommitted data become a loss under the shard's lock, so that the next opener finds either the data or
+            // their loss.
             file.give_up();
             self.open_keys.lock().remove(&key_inode(ino));
             entry.pages_of = entry.pages_of.filter(|_| !file.kernel_view.is_written());

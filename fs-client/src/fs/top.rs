@@ -1,4 +1,4 @@
-//! A mount that shows only one directory of the volume.
+//! The *top* of a mount: the directory of the volume that it shows as its root.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ impl Fs {
         for name in names_of(path.as_bytes()).map_err(|_| Errno::EINVAL)? {
             let mut found = self.names().lookup(dir.node(), &name).await;
             if found == Err(Errno::ENOENT) {
+                // After a linearizable read, lookups include all that the directory's group has acknowledged.
                 let _ = self.volume.read_newest(dir.home, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
                 found = self.names().lookup(dir.node(), &name).await;
             }
@@ -24,8 +25,8 @@ impl Fs {
         Ok(dir)
     }
 
-    /// Makes the directory at `path` the top, wherever it moves. Call it once, before mounting. A successor
-    /// has inherited the directory.
+    /// Makes `dir`, found at `path`, the top; it stays the top if it is moved. Call it once, before mounting. A process
+    /// that continues a mount passes `None`, because it has inherited the directory.
     pub fn set_top(&self, path: &str, dir: Option<&Attr>) {
         self.top_path.get_or_init(|| path.into());
         if let Some(dir) = dir {

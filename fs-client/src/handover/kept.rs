@@ -1,7 +1,8 @@
-//! Copies of a file's buffered writes, from which a successor repeats them.
+//! Copies of a file's buffered writes in shared memory, from which the mount's next process repeats them after a crash.
+//! Each write is cut into *blocks*, and a record says where in the file each block belongs.
 //!
-//! Reporting their loss is not enough for a database of several processes: before the one that calls `fsync` hears of it,
-//! another reads the old page, and commits changes that build on that.
+//! Reporting the loss of such writes is not enough for a database of several processes. Before the process that calls
+//! `fsync` hears of the loss, another reads the old page, and commits changes that build on it.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,18 +17,18 @@ use super::{Handover, Record, Recorded, Shared};
 use crate::fs::Write;
 
 const BLOCK_BYTES: usize = 4096;
-/// The blocks lie in the records' memory, behind all slots.
+/// The offset of the first block in the shared memory. It lies after all slots of records.
 const BLOCKS_START: u64 = 1 << 32;
-/// So many unused blocks keep their memory.
+/// Once all blocks are free, their memory is returned if there are more than this many.
 const IDLE_BLOCKS_MAX: u32 = 256;
-/// Longer writes are a stream, which a copy would slow down.
+/// Longer writes are not copied: they are part of a stream, which copying would slow down.
 const WRITE_BYTES_MAX: usize = 128 << 10;
 
 fn position(block: u32) -> u64 {
     BLOCKS_START + u64::from(block) * BLOCK_BYTES as u64
 }
 
-/// The blocks that have been used, and those of them that are free again.
+/// The allocator of blocks: how many have been used so far, and the numbers of those that are free again.
 #[derive(Default)]
 pub(super) struct Blocks(Mutex<(u32, Vec<u32>)>);
 
@@ -35,6 +36,7 @@ pub(super) struct Blocks(Mutex<(u32, Vec<u32>)>);
 struct Block(&'static Shared, u32);
 
 impl Block {
+    /// Stores `bytes` in a free block. `None` if all blocks together would exceed `bytes_max`, or the write fails.
     fn with(bytes: &[u8], shared: &'static Shared, bytes_max: usize) -> Option<Block> {
         let number = {
             let (used, free) = &mut *shared.blocks.0.lock();
@@ -67,7 +69,7 @@ pub(super) fn read_block(memory: &File, block: u32, len: u16) -> io::Result<Vec<
 pub(crate) struct KeptWrites {
     handover: Handover,
     ino: InodeId,
-    /// The oldest first, each with its write's number. A record goes before its block.
+    /// The oldest first, each with its write's number. The order in the tuple drops a record before its block.
     pieces: VecDeque<(u64, Recorded, Block)>,
     /// Each write up to this one is kept, or is no longer buffered.
     latest: u64,
@@ -78,7 +80,8 @@ impl KeptWrites {
         KeptWrites { handover, ino, pieces: VecDeque::new(), latest: 0 }
     }
 
-    /// Copies a write, unless one after `settled` is missing already, or all files' copies would exceed `bytes_max`.
+    /// Copies the write with this `number`. The writes up to `settled` are no longer buffered. Does not copy it if an
+    /// earlier write that is still buffered has no copy, or if all files' copies would exceed `bytes_max`.
     pub fn keep(&mut self, write: Write<'_>, number: u64, settled: u64, bytes_max: usize) {
         let Some(shared) = self.handover.0 else { return };
         // A repeated append might appear twice.
@@ -94,13 +97,13 @@ impl KeptWrites {
         self.latest = number;
     }
 
-    /// True if no buffered write up to this one is missing.
+    /// True if every buffered write has its copy, given the `number` of the latest.
     pub fn reaches(&self, number: u64) -> bool {
         self.latest == number
     }
 
-    /// Frees the copies up to a write. The oldest go first: repeating the latest writes does no harm, but repeating an
-    /// earlier one alone does.
+    /// Frees the copies of the writes up to `number`. The oldest go first, because the process may crash in between:
+    /// repeating only the latest writes does no harm, but repeating an earlier one alone would undo later ones.
     pub fn release(&mut self, number: u64) {
         while self.pieces.front().is_some_and(|(of, ..)| *of <= number) {
             self.pieces.pop_front();

@@ -31,11 +31,15 @@ const GENERATIONS_MAX: u64 = 1 << (u64::BITS - NUMBER_BITS);
 pub struct Handover(Option<&'static Shared>);
 
 struct Shared {
+    /// This process's records.
     slots: Slots,
     blocks: kept::Blocks,
+    /// The previous process's memory, which has the bytes of its kept writes. `None` after the takeover.
     predecessor: Mutex<Option<File>>,
+    /// The number of processes that were started for the mount before this one.
     generation: u64,
     session: u64,
+    /// The previous process's records. Empty after the takeover.
     inherited: Mutex<Arc<[Record]>>,
     inherited_request: u64,
 }
@@ -66,7 +70,7 @@ impl Handover {
         Ok(handover)
     }
 
-    /// The memory for a successor. `None` if it lacks records.
+    /// The shared memory to pass to a successor. `None` if a record did not fit, so that the state is incomplete.
     pub fn descriptor(self) -> Option<BorrowedFd<'static>> {
         self.0.filter(|shared| !shared.slots.has_overflowed()).map(|shared| shared.slots.file().as_fd())
     }
@@ -89,7 +93,7 @@ impl Handover {
         self.generation() << NUMBER_BITS
     }
 
-    /// See [`Record::Session`]. Other clients get a new one each time.
+    /// See [`Record::Session`]. A client that is no mount gets a new id at each call.
     pub(crate) fn session(self) -> u64 {
         self.0.map_or_else(crate::session::random, |shared| shared.session)
     }
@@ -110,7 +114,7 @@ impl Handover {
         self.0.is_some_and(|shared| !shared.inherited.lock().is_empty())
     }
 
-    /// Call it once a successor would get this process's records.
+    /// Ends the takeover. Call it as soon as a successor would get this process's records instead of the predecessor's.
     pub fn discard_inherited(self) {
         if let Some(shared) = self.0 {
             *shared.inherited.lock() = Arc::default();
@@ -130,6 +134,7 @@ impl Handover {
         self.0.map_or(0, |shared| shared.inherited_request)
     }
 
+    /// Writes a record, which stays until the result is dropped.
     pub fn record(self, record: Record) -> Recorded {
         let encode = |slot: &mut [u8]| postcard::to_slice(&record, slot).ok().map(|used| used.len());
         Recorded(self.0.and_then(|shared| Some((&shared.slots, shared.slots.insert(encode)?))))
@@ -168,9 +173,9 @@ impl RecordList {
         self.records.push((record, self.handover.record(record)));
     }
 
-    /// Writes only the records that differ from those in their places.
+    /// Replaces the list. Writes only the records that differ from the old ones at the same index.
     pub fn set(&mut self, records: impl IntoIterator<Item = Record>) {
-        // Dropped last, because a record may only be moving to a later place.
+        // Old records are dropped last: a record that only moves to a later index must never be missing.
         let (mut replaced, mut len) = (Vec::new(), 0);
         for record in records {
             match self.records.get_mut(len) {

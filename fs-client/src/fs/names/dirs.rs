@@ -1,7 +1,8 @@
 //! Directory listings.
 //!
-//! A new name gets a higher cookie than all earlier ones. A listing ends at the cookie that was the last when it began;
-//! otherwise a program that renames each entry that it reads would never reach the end.
+//! A *cookie* is an entry's position in its directory, and serves as the offset of readdir(3). A new name gets a higher
+//! cookie than all earlier ones. A listing ends at the cookie that was the last when it began; otherwise a program that
+//! renames each entry that it reads would never reach the end.
 
 use std::sync::Arc;
 
@@ -29,6 +30,7 @@ const DOT_DOT: u64 = 2;
 #[derive(Debug)]
 pub struct Directory {
     ino: InodeId,
+    /// The page that this handle read last. Later calls use up its entries before they fetch another.
     page: Mutex<Option<Arc<Page>>>,
     /// The listing omits higher cookies. Set by the first read after opendir(3) or rewinddir(3).
     bound: Mutex<Option<u64>>,
@@ -58,14 +60,15 @@ impl Directory {
 }
 
 impl Names<'_> {
-    /// Entries behind `offset`, at least one unless there are no more. With `plus`, attributes; the caller may use some
-    /// of the entries and come back for the rest.
+    /// Returns entries after `offset`: at least one, unless there are no more. With `plus` they have their attributes.
+    /// The caller may use some of the entries and come back for the rest.
     pub async fn read_dir(self, dir: &Directory, offset: u64, plus: bool) -> FsResult<Vec<DirEntry>> {
         let node = self.fs.table.directory(dir.ino);
         if offset == 0 {
             *dir.bound.lock() = None;
             self.fs.writes().settle_drafts_in(dir.ino).await;
         }
+
         let mut listed = Vec::new();
         if offset < DOT_DOT {
             let attr = self.fs.attrs().attr(node).await?;
@@ -78,6 +81,7 @@ impl Names<'_> {
                 attr: None,
             }));
         }
+
         let (mut after, mut rewind) = (if offset <= DOT_DOT { 0 } else { offset }, offset == 0);
         while dir.bound.lock().is_none_or(|bound| after < bound) {
             let page = self.page(dir, node, after, plus, rewind).await?;
@@ -154,6 +158,8 @@ impl Names<'_> {
         }
     }
 
+    /// Returns the page with the entries after cookie `after`: the handle's own, else the cache's, else a replica's.
+    /// With `rewind` the listing starts anew, so the handle's page is not used.
     async fn page(self, dir: &Directory, node: NodeRef, after: u64, plus: bool, rewind: bool) -> FsResult<Arc<Page>> {
         let held = dir.page.lock().clone();
         if let Some(page) = held
@@ -184,7 +190,8 @@ impl Names<'_> {
         Ok(page)
     }
 
-    /// True if fetching the page with attributes would add nothing. A page never has those of inodes in other groups.
+    /// True if fetching the page with attributes would add nothing. A page never has the attributes of inodes in other
+    /// groups.
     fn are_attrs_known(self, home: GroupId, entries: &[ListEntry]) -> bool {
         let is_known = |node: &NodeRef| node.home != home || self.fs.volume.cache().attr(home, node.ino).is_some();
         entries.iter().take(PLUS_ENTRIES_MAX).all(|entry| is_known(&entry.dirent))

@@ -1,4 +1,11 @@
-//! Names: lookup, create, link, unlink, rename.
+//! Operations on names: lookup, create, link, unlink, rename, and the move of an inode to another group.
+//!
+//! An update names all that it touches, including the inode that the mount expects behind each name. These expectations
+//! come from the cache and may be outdated. So each operation is a loop: `Fs::update` returns `None` if the group has
+//! refused the update as stale, and has then put the group's corrections into the `Facts` for the next attempt.
+//!
+//! An inode's *home* is the group that holds it. A directory's *placement* is the home of the inodes created in it. A
+//! *draft* is a new, open file that only this mount knows so far.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +111,8 @@ impl<'a> Names<'a> {
         Err(Errno::ESTALE)
     }
 
-    /// A directory entry, with the inode if it is at hand.
+    /// Finds a directory entry in `facts`, among the drafts, in the cache or on a replica, in that order. The inode's
+    /// attributes come with it if they need no further request.
     pub(in crate::fs) async fn find(
         self,
         parent: NodeRef,
@@ -174,6 +182,8 @@ impl<'a> Names<'a> {
         };
         loop {
             let parent = facts.at_home(parent);
+            // Unless the new inode has a placement of its own, it lives in its directory's. The group corrects a wrong
+            // guess.
             let home = match node.placement().or(facts.placement(parent.ino)) {
                 Some(known) => known,
                 None => match self.fs.table.placement(parent.ino) {
@@ -205,6 +215,8 @@ impl<'a> Names<'a> {
         if node.kind == FileKind::Directory {
             return Err(Errno::EPERM);
         }
+        // The inode gets the data policies of its new directory before it gets the name. `confirm_arrival` adds
+        // afterwards what this step has missed.
         self.fs.trees().admit(node, None, parent, None).await?;
         let mut facts = self.facts();
         loop {
@@ -259,6 +271,7 @@ impl<'a> Names<'a> {
             Err(Errno::EBUSY) => {}
             removed => return removed,
         }
+        // A subvolume's root refuses its removal with `EBUSY` until it is unprotected.
         let mut facts = self.facts();
         let (dir, _) = self.find(parent, name, &facts).await?.ok_or(Errno::ENOENT)?;
         while self.fs.update(FsOp::Unprotect { dir: facts.at_home(dir) }, &mut facts).await?.is_none() {}
@@ -284,9 +297,13 @@ impl<'a> Names<'a> {
                 // Two names of one inode both stay, but the two were seen at different times: the namespace decides.
                 _ => {}
             }
+
+            // A file that has lost written data must not replace another.
             if target.is_some() {
                 self.fs.losses().check_whole(source.ino)?;
             }
+            // Each inode that changes its directory needs that directory's data policies: `admit` adds them before the
+            // update, and `confirm_arrival` afterwards those that `admit` has missed.
             self.fs.writes().check_rename(source, from_parent, to_parent).await?;
             self.fs.trees().admit(source, Some(from_parent), to_parent, target.filter(|_| mode.replaces())).await?;
             if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
@@ -297,6 +314,7 @@ impl<'a> Names<'a> {
                 // Protecting a large tree may have taken longer than the deadline.
                 facts = self.facts();
             }
+
             let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
             let replaced = target.filter(|_| mode.replaces());
             let removal = replaced.map(|target| self.begin_replacement(target));
@@ -337,7 +355,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// The chains that make sure that no directory becomes its own ancestor.
+    /// The ancestors of each directory that the rename moves a directory into. The update carries them, so that the
+    /// groups can make sure that no directory becomes its own ancestor. Fails with `EINVAL` if one would.
     async fn ancestors_of_rename(
         self,
         facts: &Facts,
@@ -390,6 +409,7 @@ impl<'a> Names<'a> {
                 next = facts.at_home(self.fs.table.directory(parent));
                 continue;
             }
+
             let ReadAnswer::Ancestors(steps) = self.fs.ask(next, ReadOp::Ancestors { dir: next.ino }).await? else {
                 return Err(Errno::EIO);
             };
@@ -409,6 +429,8 @@ impl<'a> Names<'a> {
         Ok(chain)
     }
 
+    /// Call it after a removal. If the inode has lost its last name, arranges for its release where one is needed.
+    /// `keep_open` is what the removal stated: that this mount has the inode open, so that the group keeps it.
     pub(super) fn track_orphan(self, attr: &Attr, keep_open: bool) {
         if attr.nlink > 0 {
             return;
@@ -433,6 +455,8 @@ impl<'a> Names<'a> {
     }
 
     /// Moves the inode of a name to another group; false if it is there already.
+    ///
+    /// A directory that is too large for one update is first copied ahead in steps. Such a *transfer* has a random id.
     pub async fn move_inode(self, parent: NodeRef, name: &Bytes, to: GroupId) -> FsResult<bool> {
         let mut facts = self.facts();
         let (transfer, mut after, mut rounds) = (crate::session::random(), 0, 0);
@@ -452,6 +476,7 @@ impl<'a> Names<'a> {
                     return Ok(true);
                 }
                 Ok(None) => {}
+                // The remains of a transfer may be in the way. They are discarded once, and the copying starts anew.
                 Err(Errno::EBUSY) if node.kind == FileKind::Directory && !is_cleared => {
                     self.cancel_move(node, to, &mut facts).await?;
                     (after, is_cleared) = (0, true);
@@ -460,7 +485,7 @@ impl<'a> Names<'a> {
                 Err(errno) => return Err(errno),
             }
             if facts.attr_refused && facts.at_home(node).home == node.home {
-                // It has other links or locks, or is too large to move in one step.
+                // The inode has other links or locks, or is too large to move in one step.
                 if node.kind != FileKind::Directory || rounds == STAGE_ROUNDS_MAX {
                     return Err(Errno::EBUSY);
                 }

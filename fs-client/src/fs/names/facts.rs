@@ -1,4 +1,8 @@
 //! Retrying an operation whose update was refused as stale.
+//!
+//! An update states what the mount expects: the inode behind each name, each inode's *home* (the group that holds it),
+//! and so on. If an expectation is wrong, the group changes nothing and answers with corrections. The operation
+//! collects them in `Facts`, prefers them to the cache, and builds a new update, until its deadline.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,6 +22,7 @@ const EAGER_TRIES: u32 = 3;
 /// The corrections that refusals have given one operation, from which it builds its next try.
 #[derive(Debug)]
 pub struct Facts {
+    /// Entries by directory and name; `None` if the name does not exist.
     names: BTreeMap<(InodeId, Bytes), Option<Dirent>>,
     parents: BTreeMap<InodeId, InodeId>,
     placements: BTreeMap<InodeId, GroupId>,
@@ -31,7 +36,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Nothing learned; gives up after `patience`.
+    /// Starts without corrections. The operation's deadline is `patience` from now.
     pub fn new(patience: Duration) -> Facts {
         Facts {
             names: BTreeMap::new(),

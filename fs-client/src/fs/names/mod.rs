@@ -48,9 +48,11 @@ pub(super) struct State {
     walks: newest::Walks,
     catch_ups: newest::CatchUps,
     prefetcher: prefetch::Prefetcher,
+    /// The rules of `globalfs place auto`, by the directory that each applies to.
     unit_rules: Mutex<BTreeMap<InodeId, UnitRule>>,
+    /// The groups that hold trees with `--survive`.
     surviving_groups: Mutex<BTreeSet<GroupId>>,
-    /// As it was last read.
+    /// The registry of intents, as this mount last read it from the global group.
     pub(super) registry: Mutex<Arc<Registry>>,
 }
 

@@ -1,5 +1,5 @@
-//! Files without a name: open(2) with `O_TMPFILE`. They start as orphans that only this mount holds. link(2) makes one
-//! visible atomically, with all its data.
+//! Files without a name: open(2) with `O_TMPFILE`. Such a file starts as an *orphan*, an inode that its group keeps
+//! only while this mount has it open. link(2) makes it visible atomically, with all its data.
 
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ pub struct Nameless {
     fs: Arc<Fs>,
     /// The file.
     pub attr: Attr,
+    /// The caller has taken over the handle, so dropping this value does not close it.
     is_taken: bool,
 }
 

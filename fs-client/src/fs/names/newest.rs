@@ -31,12 +31,12 @@ const THREADS_MAX: usize = 4096;
 
 pub(super) type CatchUps = Mutex<HashMap<GroupId, Arc<CatchUp>>>;
 
-/// The linearizable reads of one group that callers share.
+/// Lets concurrent callers share one linearizable read of a group.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// When the latest successful one was sent.
+    /// When the latest successful read was sent.
     sent: Mutex<Option<Instant>>,
-    /// Held during the next one.
+    /// Held while a read is under way, so that one runs at a time.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -107,6 +107,7 @@ impl Walks {
         Some(way)
     }
 
+    /// The thread's open gets `ESTALE`, so the kernel will look up `name`, the last of the path, again.
     fn look_again(&self, thread: Thread, name: Bytes) {
         let walk = Walk { steps: VecDeque::new(), again: Some(Retry { name, is_found: false }) };
         self.0.lock().insert(thread, walk);
@@ -205,6 +206,7 @@ impl Names<'_> {
         }
     }
 
+    /// Makes a linearizable read in an inode's group, following the inode if it moves.
     async fn ask_newest(self, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
         let mut home = node.home;
         for _ in 0..MOVES_MAX {
@@ -230,6 +232,7 @@ impl Names<'_> {
         if has_caught_up() {
             return Ok(());
         }
+        // Any linearizable read will do, because only its effect on the mount's clock matters.
         let asking = async {
             let (_turn, now) = (group.turn.lock().await, Instant::now());
             if !has_caught_up() {

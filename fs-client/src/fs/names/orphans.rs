@@ -1,5 +1,8 @@
-//! Orphans: a group keeps an inode without a name until each session has reported that it is not open, or has
-//! released it.
+//! The mount's part in deleting *orphans*: inodes that have lost their last name, and that a mount may still have open.
+//!
+//! An open asks no group, so a group does not know who has a removed file open. It keeps the inode until each session
+//! has either reported that the inode is not open, or *released* it by an update. One task here sends the reports;
+//! another sends the releases, for orphans that are not open here any more.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +24,7 @@ const ORPHAN_AGAIN: Duration = Duration::from_secs(1);
 const ORPHAN_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between reports of the open inodes, while any group makes progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between equal reports, in case one was lost. Shorter than a primary waits for them.
+/// Interval between equal reports, in case one was lost. Shorter than the time for which a primary waits for a report.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);
 /// The time that a program has to open a file that it looked up just before this mount heard of its removal.
 const OPEN_GRACE: Duration = Duration::from_millis(250);
@@ -96,6 +99,7 @@ fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                 () = tokio::time::sleep(REPORT_INTERVAL) => {}
                 _ = ended.changed() => return,
             }
+            // A report covers the removals up to these log positions, so they are read before the open inodes.
             let Some(through) = weak.upgrade().map(|fs| fs.volume.holding_positions()) else { return };
             if through.is_empty() || (through == reported && reported_at.elapsed() < REPORT_AGAIN) {
                 continue;
@@ -126,6 +130,7 @@ pub(super) fn spawn_releaser(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
             for (home, inodes) in &mut news {
                 inodes.sort_unstable();
                 inodes.dedup();
+                // An inode that is still open is only marked, and is released at its last close.
                 inodes.retain(|ino| !fs.table.become_orphan(*ino) && !fs.names.unlinked.lock().remove(*ino));
                 if !inodes.is_empty() && fs.volume.may_hold(*home) {
                     let (fs, home, inodes) = (fs.clone(), *home, std::mem::take(inodes));

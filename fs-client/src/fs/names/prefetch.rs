@@ -1,4 +1,10 @@
 //! Fills the cache ahead of a program that walks through directories: many reads share one round trip.
+//!
+//! A program such as `ls -l`, `find` or `cp -r` lists a directory and then visits each entry. Such a *walk* would pay a
+//! round trip per entry. `WalkDetector` remembers recent listings in *chunks* of entries, and is told of each cache
+//! miss. When it recognises a walk, this module reads what the program needs of each entry (its `Demand`) for the whole
+//! chunk. A walk is *wide* once it has read files in many chunks. A blob is *free* if it comes from within the region
+//! and the disk cache has room for it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -37,6 +43,7 @@ pub(in crate::fs) struct Prefetcher {
     permits: Semaphore,
     /// Whether the last blob of a walk was [free](datastore::BlobStore::is_free), as the next ones then probably are.
     are_blobs_free: AtomicBool,
+    /// The instant from which the detector's times are counted.
     began: Instant,
 }
 
@@ -154,10 +161,12 @@ impl Names<'_> {
                 Ok(Ok(ReadAnswer::Content { .. })) => return fs.names().prefetch_blobs(node, blob_bytes),
                 _ => return,
             };
+
+            // A subdirectory was listed. If the walk goes on, its entries are prefetched, too.
             let Some(chunk) = fs.names.prefetcher.detect(|detector, now| detector.listed(node, &entries, now)) else {
                 return;
             };
-            // Not its subdirectories: prefetching stays one level ahead of the program.
+            // No `Demand::Listing`: prefetching stays one level ahead of the program.
             for demand in [Demand::Name, Demand::Content] {
                 if fs.names.prefetcher.detect(|detector, now| detector.continues_in(demand, &chunk, now)) {
                     fs.names().prefetch(demand, &chunk, BLOB_BYTES_MAX, |_, _| false);
@@ -166,6 +175,7 @@ impl Names<'_> {
         }));
     }
 
+    /// Starts fetching those blobs of a file's cached extent map that fit into `room` bytes.
     fn prefetch_blobs(self, file: NodeRef, mut room: u64) {
         let (Some(blobs), Some(map)) = (&self.fs.blobs, self.fs.volume.cache().map(file.home, file.ino)) else {
             return;

@@ -1,4 +1,6 @@
-//! Replaces or removes the target of a name under a condition.
+//! *Publishing*: replaces or removes the file behind a name in one update, under a condition on the old file.
+//!
+//! The new file is either created by that same update, or was written before as a *nameless* file, as with `O_TMPFILE`.
 
 use bytes::Bytes;
 use metadata::wire::op::FsOp;
@@ -49,7 +51,7 @@ impl Condition {
 
 /// The known outcomes of [`Names::publish`].
 pub(in crate::fs) enum Publication {
-    /// With the file that has got or lost the name.
+    /// The update has executed. Has the attributes of the file that has got or lost the name.
     Done(Attr),
     /// Nothing has changed.
     Refused(Errno),
@@ -67,7 +69,8 @@ impl Names<'_> {
         }
     }
 
-    /// After an error, the update may still execute.
+    /// Gives `file` the name if `condition` holds; without a file, removes the name. After an `Err` the outcome is
+    /// unknown: the update may still execute.
     pub(in crate::fs) async fn publish(
         self,
         parent: NodeRef,
@@ -75,7 +78,8 @@ impl Names<'_> {
         condition: Condition,
         file: Option<Published>,
     ) -> FsResult<Publication> {
-        // A guess saves the lookup, and only the group may find that the condition fails.
+        // Guessing the name's target saves a lookup. The guess always meets the condition, because the cache may be
+        // outdated and only the group may find that the condition fails.
         let cached = self.fs.volume.cache().dirent(parent.home, parent.ino, name).flatten();
         let cached = cached.filter(|node| condition.check(Some(*node)).is_ok());
         let (guess, data_version) = match condition {
@@ -92,6 +96,8 @@ impl Names<'_> {
             if let Err(errno) = condition.check(target) {
                 return Ok(Publication::Refused(errno));
             }
+            // One update cannot create the file if the old one is in another group, or if the group has refused the
+            // content.
             let is_apart = target.is_some_and(|node| node.home != parent.home);
             if matches!(file, Some(Published::New(_))) && (is_apart || facts.attr_refused || facts.blob_gone.is_some())
             {
@@ -110,6 +116,7 @@ impl Names<'_> {
                     drop(removal);
                     match facts.learn(&self.fs.table, error).await {
                         Ok(()) => continue,
+                        // The old file's `data_version` is not the expected one.
                         Err(Errno::EBUSY) => return Ok(Publication::Refused(Errno::ESTALE)),
                         Err(errno) => return Ok(Publication::Refused(gone_or_across(errno))),
                     }

@@ -1,10 +1,11 @@
 //! The race between removing a file's last name and opening the file on the same mount.
 //!
-//! A removal states whether the mount has the file open. An open between that and the answer must wait for the answer:
-//! the file may be gone.
+//! A removal tells the group whether the mount has the file open; if so, the group keeps the inode as an *orphan*. An
+//! open that arrives while the removal awaits its answer must wait for that answer, because the file may be gone.
 //!
-//! The kernel then looks the name up again, but only once, and a name that renames keep replacing must never fail to
-//! open. So for a while after such a race, the mount holds each file that it replaces open for a moment.
+//! If it is gone, the open fails with `ESTALE` and the kernel looks the name up again, but only once. Yet a name that
+//! renames keep replacing must never fail to open. So for a while after such a race, the mount itself briefly holds
+//! open each file that its renames replace.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const RACE_PERIOD: Duration = Duration::from_secs(10);
 /// The time that a program has from its lookup to its open.
 const HOLD_TIME: Duration = Duration::from_secs(2);
 
-/// Removals under way; as many as callers at most.
+/// The removals under way. Bounded by the number of callers.
 #[derive(Debug, Default)]
 pub struct Removals {
     pending: Mutex<HashMap<InodeId, PendingRemovals>>,
@@ -36,7 +37,7 @@ pub struct Removals {
 #[derive(Debug)]
 struct PendingRemovals {
     count: usize,
-    /// Closed when the last has ended.
+    /// Closed when the inode's last pending removal has ended.
     ended: watch::Sender<()>,
     /// Every removal has stated that the file is open here, so the group keeps it as an orphan.
     is_kept: Arc<AtomicBool>,
@@ -54,7 +55,7 @@ pub struct RemovalWatch {
 pub struct Removal {
     fs: Arc<Fs>,
     ino: InodeId,
-    /// The mount has it open.
+    /// The mount has the inode open, so the update must ask the group to keep it.
     pub keep_open: bool,
 }
 
@@ -109,7 +110,7 @@ impl Names<'_> {
 
         let Removals { pending, last_race } = &self.state.removals;
         *last_race.lock() = Some(Instant::now());
-        // These have begun without holding their files.
+        // The pending removals may have begun without holding their files open, so the second lookup waits for them.
         let mut earlier = Vec::from_iter(pending.lock().values().map(|removal| removal.ended.subscribe()));
         let _ = tokio::time::timeout(HOLD_TIME, join_all(earlier.iter_mut().map(watch::Receiver::changed))).await;
     }

@@ -1,4 +1,7 @@
-//! Units: directories that are born in the group of their creator's region, by a rule of `globalfs place auto`.
+//! Chooses the group of a new directory by the rules of `globalfs place auto`.
+//!
+//! A *rule* belongs to a directory. The directories at a given depth below it are *units*: each is created in the group
+//! that the rule names for its creator's region, instead of inheriting its parent's placement.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +15,7 @@ use super::Names;
 /// A rule, as the clients of one region follow it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnitRule {
-    /// The units are so many levels below the rule's directory.
+    /// The units are this many levels below the rule's directory.
     pub depth: u8,
     /// `None` if this region's units inherit their group.
     pub group: Option<GroupId>,
@@ -28,8 +31,9 @@ impl Names<'_> {
         self.state.unit_rules.lock().contains_key(&dir)
     }
 
-    /// The node to create after so many refusals. A directory of another group tries another counter of inode numbers
-    /// each time, because a stalled creation of any other name may hold one.
+    /// The node to create after `refusals` refused attempts. A directory that is placed in another group than its
+    /// parent takes its number from another counter at each attempt, because the stalled creation of any other name may
+    /// block a counter.
     pub(super) fn for_attempt(self, node: &NewNode, parent: NodeRef, refusals: u32) -> NewNode {
         let NewNode::Directory { placement: Some(placement) } = *node else { return node.clone() };
         let is_known = |group| self.fs.volume.level(group) >= YIELD_LEVEL;
@@ -39,10 +43,10 @@ impl Names<'_> {
         }
     }
 
-    /// The group of a new directory in `parent`, if the nearest rule above it gives one. A group that is down gives way
-    /// to the inherited one. That is decided before anything is sent, so no outcome is in doubt.
+    /// The group of a new directory in `parent`, if the nearest rule above it gives one. If that group is down, the
+    /// directory inherits its group instead. This is decided before anything is sent, so no outcome is in doubt.
     pub(super) async fn group_of_unit(self, parent: NodeRef) -> Option<GroupId> {
-        // A unit would be down with its region.
+        // A tree with `--survive` gets no units, because a unit would be down with its region.
         if self.is_surviving(parent.home) {
             return None;
         }

@@ -1,4 +1,8 @@
 //! Fetches blobs ahead of their readers: further on in a file, and in the next files of a directory.
+//!
+//! The decisions are in `client-core`; this module does the fetching. A file's `Streams` follow its sequential readers,
+//! and name the range to fetch ahead of each, up to a *window* of bytes. `ScanDetector` recognises a *scan*, a program
+//! that reads a directory's files whole, one after the other, and plans which *siblings* to fetch next.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,12 +23,14 @@ use crate::fs::encryption::Span;
 use crate::fs::file::OpenFile;
 use crate::fs::names::PAGE_ENTRIES;
 
-/// Files of one plan that are fetched at once, and blobs of one such file. Readers need some of a bucket's requests.
+/// Siblings that are fetched at once. The bound leaves some of a bucket's concurrent requests to readers.
 const FILES_AT_ONCE: u64 = 32;
+/// Blobs that are fetched of one sibling.
 const BLOBS_PER_FILE_MAX: usize = 32;
 /// Blobs that are fetched at once of a file that is read in no order.
 const REST_BLOBS_AT_ONCE: usize = 8;
-/// A program that has not come so far may only want a header, and is not worth whole blobs from the disk cache.
+/// Blobs are preloaded from the disk cache into memory only for reads from this offset on. Before it, a program may
+/// only want a header.
 const PRELOAD_OFFSET_MIN: u64 = 1 << 20;
 /// Metadata that take longer are of no use to a prefetch.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,6 +38,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 /// The scans of directories on one mount.
 pub(super) struct Scans {
     detector: Mutex<ScanDetector>,
+    /// The instant from which the detector's times are counted.
     began: Instant,
 }
 
@@ -49,11 +56,14 @@ impl Reads<'_> {
         let (store, size) = (&blobs.store, map.attr.size);
         let window = store.window_bytes(&first, self.fs.limits.read_ahead_blobs as usize);
         let is_expected_whole = read.start == 0 && self.begin_file(store, map, &first, window);
+
         let mut streams = file.streams.lock();
         if read.start == 0 {
             self.state.backoff.lock().prepare(&mut streams);
         }
         let step = streams.read(read.clone(), size, window, is_expected_whole);
+
+        // Fetch the pieces in `step.ahead` until the store takes no more. The next read continues from there.
         let behind = map.pieces(step.ahead.start, map.known_to().min(size).max(step.ahead.start));
         for piece in behind.take_while(|piece| !step.ahead.is_empty() && piece.offset < step.ahead.end) {
             let end = if step.is_sequential { piece.end() } else { piece.end().min(step.ahead.end) };
@@ -86,13 +96,14 @@ impl Reads<'_> {
         if step.is_sequential { Access::Sequential } else { Access::Scattered }
     }
 
-    /// The last handle of a file is closed.
+    /// The last handle of a file is closed: learns whether reading ahead from its start was worthwhile.
     pub(in crate::fs) fn close_file(self, file: &OpenFile) {
         let streams = file.streams.lock();
         self.state.backoff.lock().learn(&streams);
     }
 
-    /// Fetches all blobs of the map, for as long as the file is open and they cost nothing.
+    /// Fetches all blobs of the map while the file is open, if they are free: they come from within the region, and the
+    /// disk cache has room.
     fn load_rest(self, store: &BlobStore, map: &FileMap) {
         let wanted = BTreeSet::from_iter(map.pieces_behind(0).filter_map(blob_of));
         let fs = self.fs.clone();
@@ -131,6 +142,7 @@ impl Reads<'_> {
         plan.is_expected_whole
     }
 
+    /// Lists a directory in the background for the detector, if that asks for it, so that it knows the next files.
     fn list_for_scan(self, dir: NodeRef) {
         // A directory's size is the number of its entries.
         let entries = self.fs.volume.cache().attr_hint(dir.home, dir.ino).map_or(0, |attr| attr.size);
@@ -166,6 +178,7 @@ impl Reads<'_> {
         siblings.for_each_concurrent(at_once as usize, |sibling| self.load_start(sibling.node, window)).await;
     }
 
+    /// Fetches the blobs that hold the first `bytes` of a file.
     async fn load_start(self, node: NodeRef, bytes: u64) {
         let Some(blobs) = &self.fs.blobs else { return };
         let map = match self.fs.volume.cache().map(node.home, node.ino).filter(|map| map.covers(0, 1)) {

@@ -1,4 +1,8 @@
-//! Reading: the metadata's map of the file, blobs, and over both what this mount has written.
+//! Reads a range of a file.
+//!
+//! The file's *map*, from the metadata, lists its committed *pieces*: ranges that are in a blob, inline or zeros. A
+//! read fetches the pieces that it touches, and lays the *overlay* over them: the writes of this mount that are not
+//! committed yet. An uncommitted append has no offset yet, so a read beyond the committed size flushes appends first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +32,7 @@ use crate::fs::writes::state::ReadOverlay;
 use crate::fs::{FsResult, log_errno};
 use crate::{blob_ids, waiting};
 
-/// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
+/// A request for a file's map covers at least this many bytes, so that a sequential reader seldom asks.
 pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
 /// Pieces of one read that are fetched at once.
 const PIECES_AT_ONCE: usize = 64;
@@ -80,6 +84,7 @@ impl<'a> Reads<'a> {
         let file = self.fs.table.file(node.ino);
         let to = offset.saturating_add(u64::from(size));
         let (mut refused, began) = (Errno::EIO, Instant::now());
+        // Only the first attempt may use the cached map.
         for fresh in 0..MAPS_MAX {
             let mut overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
             let mut map = self.map(node, offset, to, fresh > 0).await?;
@@ -92,12 +97,14 @@ impl<'a> Reads<'a> {
                 overlay = file.overlay(offset, to);
                 map = self.map(node, offset, to, fresh > 0).await?;
                 if !waiting.is_empty() {
+                    // If the appends were sent meanwhile, the new map may include them already.
                     if !file.waiting_appends().is_some_and(|now| now.starts_with(&waiting)) {
                         continue;
                     }
                     overlay.append(map.attr.size, &waiting, (offset, to));
                 }
             }
+
             let end = to.min(map.attr.size.max(overlay.end));
             if offset >= end {
                 return Ok(Bytes::new());
@@ -111,6 +118,7 @@ impl<'a> Reads<'a> {
                 .await
                 .inspect(|bytes| self.fs.traffic.note_read(bytes.len()))
             {
+                // The map has ended before the range and the file.
                 Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
                 Ok(bytes) => return Ok(bytes),
                 // The store gives up before the deadline if another try would not end in time.
@@ -158,12 +166,14 @@ impl<'a> Reads<'a> {
         }
     }
 
+    /// Reads `from..to`, and returns it appended to `head`.
     async fn read_on(self, node: NodeRef, head: Bytes, from: u64, to: u64) -> FsResult<Bytes> {
         let tail = Box::pin(self.read(node, from, u32::try_from(to - from).unwrap_or(u32::MAX))).await?;
         Ok([head, tail].concat().into())
     }
 
-    /// The map of a file where it covers `offset`, and as far as one answer goes.
+    /// The map of a file from `offset` on. It ends before `to` if one answer cannot hold that much. With `fresh`, the
+    /// cached map is not used.
     pub(in crate::fs) async fn map(self, node: NodeRef, offset: u64, to: u64, fresh: bool) -> FsResult<Arc<FileMap>> {
         if !fresh
             && let Some(map) = self.fs.volume.cache().map(node.home, node.ino)
@@ -200,6 +210,7 @@ impl<'a> Reads<'a> {
         }
     }
 
+    /// Fetches the pieces of a range and lays the overlay over them. Holes read as zeros.
     async fn assemble(self, map: &FileMap, overlay: &ReadOverlay, read: Range<u64>, access: Access) -> FsResult<Bytes> {
         let Range { start: from, end: to } = read;
         if let Some(whole) = only_piece(map, overlay, from, to) {
@@ -229,6 +240,7 @@ impl<'a> Reads<'a> {
         }
     }
 
+    /// As `assemble`, without waiting. `None` if a blob would have to be fetched.
     fn assemble_cached(self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Bytes> {
         if let Some(whole) = only_piece(map, overlay, from, to) {
             return match whole.source {
@@ -277,6 +289,7 @@ impl<'a> Reads<'a> {
         })
     }
 
+    /// Fetches bytes of a blob as it is stored, so before any decryption.
     async fn fetch_stored(self, range: &BlobRange, wanted: Range<u32>, access: Access) -> Result<Bytes, Error> {
         if let Some(bytes) = self.blob_pending(range.blob, &wanted) {
             return Ok(bytes);
@@ -285,7 +298,8 @@ impl<'a> Reads<'a> {
         if let Some(error) = self.state.missed.lately(range.blob) {
             return Err(error);
         }
-        // Uncommitted data name a diverted blob as it was submitted.
+        // A blob that was diverted to another region's bucket has another name there. Uncommitted data still have the
+        // name under which it was submitted.
         let blob = BlobRef { id: blobs.uploader.stored_as(blob_ids::object_id(range.blob)), ..blob_ref(range) };
         let since = waiting::since();
         let getting = match access {
@@ -311,6 +325,7 @@ impl<'a> Reads<'a> {
         Err(error)
     }
 
+    /// `len` bytes of a blob from the cache or a pending upload. Never waits.
     fn blob_at_hand(self, range: &BlobRange, len: u64) -> Option<Bytes> {
         let blobs = self.fs.blobs.as_ref()?;
         let span = span_of(range, len);
@@ -330,9 +345,9 @@ impl<'a> Reads<'a> {
         Some(())
     }
 
-    /// A blob that is still on its way to the bucket.
+    /// Bytes of a blob whose upload has not ended.
     fn blob_pending(self, blob: BlobId, wanted: &Range<u32>) -> Option<Bytes> {
-        // Only this session's own blobs can be.
+        // Only this session's own blobs can be in its uploader.
         if blob.writer != self.fs.volume.session().0 {
             return None;
         }

@@ -21,6 +21,7 @@ pub(super) struct State {
     missed: content::FailedFetches,
     /// `None` if the mount does not prefetch for directories.
     scans: Option<ahead::Scans>,
+    /// Limits read-ahead at the start of files after programs have read only the headers of several.
     backoff: parking_lot::Mutex<client_core::streams::Backoff>,
 }
 

@@ -13,12 +13,12 @@ use crate::errno::Errno;
 use crate::fs::FsResult;
 use crate::fs::blobs::blob_ref;
 
-/// One step ends after so many blobs, so that its caller can show progress.
+/// One call ends after this many blobs, so that its caller can show progress.
 const STEP_BLOBS: usize = 32;
 const BLOBS_AT_ONCE: usize = 8;
 
 impl Reads<'_> {
-    /// Acts on the next blobs of a file from an offset on.
+    /// Applies `action` to the next blobs of a file from `offset` on. The result says where to continue.
     pub async fn warm(self, node: NodeRef, action: Warm, offset: u64) -> FsResult<Warmed> {
         let store = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store;
         // Reading ahead would load what is only to be looked for, or evicted.

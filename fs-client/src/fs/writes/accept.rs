@@ -1,4 +1,8 @@
 //! Accepting writes into a file's buffer, with back-pressure. `flush.rs` commits them.
+//!
+//! A write that was accepted stays buffered even if its flush fails, so all checks for room come before it is accepted.
+//! Afterwards the writer may have to *settle*: to start the uploads of full blobs, and to flush while too much is
+//! buffered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,6 +59,7 @@ impl Writes<'_> {
                 // Otherwise a writer that never closes would upload for ever.
                 return Err(Errno::EDQUOT);
             }
+
             let too_long = write.append && state.append_bytes() + write.bytes.len() > APPENDS_MAX;
             // Accepted data stay even if their flush fails, so there must be room first. A file with an empty buffer
             // writes through: it need not wait for another file that cannot be flushed.
@@ -64,7 +69,8 @@ impl Writes<'_> {
             if too_long || no_room || no_bucket || !state.try_fence(fence) || !state.try_write(write, Instant::now()) {
                 return Ok(WriteOutcome::FlushFirst);
             }
-            // Programs that read what they have written open their files for both.
+            // Copy the write for the mount's next process, in case of a crash. Only files that are open for reading and
+            // writing get copies: programs that read what they have written open their files that way.
             if file.kernel_view.may_be_mapped() {
                 file.keep(state, write, self.fs.limits.dirty_bytes_max);
             }
@@ -128,6 +134,7 @@ impl Writes<'_> {
         self.state.dirty_bytes.load(Ordering::Relaxed)
     }
 
+    /// True if the buffers of all files together are so large that writers must flush.
     fn is_full(self) -> bool {
         self.buffered_bytes() > self.fs.limits.dirty_bytes_max / 2
     }
@@ -151,6 +158,8 @@ impl Writes<'_> {
         Ok(())
     }
 
+    /// Hands each buffered segment that fills a blob to the uploader, and replaces its bytes by a reference to the
+    /// blob. Commits nothing.
     async fn upload_full(self, file: &OpenFile) -> FsResult<()> {
         let Some(blobs) = &self.fs.blobs else { return Ok(()) };
         let _work = file.work.lock().await;
@@ -163,8 +172,9 @@ impl Writes<'_> {
                 return Ok(());
             };
             let (id, bytes) = blobs.encode(self.fs.session(), &encoding, bytes).await;
-            // A long file could push everything else out of the cache. Copies that it must wait for are made from there,
-            // though.
+
+            // A long file could push everything else out of the cache, so its blobs bypass it. That does not apply if
+            // the writer must wait for copies in other regions, because those are made from the cache.
             let end = self.with_state(file, |state| state.buffered_writes().map_or(0, WriteBuffer::end));
             let is_streamed = end > CACHED_BYTES_MAX
                 && !blobs.store.has_room_for_written(end)
@@ -174,6 +184,8 @@ impl Writes<'_> {
             if let Ok(blob) = &submitted {
                 self.start_copies(file, blob, bytes);
             }
+
+            // Writers went on meanwhile, and may have overwritten the whole chunk. Its blob is then deleted.
             let unused = self.with_state(file, |state| {
                 let blob = submitted.as_ref().map(blob_range);
                 if let Ok(blob) = &blob {

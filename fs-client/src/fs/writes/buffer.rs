@@ -1,8 +1,11 @@
 //! A buffer of one file's uncommitted writes at offsets. Does no I/O.
 //!
-//! Bytes collect in memory. A segment that fills a blob is frozen, uploaded while the writer goes on, and then held as
-//! a reference. A flush takes everything ([`WriteBuffer::take`]); if it fails, [`WriteBuffer::restore`] puts the data
-//! back below newer writes.
+//! Bytes collect in memory, in *segments*: contiguous ranges of the file. A segment that fills a blob is *frozen*, that
+//! is made immutable, as a numbered *chunk*. The chunk is uploaded while the writer goes on, and later writes may cut
+//! its segment. What is left of it then becomes a reference to the blob.
+//!
+//! A flush takes everything ([`WriteBuffer::take`]); if it fails, [`WriteBuffer::restore`] puts the data back below
+//! newer writes.
 
 use std::collections::BTreeMap;
 
@@ -92,9 +95,10 @@ impl Overlay {
 #[derive(Clone, Debug, Default)]
 pub struct WriteBuffer {
     segments: BTreeMap<u64, Segment>,
+    /// The total length of the segments in `Data::Memory`.
     memory_bytes: usize,
     next_chunk: u64,
-    /// Where segments have grown to whole blobs; some may have been cut since.
+    /// The offsets of segments that have grown to whole blobs; some may have been cut since.
     full: Vec<u64>,
     /// Blobs of which parts were overwritten.
     cut: Vec<BlobId>,
@@ -263,7 +267,7 @@ impl WriteBuffer {
         self.segments.values()
     }
 
-    /// A buffer of such segments.
+    /// Builds a buffer from segments. Where they overlap, later ones win.
     pub fn from_segments(segments: impl IntoIterator<Item = Segment>) -> WriteBuffer {
         let mut buffer = WriteBuffer::default();
         for segment in segments {
@@ -313,7 +317,7 @@ impl WriteBuffer {
         self.segments.range(begin..).map(|(_, segment)| segment).take_while(move |segment| segment.offset < to)
     }
 
-    /// A rewrite within one segment in memory needs no cutting.
+    /// Writes in place if the range lies within one mutable segment, which then needs no cutting. False otherwise.
     fn overwrite(&mut self, offset: u64, bytes: &[u8]) -> bool {
         let Some((_, segment)) = self.segments.range_mut(..=offset).next_back() else { return false };
         if segment.end() < offset + bytes.len() as u64 {
@@ -359,7 +363,7 @@ impl WriteBuffer {
         self.segments.insert(segment.offset, segment);
     }
 
-    /// Forgets `from..to`, cutting what reaches beyond.
+    /// Discards the range `from..to`. A segment that overlaps it keeps its parts outside the range.
     fn remove(&mut self, from: u64, to: u64) {
         if from >= to {
             return;

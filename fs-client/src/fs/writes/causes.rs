@@ -1,8 +1,12 @@
 //! Causal dependencies on drafts.
 //!
-//! No effect may be visible before its cause. So a draft is published, without content, before anything that may depend
-//! on it: the next change by its author or by a thread that has seen it, and their writes to other files. Communication
-//! outside the file system is invisible here, which is why drafts are short-lived.
+//! A *draft* is a new, open file that only this mount knows so far. Other clients must not see an effect before its
+//! cause, such as a later change by a program that has created or seen the draft. So a draft is *published*, that is
+//! created in the metadata without content, before anything that may depend on it: the next change by its author or by
+//! a thread that has seen it, and their writes to other files.
+//!
+//! A draft is known either to its author alone or to everybody. Communication outside the file system is invisible
+//! here, which is why drafts are short-lived.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,7 +69,7 @@ impl Draft {
         thread == ANYBODY || self.is_known_to_everybody() || self.known_to.load(Ordering::Relaxed) == thread
     }
 
-    /// Includes the draft's own dependencies, so that no thread knows of a draft without them.
+    /// Also marks the author's earlier drafts, so that no thread knows of a draft without its dependencies.
     fn mark_known_to_everybody(&self, open: &DraftsByName) {
         for (_, draft) in open.values().filter(|(_, draft)| draft.led_to(self)) {
             draft.known_to.store(ANYBODY, Ordering::Relaxed);
@@ -73,7 +77,7 @@ impl Draft {
         self.known_to.store(ANYBODY, Ordering::Relaxed);
     }
 
-    /// True if this is known to be an earlier draft of the same thread.
+    /// True if this draft is older than `later`, and both are known only to the same thread.
     fn led_to(&self, later: &Draft) -> bool {
         let author = later.known_to.load(Ordering::Relaxed);
         author != ANYBODY && self.known_to.load(Ordering::Relaxed) == author && self.number < later.number
@@ -89,6 +93,7 @@ impl Drafts {
         let open = self.open.lock();
         for (file, draft) in open.values().filter(|(_, draft)| !draft.is_known_to_everybody()) {
             let is_author = thread != ANYBODY && draft.is_known_to(thread);
+            // Either another thread sees the draft, or a thread that knows it writes to another file.
             if (file.ino == ino && !is_author) || (file.ino != ino && writes && draft.is_known_to(thread)) {
                 draft.mark_known_to_everybody(&open);
             }

@@ -1,5 +1,9 @@
-//! Rewrites a file's storage as [`client_core::compaction`] plans it: reads the pieces, uploads them as one blob to
-//! every region that must have it, and sends the update. A compactor that dies leaves at most strays for the sweep.
+//! *Compaction* moves a file's *pieces* (ranges of blobs, and inline bytes) into new blobs, to save space and requests.
+//!
+//! [`client_core::compaction`] plans it, as one *batch* of pieces for each new blob. This module reads a batch's
+//! pieces, uploads them as one blob to every region that must have it, and sends the update. That update skips the
+//! ranges that were overwritten meanwhile. A compactor that dies leaves at most unreferenced blobs, which the sweep
+//! deletes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,8 +31,9 @@ use crate::error::{Error, Result};
 use crate::fs::encryption::Span;
 use crate::fs::{Fs, MOVES_MAX};
 
-/// New blobs of one file that are under way, and requests for the pieces of each.
+/// New blobs of one file that are under way at once.
 const BATCHES_AT_ONCE: usize = 2;
+/// Concurrent requests for the pieces of one new blob.
 const READS_AT_ONCE: usize = 16;
 
 /// How to compact.
@@ -60,6 +65,7 @@ pub struct Compacted {
 pub(super) struct Upload {
     /// Must be sent even if a put has failed: it then only discards the blob.
     pub(super) rewrite: Rewrite,
+    /// Whether all puts have succeeded.
     pub(super) stored: Result<()>,
 }
 
@@ -69,7 +75,8 @@ impl<'a> Writes<'a> {
         self.compact_from(node, how, None)
     }
 
-    /// As [`Writes::compact`]. A file that went to the log first has an `origin`.
+    /// As [`Writes::compact`]. `origin` is given for a small file that was committed inline before its upload (see
+    /// `log_first.rs`), and names its writer's region.
     pub(super) fn compact_from(
         self,
         mut node: NodeRef,
@@ -90,7 +97,8 @@ impl<'a> Writes<'a> {
                     let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch, origin).await? };
                     Ok::<_, Error>((bytes, batch.pieces.len() as u64))
                 };
-                // After a failure the others still end, so that their blobs become referenced or garbage.
+                // If one batch fails, the concurrent ones still finish, so that their blobs become referenced or
+                // garbage.
                 for several in batches.chunks(BATCHES_AT_ONCE) {
                     for rewritten in futures::future::join_all(several.iter().cloned().map(rewrite)).await {
                         if let (bytes @ 1.., pieces) = rewritten? {
@@ -104,6 +112,7 @@ impl<'a> Writes<'a> {
         })
     }
 
+    /// Chooses the batches for a part of a file, and the regions that must get each new blob.
     pub(super) async fn plan(
         self,
         node: NodeRef,
@@ -113,6 +122,7 @@ impl<'a> Writes<'a> {
     ) -> Result<Vec<Batch>> {
         let local = self.local_region()?;
         let recorded = origin.map(|origin| origin.substitute.unwrap_or(origin.region));
+        // Only their writer compacts tails alone, so they were written in this region.
         let writer = recorded.or((how.scope == Scope::Tails).then_some(local));
         let may_sync = layout.has_tails && !layout.regions.is_empty();
         let sync = if may_sync { self.inode_policy(node).await?.sync } else { 0 };
@@ -151,7 +161,7 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Returns the bytes that have moved.
+    /// Uploads one batch and commits its blob. Returns the number of bytes that have moved.
     async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<Origin>) -> Result<u64> {
         let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
         let op = match origin.filter(|_| self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL) {
@@ -169,6 +179,7 @@ impl<'a> Writes<'a> {
         }
     }
 
+    /// Reads a batch's pieces and puts them as one blob into all its regions. The caller sends the resulting rewrite.
     pub(super) async fn upload_batch(self, node: NodeRef, batch: &Batch) -> Result<Upload> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
@@ -180,7 +191,8 @@ impl<'a> Writes<'a> {
         let mut rewrite =
             batch.rewrite(node, StoredBlob { id: blob_ids::blob_id(id), len: blob.len_bytes, crc32c: blob.crc32c });
         if uploaded.is_err() {
-            // The collector then deletes it from the buckets that have it.
+            // A rewrite without ranges makes the blob garbage, so the collector deletes it from the buckets that have
+            // it.
             rewrite = Rewrite { places: Vec::new(), ranges: Vec::new(), ..rewrite };
         }
         Ok(Upload { rewrite, stored: uploaded.map_err(Error::from) })
@@ -206,6 +218,7 @@ async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
         }
         at += piece.len as usize;
     }
+
     let read = |(blob, pieces): (StoredBlob, Vec<(Range<u32>, usize)>)| async move {
         let start = pieces.iter().map(|(range, _)| range.start).min().unwrap_or(0);
         let end = pieces.iter().map(|(range, _)| range.end).max().unwrap_or(0);

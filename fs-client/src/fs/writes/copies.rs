@@ -3,6 +3,10 @@
 //!
 //! A writer makes its copies [before its commit](super::early_copies). Only blobs that are older than the policy, or
 //! than the mount's knowledge of it, are copied here, as a replicator would.
+//!
+//! A policy names the regions that keep copies of a file's blobs; its `sync` is the number of other regions that a
+//! writer waits for. *Replicators* are the nodes' tasks that make pending copies in the background. A region is
+//! *suspended* after a failover has given it up. `Unsynced` records what an open file still has to wait for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +41,8 @@ use crate::handover::{Handover, Record, RecordList};
 
 /// Copies under way per file and region.
 pub(super) const COPIES_AT_ONCE: usize = 8;
-/// An older copy is not reported: it may have been lost since, and replicators have looked at it anyway.
+/// A copy that is older than this is not reported to its group: it may have been lost since, and replicators have
+/// looked at it anyway.
 const REPORTED_AGE_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -71,8 +76,8 @@ impl Writes<'_> {
         *self.state.suspensions.write() = suspensions;
     }
 
-    /// What writers in a group wait for under a policy. The mount's topology may be old, so it only says whether to ask
-    /// the group, whose answer includes all of this mount's updates.
+    /// The policy that writers in the group `home` must meet, given the suspended regions. The mount's topology may be
+    /// old, so it only decides whether to ask the group, whose answer includes all of this mount's updates.
     pub(in crate::fs) async fn in_effect(self, policy: InodePolicy, home: GroupId) -> FsResult<InodePolicy> {
         if !self.state.suspensions.read().affect(&policy.regions) || self.fs.volume.level(home) < SUSPENSION_LEVEL {
             return Ok(policy);
@@ -104,13 +109,15 @@ impl Writes<'_> {
         }
     }
 
-    /// The regions that may take a file's new blobs. Contents go nowhere that no policy names.
+    /// The regions that may take a file's new blobs while the local bucket fails. Contents go nowhere that no policy
+    /// names.
     pub(super) fn fallback(self, file: &OpenFile) -> Fallback {
         let (ino, parent) = (file.ino, file.draft().map(|draft| draft.parent()));
         self.fallback_of(move |fs| parent.unwrap_or_else(|| fs.node(ino)))
     }
 
-    /// The same by the policy of the inode that `find` gives when the bucket has failed.
+    /// As `fallback`, by the policies of the inode that `find` returns and of its group. `find` is called only when the
+    /// bucket has failed.
     pub(super) fn fallback_of(self, find: impl Fn(&Fs) -> NodeRef + Copy + Send + Sync + 'static) -> Fallback {
         let this = Arc::downgrade(self.fs);
         Arc::new(move || {
@@ -131,7 +138,8 @@ impl Writes<'_> {
         })
     }
 
-    /// Whether the inode waits for other regions, if that is known without a request.
+    /// Whether `close` and `fsync` of the inode must wait for other regions. `None` if that is unknown without a
+    /// request.
     pub(super) fn may_wait_for_copies(self, ino: InodeId) -> Option<bool> {
         let home = self.fs.table.home(ino);
         if self.fs.volume.level(home) < COPIES_LEVEL {
@@ -139,12 +147,14 @@ impl Writes<'_> {
         }
 
         let by_policy = self.fs.volume.cache().attr_hint(home, ino).map(|attr| attr.waits_for_copies());
-        // Only the wait reports a discarded update, and the failover may have discarded the policy with it.
+        // Only `await_copies` reports an update that a failover has discarded, and the failover may have discarded the
+        // policy with it.
         let has_loss = self.fs.volume.update_positions().is_some_and(|positions| positions.has_unreported_loss(ino));
         if has_loss { Some(true) } else { by_policy }
     }
 
-    /// The same for an open file, by the latest that is known: `fsync` of other files must need no request.
+    /// As `may_wait_for_copies`, but falls back on the file's last lookup: `fsync` of a file without `sync` must need
+    /// no request.
     pub(super) fn waits_for_copies(self, file: &OpenFile) -> bool {
         self.may_wait_for_copies(file.ino).unwrap_or_else(|| self.fs.table.waited_for_copies(file.ino))
     }
@@ -194,7 +204,7 @@ impl Writes<'_> {
     }
 
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
-    /// Fails if a force has discarded one of this mount's updates of the inode.
+    /// Fails if a failover has discarded one of this mount's updates of the inode.
     pub(super) async fn await_copies(self, node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
         let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
         self.await_buckets_and_logs(node, blobs).await?;
@@ -217,6 +227,8 @@ impl Writes<'_> {
         Ok(())
     }
 
+    /// Makes the missing copies of `blobs`, and meanwhile waits until the logs that this mount has seen are in enough
+    /// regions. Starts again if the file has moved to another group.
     async fn await_buckets_and_logs(self, mut node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
         let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
         for _ in 0..MOVES_MAX {
@@ -229,6 +241,8 @@ impl Writes<'_> {
             let policy = self.in_effect(self.inode_policy(node).await?, node.home).await?;
             let further = with_buckets(store, |buckets| buckets.further(&policy));
             let late = self.late_copies(store, &policy, blobs);
+
+            // For the logs, the writer's own region counts too if the policy names it.
             let own = policy.regions.iter().find(|region| store.share_bucket(Region(**region), store.local()));
             let regions = further.among.iter().copied().chain(own.copied());
             let names = regions.filter_map(|region| store.region_name(Region(region))).collect();
@@ -248,7 +262,8 @@ impl Writes<'_> {
         Err(Errno::ESTALE)
     }
 
-    /// The blobs that are in too few buckets, by what they need. Another region's blob may need this one's bucket.
+    /// The blobs that are in too few buckets, grouped by the copies that they need. A blob of another writer may need a
+    /// copy in the local bucket.
     fn late_copies(
         self,
         store: &BlobStore,
@@ -264,7 +279,8 @@ impl Writes<'_> {
         late
     }
 
-    /// Refuses a rename that would take a file or a name to a group which a region of its `sync` policy does not follow.
+    /// Refuses with `EPERM` a rename that would take a file or its name into a group without a replica in one of the
+    /// regions of the file's `sync` policy. A writer could not wait for that region there.
     pub async fn check_rename(self, node: NodeRef, from_parent: NodeRef, to_parent: NodeRef) -> FsResult<()> {
         let name_moves = from_parent.home != to_parent.home;
         let may_move = (name_moves || node.kind == FileKind::File) && node.home != to_parent.home;
@@ -290,7 +306,8 @@ impl Writes<'_> {
         Ok(())
     }
 
-    /// Spares the replicators a look at the copies that this mount has made. Nobody waits for that.
+    /// Reports the copies that this mount has made to their group, which spares the replicators a look at them. Runs in
+    /// the background.
     fn report_early_copies(self, home: GroupId, blobs: &BTreeMap<StoredBlob, Holders>) {
         let mut made: BTreeMap<u16, Vec<StoredBlob>> = BTreeMap::new();
         for (blob, holders) in blobs.iter().filter(|_| self.fs.tenancy.is_none()) {
@@ -312,7 +329,8 @@ impl Writes<'_> {
         }
     }
 
-    /// Makes the copies of committed blobs that a region lacks.
+    /// Makes and reports the copies of committed blobs that a region lacks. Never returns `Ok(false)`, by which
+    /// `enough` would exempt the region.
     async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<bool> {
         let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
         store.region_name(target).ok_or_else(unknown)?;
@@ -338,6 +356,7 @@ impl Writes<'_> {
         Ok(true)
     }
 
+    /// Tells the group that these pending copies, each given with the number of its task, are in the region `target`.
     async fn report(self, home: GroupId, done: Vec<(StoredBlob, u64)>, target: Region) -> Result<()> {
         let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
         for (blob, number) in done {
@@ -351,7 +370,8 @@ impl Writes<'_> {
         Ok(())
     }
 
-    /// A tenant cannot report copies.
+    /// Polls until replicators have copied the blobs to `target`; for a tenant, which cannot report copies itself. The
+    /// deadline restarts with each finished copy.
     async fn await_replicators(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
         for part in blobs.chunks(TASKS_MAX) {
             let (mut left, mut since) = (part.len(), Instant::now());
@@ -392,14 +412,18 @@ fn pending_tasks(blobs: &[StoredBlob], places: Vec<Option<Places>>, target: Regi
 #[derive(Debug)]
 pub struct Unsynced {
     ino: InodeId,
+    /// The number of committed updates that had to wait for other regions.
     committed: u64,
+    /// How many of those updates are known to have reached enough regions.
     synced: u64,
+    /// The committed blobs that no wait has covered yet, each with the regions that are known to have it.
     blobs: BTreeMap<StoredBlob, Holders>,
     pub(super) early: EarlyCopies,
-    /// The blobs that the file had when a handle below this number was opened are among them, or are synced.
+    /// For handles below this number, all blobs that the file had at their opening are in `blobs`, or are synced.
     listed_below: u64,
-    /// Some are updates of an earlier process, whose blobs are unknown.
+    /// Some of the updates are those of the mount's previous process, so their blobs are unknown.
     is_inherited: bool,
+    /// Tells the mount's next process whether any update is unsynced.
     records: RecordList,
 }
 
@@ -447,6 +471,7 @@ impl Unsynced {
         (self.committed, self.blobs.clone())
     }
 
+    /// Records that a wait has succeeded for what `outstanding` returned before it. Later updates stay unsynced.
     fn settle(&mut self, updates: u64, blobs: &BTreeMap<StoredBlob, Holders>) {
         self.synced = self.synced.max(updates);
         self.record();

@@ -7,6 +7,9 @@
 //!
 //! A draft ends when the file is flushed, when an operation needs it in the metadata, before any change that may
 //! causally depend on it (see [`super::causes`]), or after [`DRAFT_AGE_MAX`].
+//!
+//! To *publish* a draft is to create its file without content; to *settle* it is to flush it with its content. If the
+//! file ends up under another inode number, the draft's number *stands for* that inode while its handles are open.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -69,6 +72,7 @@ pub(super) type DraftsByName = HashMap<(InodeId, Bytes), (Arc<OpenFile>, Arc<Dra
 pub(in crate::fs) struct Drafts {
     creation: Creation,
     pub(super) open: Mutex<DraftsByName>,
+    /// The `number` of the next draft.
     next: AtomicU64,
     numbers: Mutex<BTreeMap<GroupId, ReservedInodes>>,
     /// The keeper task is polling; otherwise `first` wakes it.
@@ -80,6 +84,7 @@ pub(in crate::fs) struct Drafts {
 #[derive(Debug, Default)]
 struct ReservedInodes {
     left: Vec<Range<u64>>,
+    /// A request for more numbers is under way.
     is_asking: bool,
 }
 
@@ -184,6 +189,7 @@ impl Writes<'_> {
         // Stale attributes will do: the group decides at creation what the file inherits.
         let above = self.fs.volume.cache().attr_hint(parent.home, parent.ino)?;
         let placement = self.fs.table.placement(parent.ino).unwrap_or(above.placement);
+        // The draft takes an inode number of the directory's group, so new files must be placed in that group.
         let lives_there = placement == parent.home && above.placement == parent.home;
         let is_removed = above.nlink == 0;
         // With a default ACL, the group decides the file's permissions. A data policy is an xattr too.
@@ -198,6 +204,7 @@ impl Writes<'_> {
         {
             return None;
         }
+
         self.fs.check_writable(parent).ok()?;
         let entry = &self.fs.squashed(entry);
         let ino = self.take_number(parent.home)?;
@@ -217,6 +224,7 @@ impl Writes<'_> {
             known_to: AtomicU32::new(author),
             is_due: AtomicBool::new(false),
         });
+
         self.fs.table.open(ino, FileKind::File, parent.home);
         let file = self.fs.table.file(ino)?;
         file.is_new.store(true, Ordering::Relaxed);
@@ -266,7 +274,8 @@ impl Writes<'_> {
         self.fs.table.file(ino)?.draft().map(|draft| draft.attr.clone())
     }
 
-    /// As [`Fs::node`], but first flushes a draft, which may become another file, or a former draft that has.
+    /// As [`Fs::node`], but first flushes the file if it is a draft, which may become another inode, or a former draft
+    /// that stands for another inode.
     pub async fn settled_node(self, ino: InodeId) -> FsResult<NodeRef> {
         if let Some(file) = self.fs.table.file(ino)
             && (file.draft().is_some() || self.fs.table.stands_for(ino).is_some())
@@ -356,7 +365,7 @@ impl Writes<'_> {
     ) -> Result<(), Failure> {
         let placed = match refusal {
             OpError::Exists(there) => self.write_there(file, draft, there).await,
-            // The number is not one of this session's any more.
+            // The draft's inode number is no longer reserved for this session.
             OpError::Errno(metadata::wire::outcome::Errno::Invalid) => {
                 self.state.drafts.numbers.lock().entry(draft.parent.home).or_default().left.clear();
                 self.create_elsewhere(file, draft).await
@@ -367,7 +376,8 @@ impl Writes<'_> {
                 {
                     Ok(())
                 }
-                // An inode number encodes the group of its birth, which is now another one.
+                // The directory has another home or placement now. The draft's number is of no use there, because an
+                // inode number encodes the group of its birth.
                 Ok(()) => self.create_elsewhere(file, draft).await,
                 Err(errno) => Err(errno),
             },

@@ -1,4 +1,8 @@
-//! fsync(2): commits what was answered before it was committed, which is buffered data, drafts and journal entries.
+//! fsync(2) and syncfs(2): commit the changes that were answered before they were committed, and report lost ones.
+//!
+//! Those changes are buffered data, *drafts* (new files that only this mount knows so far) and, with
+//! `durability=fsync`, the entries of *journals*. Under a data policy with `sync`, fsync also waits for the copies in
+//! other regions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,13 +40,15 @@ impl<'a> Writes<'a> {
         result
     }
 
-    /// The second half, after which the caller must not wait any more.
+    /// The second half of `flush_all`; `flushed` is the result of the first. It uses up the reports of losses, so the
+    /// caller must not wait for anything afterwards: an interruption would drop the report.
     pub(in crate::fs) async fn finish_flush_all(self, flushed: FsResult<()>) -> FsResult<()> {
         let result = flushed.and(self.sync_journals(None).await);
         self.fs.losses().name_unnoticed().first().map_or(result, |(_, errno)| Err(*errno))
     }
 
-    /// Fails once after any file has lost data, as syncfs(2) does. A failed `close` is no excuse: shells ignore it.
+    /// Fails once after any file has lost data, as syncfs(2) does. That includes losses that a failed `close` has
+    /// reported, because shells ignore its result.
     pub fn report_losses(self) -> FsResult<()> {
         if self.fs.losses().name_all().is_empty() { Ok(()) } else { Err(Errno::EIO) }
     }
@@ -80,6 +86,7 @@ impl<'a> Writes<'a> {
         let flushed = self.write_back_for(file, known_asker()).await;
         let committed = self.sync_journals(Some(file.ino)).await;
         self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(flushed).and(committed)?;
+
         let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
         let copied = if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) };
         // This wait, or another handle's, may have found that a failover has discarded an update.

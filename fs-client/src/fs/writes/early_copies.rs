@@ -4,6 +4,9 @@
 //! The far puts begin together with the local one, as a *head start*. They hold no room in the uploader, so that a
 //! region which is down delays no other file. The flush then makes up for whatever is missing, from the cache or the
 //! local bucket. Far copies that no update ever names are left to the sweep.
+//!
+//! A *data policy* names the regions that keep copies of a file's blobs. Its `sync` is the number of regions, besides
+//! the writer's, that a writer waits for.
 
 use std::collections::BTreeMap;
 use std::sync::Once;
@@ -36,7 +39,9 @@ pub(super) type Holders = BTreeMap<u16, Option<Instant>>;
 /// The copies of an open file's uncommitted blobs.
 #[derive(Debug, Default)]
 pub(super) struct EarlyCopies {
+    /// The tasks that began to copy blobs when those were submitted. Each returns the regions that it has reached.
     head_starts: BTreeMap<StoredBlob, JoinHandle<(Holders, Result<()>)>>,
+    /// The regions that are known to have each blob.
     holders: BTreeMap<StoredBlob, Holders>,
 }
 
@@ -53,7 +58,8 @@ impl EarlyCopies {
     }
 }
 
-/// Each blob with the value of its `fresh`.
+/// The blobs of these changes, each with true if it was written for them, and false if it is shared with an existing
+/// extent.
 fn named_blobs(changes: &[Change]) -> BTreeMap<StoredBlob, bool> {
     let named = |change: &Change| match change {
         Change::Blob { source, fresh, .. } => Some(((*source).into(), *fresh)),
@@ -62,12 +68,13 @@ fn named_blobs(changes: &[Change]) -> BTreeMap<StoredBlob, bool> {
     changes.iter().filter_map(named).collect()
 }
 
+/// Runs `decide` with the store's knowledge of the local region, and of which regions share a bucket.
 pub(super) fn with_buckets<T>(store: &BlobStore, decide: impl FnOnce(Buckets<'_>) -> T) -> T {
     let are_same = |one, other| store.share_bucket(Region(one), Region(other));
     decide(Buckets { local: store.local().0, are_same: &are_same })
 }
 
-/// The copies that a blob still needs.
+/// The copies that a blob still needs. A blob that `is_new` has been offered to the local bucket already.
 pub(super) fn need(
     store: &BlobStore,
     policy: &InodePolicy,
@@ -80,7 +87,8 @@ pub(super) fn need(
 }
 
 impl<'a> Writes<'a> {
-    /// The inode that has the policy of a file's new blobs.
+    /// The inode whose policy applies to a file's new blobs: the file, or its directory while the file is not created
+    /// yet.
     pub(super) fn policy_holder(self, file: &OpenFile) -> NodeRef {
         file.draft().map_or_else(|| self.fs.node(file.ino), |draft| draft.parent())
     }
@@ -125,6 +133,8 @@ impl<'a> Writes<'a> {
             let node = self.policy_holder(file);
             let policy = if named.is_empty() { None } else { self.sync_policy(node).await? };
             let Some(policy) = &policy else { return Ok(()) };
+
+            // A shared blob may have copies already, which its group knows.
             let shared: Vec<StoredBlob> = named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| *blob).collect();
             for part in shared.chunks(TASKS_MAX) {
                 let places = self.places(node.home, part.iter().map(|blob| blob.id).collect()).await?;
@@ -133,11 +143,14 @@ impl<'a> Writes<'a> {
                     file.unsynced.lock().early.holders.insert(*blob, stored.collect());
                 }
             }
+
             let copy = |blob: (StoredBlob, bool)| self.finish_copies(file, policy, blob);
             stream::iter(named).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
         })
     }
 
+    /// Awaits a blob's head start, if it has one, and then makes the copies that are still missing. The flag in `blob`
+    /// is true for a new blob.
     async fn finish_copies(self, file: &OpenFile, policy: &InodePolicy, blob: (StoredBlob, bool)) -> Result<()> {
         let (head_start, mut holders) = {
             let early = &mut file.unsynced.lock().early;
@@ -145,7 +158,8 @@ impl<'a> Writes<'a> {
         };
         let mut copied = Ok(());
         if let Some(task) = head_start {
-            // An old failure says nothing about the buckets now. A new one has used up the deadline.
+            // A head start that failed earlier says nothing about the buckets now, so the puts are repeated. One that
+            // fails during this wait has used up the deadline.
             let is_old = task.is_finished();
             if let Ok((reached, result)) = task.await {
                 holders.extend(reached);
@@ -180,7 +194,8 @@ impl<'a> Writes<'a> {
                 Ok(true)
             };
             match enough(need, put).await {
-                // `close` and `fsync` then wait for the replicators.
+                // The cache node that relays the puts cannot make them. `close` and `fsync` then wait for the
+                // replicators.
                 Err(Error::Data(error @ datastore::Error::Relay { class: ErrorClass::Caller, .. })) => {
                     static WARNING: Once = Once::new();
                     WARNING.call_once(|| {

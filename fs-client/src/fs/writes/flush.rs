@@ -12,6 +12,9 @@
 //! Data that were written under a lock are dropped once that has [expired](client_core::fence), also if in doubt.
 //!
 //! Blobs that no update has named, or only refused ones, are deleted when the file no longer needs them.
+//!
+//! A flush takes the buffered data as its *batch*, and works on a copy of that, its *delivery*. A *draft* is a new file
+//! that only this mount knows so far; its first update also creates it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +46,8 @@ use crate::{blob_ids, origin};
 const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
 
 /// If a draft's upload takes longer than this, the file is first created empty. That costs one more update, which quick
-/// uploads are spared. Shorter than [`crate::fs::attrs::inode::FLUSH_PATIENCE`], the time for which operations wait for the name.
+/// uploads are spared. Shorter than [`crate::fs::attrs::inode::FLUSH_PATIENCE`], the time for which operations wait for
+/// the name.
 const NAME_FIRST: Duration = Duration::from_millis(500);
 
 const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +59,7 @@ enum CommitOutcome {
     Done,
     /// The bytes do not fit inline.
     NotInline,
-    /// A blob was collected before the command arrived: a repeated one may come late.
+    /// A blob was garbage-collected before the command arrived, as can happen to a command that is repeated much later.
     BlobGone(BlobId),
 }
 
@@ -67,7 +71,7 @@ impl<'a> Writes<'a> {
         self.reported(file, self.fs.losses().report_once(file.ino)).and(flushed)
     }
 
-    /// As [`Writes::flush`], for close(2) of one of several handles. A loss stays owed to its `fsync`.
+    /// As [`Writes::flush`], for close(2) of one of several handles. The handle's `fsync` will still report a loss.
     pub async fn flush_for(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back_for(file, known_asker()).await;
         let is_close = recipient.handle != ErrorRecipient::mount().handle;
@@ -110,7 +114,8 @@ impl<'a> Writes<'a> {
         self.write_back_for(file, None).await
     }
 
-    /// As [`Writes::write_back`]. The data are a change of `writer`'s, so they are dropped if its earlier ones were lost.
+    /// As [`Writes::write_back`]. The data count as a change by the thread `writer`, so they are dropped if a journal
+    /// has lost that thread's earlier changes.
     pub(super) async fn write_back_for(self, file: &Arc<OpenFile>, writer: Option<Thread>) -> FsResult<()> {
         if !file.is_unsaved() {
             return Ok(());
@@ -129,7 +134,8 @@ impl<'a> Writes<'a> {
         flushed
     }
 
-    /// A flush behind another one begins its deadline late. Its caller's runs from the arrival, if the bucket has failed.
+    /// Waits for a flush that is queued behind another, and whose own deadline therefore starts late. Once a deadline
+    /// has passed since the caller's arrival, the caller gets the bucket's error if the latest upload has failed.
     async fn await_queued(self, mut flush: JoinHandle<FsResult<()>>) -> FsResult<()> {
         let mut patience = self.fs.deadline;
         loop {
@@ -285,6 +291,9 @@ impl<'a> Writes<'a> {
     }
 
     /// Uploads and commits. `delivery` records the progress, so that a failure does not undo it.
+    ///
+    /// Small data first try the ways that need no upload: inline in a small file, as tails (`tails.rs`), or in the log
+    /// first (`log_first.rs`). If none applies or the group refuses, the data become blobs.
     async fn deliver(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         if self.with_state(file, |state| state.fence()).is_some_and(|fence| fence.has_expired()) {
             return Err(Failure::Dropped(Errno::EIO));
@@ -315,14 +324,18 @@ impl<'a> Writes<'a> {
                 return Ok(());
             }
         }
+
         match &self.fs.blobs {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
-                // The entry names its blobs before they are stored, so they cannot be diverted.
+                // The journal entry names its blobs before they are stored, so they get no fallback to another region's
+                // bucket.
                 let submitted = self.pack(blobs, &self.encoding(file).await?, file, &mut delivery.segments, None).await;
                 submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
             }
             _ => self.upload_new(file, delivery).await?,
         }
+
+        // One update carries at most `changes_max` segments.
         while !delivery.segments.is_empty() {
             delivery.sent = delivery.segments.len().min(self.fs.limits.changes_max.max(1));
             let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
@@ -371,6 +384,7 @@ impl<'a> Writes<'a> {
         };
         match unanswered {
             Some((errno, update)) => {
+                // The update in doubt only creates the file, and carries no segment.
                 delivery.sent = 0;
                 Err(Failure::InDoubt(errno, update))
             }
@@ -387,6 +401,7 @@ impl<'a> Writes<'a> {
             let ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
+            // A blob that was diverted to another region's bucket has that region as its origin.
             for segment in &mut delivery.segments {
                 if let Data::Blob(range) = &mut segment.data {
                     range.blob.origin = blobs.uploader.stored_as(blob_ids::object_id(range.blob)).origin.0;
@@ -402,7 +417,8 @@ impl<'a> Writes<'a> {
         self.copy_delivery(file, delivery).await
     }
 
-    /// A delivery has all uncommitted blobs of its file.
+    /// Makes the copies in other regions that must precede the commit. Forgets the copies of all other blobs, because a
+    /// delivery has all uncommitted blobs of its file.
     async fn copy_delivery(self, file: &OpenFile, delivery: &Delivery) -> Result<(), Failure> {
         let changes: Vec<Change> = delivery.segments.iter().filter_map(blob_change).collect();
         file.unsynced.lock().early.retain(&changes);
@@ -454,6 +470,7 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
+    /// True if the file stays within the inline limit with these data, going by its cached size.
     fn may_be_inline(self, file: &OpenFile, delivery: &Delivery) -> bool {
         let max = u64::from(self.fs.limits.inline_bytes_max);
         let last = delivery.segments.last().map_or(0, |segment| segment.offset + segment.len);
@@ -493,6 +510,7 @@ impl<'a> Writes<'a> {
             {
                 return Ok(CommitOutcome::NotInline);
             }
+
             self.with_state(file, |state| state.mark_sent(delivery));
             let settled = self.settle_write(&update, delivery).await;
             if has_no_effect(&settled, &update) {
@@ -506,11 +524,12 @@ impl<'a> Writes<'a> {
                     }
                     return Ok(CommitOutcome::Done);
                 }
+                // The refusal may be one that another attempt can overcome.
                 Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
                     match &draft {
                         Some(draft) => {
                             self.place_draft(file, draft, error, facts).await?;
-                            // It may have become a file with another policy.
+                            // The draft may have become a file with another data policy.
                             self.copy_delivery(file, delivery).await?;
                         }
                         None => facts.learn(&self.fs.table, error).await.map_err(Failure::Retry)?,
@@ -550,6 +569,7 @@ impl<'a> Writes<'a> {
                 })
             }
         };
+        // `pack` collects the bytes of the next shared blob, and `packed` the indexes of the segments in it.
         let mut packed: Vec<usize> = Vec::new();
         let mut pack: Vec<u8> = Vec::new();
         for at in 0..segments.len() {
@@ -570,6 +590,8 @@ impl<'a> Writes<'a> {
     }
 
     /// Commits changes other than writes: holes, zeros, preallocation, shared blobs. Flushes earlier writes first.
+    /// The file grows to at least `size_min`. If the result has `blob_gone`, a shared blob was refused and nothing
+    /// changed.
     pub(in crate::fs) async fn change(
         self,
         file: &Arc<OpenFile>,
@@ -630,6 +652,7 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
     }
 }
 
+/// Submits `pack` as one blob, and points the segments with the indexes `packed` at their parts of it. Empties both.
 async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
     submit: impl Fn(Bytes) -> F,
     segments: &mut [Segment],

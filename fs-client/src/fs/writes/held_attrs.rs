@@ -1,5 +1,8 @@
 //! The attributes of a new file that is still open are committed together with its data. `cp -a` and `tar` set times,
 //! owner and mode just before they close a file, and would otherwise wait for the group four or five times.
+//!
+//! Such a change is *held*: the mount answers it at once, shows it in the file's attributes, and sends it with the
+//! flush.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +19,8 @@ use crate::fs::file::OpenFile;
 const SET_ID: u16 = 0o6000;
 
 impl Writes<'_> {
-    /// Leaves a change to the file's first flush, if that is harmless, and returns the attributes with it.
+    /// Holds a change until the file's first flush, if that is harmless, and returns the attributes as changed. `None`
+    /// if the caller must send the change now.
     pub(in crate::fs) fn hold_attrs(self, node: NodeRef, set: &SetAttr) -> Option<Attr> {
         if !self.state.drafts.are_enabled()
             || self.fs.is_linearizable()
@@ -69,11 +73,12 @@ impl Writes<'_> {
     }
 }
 
-/// False for a change that takes a right from others: they could open the file meanwhile, and read what is written
-/// later. Also false where the result depends on the time or the order of execution.
+/// True if the change may be held. A change that takes a right from others may not: they could open the file meanwhile,
+/// and read what is written later. Nor may one whose result depends on the time or the order of execution.
 fn may_wait(before: &Attr, set: &SetAttr) -> bool {
     let mode = set.mode.unwrap_or(before.mode);
     let takes_bits = before.mode & 0o077 & !mode != 0;
+    // Another group changes nobody's rights if the group's bits equal those of others.
     let is_group_special = (before.mode >> 3) & 0o7 != before.mode & 0o7;
     let takes_group = is_group_special && set.gid.is_some_and(|gid| gid != before.gid);
     let takes_owner = before.uid != 0 && set.uid.is_some_and(|uid| uid != before.uid);

@@ -1,4 +1,7 @@
 //! Writes of file contents, from the buffer to the commit.
+//!
+//! `accept` puts a write into the file's `buffer`. `flush` uploads the buffered data and commits them, and `state`
+//! tracks each file's data in between. `durability` has fsync(2). The other modules are special cases of this path.
 
 mod accept;
 pub(super) mod buffer;
@@ -47,7 +50,7 @@ pub struct Writes<'a> {
 
 /// The state of [`Writes`], which no other part can reach.
 pub(super) struct State {
-    /// With [`crate::Durability::Fsync`]: the same as the file system's volume.
+    /// Set only with [`crate::Durability::Fsync`]. It is the file system's volume, by its concrete type.
     journaling: Option<Arc<Journaling>>,
     /// Bytes in memory, over all files.
     dirty_bytes: AtomicUsize,
@@ -56,11 +59,11 @@ pub(super) struct State {
     drafts: Arc<drafts::Drafts>,
     /// `None` if every file above the inline limit waits for its put.
     log_first: Option<log_first::LogFirst>,
-    /// Shared by the tasks that fold tails.
+    /// Held for reading by each task that moves inline bytes into blobs, so that a write lock waits for all of them.
     folds: RwLock<()>,
-    /// The bytes that [`Unpublished`] files may still keep to themselves.
+    /// One permit for each byte that [`Unpublished`] files may still keep in memory.
     small_files: Arc<Semaphore>,
-    /// The bytes that the head starts of [`early_copies`] may still keep in memory.
+    /// One permit for each byte that the puts of [`early_copies`] to other regions may still keep in memory.
     head_starts: Arc<Semaphore>,
     /// The suspended regions, according to the mount's topology.
     suspensions: parking_lot::RwLock<Suspensions>,

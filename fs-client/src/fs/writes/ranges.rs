@@ -1,4 +1,5 @@
-//! fallocate, lseek, copy_file_range.
+//! fallocate(2), lseek(2) and copy_file_range(2). These work on a file's committed extents, so they flush its buffered
+//! writes first.
 
 use std::sync::Arc;
 
@@ -54,7 +55,7 @@ impl Writes<'_> {
         }
         let mut at = offset;
         loop {
-            // Beyond the first stretch all at once: there may be terabytes of nothing.
+            // After the first map, ask for all the rest at once: a sparse file may have terabytes of holes.
             let to = if at == offset { at.saturating_add(1) } else { FILE_BYTES_MAX };
             let map = self.fs.reads().map(node, at, to.max(at), false).await?;
             let size = map.attr.size;
@@ -107,6 +108,7 @@ impl Writes<'_> {
         if from.1 >= end {
             return Ok(0);
         }
+
         let target = self.fs.node(to.0.ino);
         if target.home == map.attr.home
             && let Some((changes, copied)) = self.shared_changes(&map, self.fs.label(target).await?, from.1, end, to.1)
@@ -116,6 +118,8 @@ impl Writes<'_> {
                 return Ok(copied);
             }
         }
+
+        // The blobs cannot be shared, or the group no longer refers to one of them: copy the bytes.
         let len = (end - from.1).min(COPY_BYTES_MAX);
         let bytes = self.fs.reads().read(from.0, from.1, u32::try_from(len).unwrap_or(u32::MAX)).await?;
         let write = Write { offset: to.1, bytes: &bytes, append: false, kill_privileges };
@@ -123,7 +127,9 @@ impl Writes<'_> {
         Ok(bytes.len() as u64)
     }
 
-    /// Changes that share what `from..end` refers to; `None` if a file with this label cannot share all of it.
+    /// The changes that make a file refer, from offset `to` on, to the blobs of `from..end` in `map`, and the number of
+    /// bytes that they cover. They cover less than the range if one update cannot hold more. `None` if the range has
+    /// inline bytes, or a blob that a file of the subvolume `label` may not share.
     pub(super) fn shared_changes(
         self,
         map: &client_core::content::FileMap,
@@ -136,6 +142,7 @@ impl Writes<'_> {
         let may_share = |blob| map.attr.label() == label && (blob == label || self.fs.tenancy.is_none());
         let (mut changes, mut at) = (Vec::new(), from);
         for piece in map.pieces(from, end) {
+            // A piece takes up to two changes: the hole before it, and itself.
             if changes.len() + 2 > self.fs.limits.changes_max {
                 return Some((changes, at - from));
             }

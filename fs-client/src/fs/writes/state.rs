@@ -1,6 +1,7 @@
 //! The write state of one open file: data that were acknowledged to writers and are not yet committed in the metadata.
 //!
-//! No I/O, no clock: `write.rs` and `flush.rs` drive the transitions.
+//! No I/O, no clock: `accept.rs` and `flush.rs` drive the transitions. An update is *in doubt* if it was sent and got
+//! no answer, so that it may have executed or may yet.
 //!
 //! ```text
 //!             begin_flush              finish_flush(InDoubt)
@@ -12,7 +13,8 @@
 //! close:  Flushing --> Closing --finish_flush--> Closed;  the other open phases --> Closed
 //! ```
 //!
-//! A draft that is published without its data stays in `Buffering` meanwhile, and may go from there to `CreateInDoubt`.
+//! A *draft* is a new file that has no inode in the metadata yet. To *publish* it is to send an update that creates the
+//! file without its data. The phase stays `Buffering` meanwhile, and becomes `CreateInDoubt` if no answer comes.
 //!
 //! * Writers go on during a flush. Their data lie over the flush's *batch*, which readers see until the flush ends.
 //! * A file holds writes at offsets or appends, never both: an append's offset is known only when it executes.
@@ -112,11 +114,11 @@ enum Inode<D> {
 /// Numbers of writes, counted from the file's opening.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteCounts {
-    /// All that were buffered.
+    /// All writes that were buffered.
     pub accepted: u64,
-    /// So many of the first are committed or dropped. Some later ones may be, too.
+    /// The first this many writes are committed or dropped. Some later ones may be, too.
     pub settled: u64,
-    /// Those before the latest flush.
+    /// The value of `accepted` when the latest flush began.
     flushed: u64,
 }
 
@@ -148,7 +150,8 @@ pub struct Delivery {
     pub kill_privileges: bool,
     /// How many of the first segments the latest update carries.
     pub sent: usize,
-    /// The latest update's claim.
+    /// The blobs that the latest update is the first to name. They are kept from deletion, unless that update is known
+    /// to have had no effect.
     claim: Claim,
 }
 
@@ -211,6 +214,7 @@ impl<D> WriteState<D> {
             self.kill_privileges |= write.kill_privileges;
             self.has_close_failed = false;
             if let Some(held) = &mut self.held {
+                // This write comes after the held change, so it determines the mtime.
                 held.mtime = None;
             }
             self.waiting_since.get_or_insert(now);
@@ -218,7 +222,8 @@ impl<D> WriteState<D> {
         is_accepted
     }
 
-    /// Takes the fence of the next write. Returns false if a flush must first drop the data of an expired one.
+    /// Takes the fence of the next write, which ties it to the lock that it is made under. Returns false if a flush
+    /// must first drop the data of an expired fence.
     #[must_use]
     pub fn try_fence(&mut self, fence: Option<Fence>) -> bool {
         let earlier = self.fence();
@@ -280,7 +285,8 @@ impl<D> WriteState<D> {
         self.uploads.take_unused(needed)
     }
 
-    /// The flush is about to send an update.
+    /// The flush is about to send an update with the first `delivery.sent` segments. Their blobs must not be deleted
+    /// from now on.
     pub fn mark_sent(&mut self, delivery: &mut Delivery) {
         delivery.claim = self.uploads.claim(blobs_of(&delivery.segments[..delivery.sent]));
         self.version.0 += 1;
@@ -289,7 +295,8 @@ impl<D> WriteState<D> {
         }
     }
 
-    /// The delivery's latest update has had no effect, and never will.
+    /// The delivery's latest update has had no effect, and never will. Its blobs may be deleted again once they are
+    /// unused.
     pub fn mark_rejected(&mut self, delivery: &mut Delivery) {
         self.uploads.release(mem::take(&mut delivery.claim));
         if let Phase::Flushing { is_sent, .. } | Phase::Closing { is_sent, .. } = &mut self.phase {
@@ -302,15 +309,22 @@ impl<D> WriteState<D> {
     #[must_use]
     pub fn finish_flush(&mut self, delivery: Delivery, result: Result<(), Failure>, now: Instant) -> Vec<BlobId> {
         self.version.0 += 1;
+        // The writes before this flush are now committed or lost. Resolving a doubt does not count, because the update
+        // in doubt may have carried only some of them.
         if self.is_flushing() && matches!(result, Ok(()) | Err(Failure::Dropped(_))) {
             self.counts.settled = self.counts.flushed;
         }
+
+        // A closed file keeps no data, whatever the result is.
         let Some(data) = self.take_data() else { return self.take_unused_blobs() };
+        // Data that stay wait for the next background flush. Otherwise the held attributes were committed or dropped
+        // with the batch, if there was one.
         if matches!(result, Err(Failure::Retry(_) | Failure::InDoubt(..))) {
             self.waiting_since.get_or_insert(now);
         } else if matches!(data, FileData::Layers(_)) {
             self.held = None;
         }
+
         self.phase = match (result, data) {
             (Ok(()), data) => Phase::Buffering(data.into_buffer()),
             (Err(Failure::Dropped(errno)), data) => {
@@ -318,6 +332,7 @@ impl<D> WriteState<D> {
                 Phase::Buffering(data.into_buffer())
             }
             (Err(Failure::Retry(_)), data) => Phase::Buffering(self.restore(data, delivery)),
+            // The update carries data. Only its segments stay in the batch; the unsent ones are buffered again.
             (Err(Failure::InDoubt(_, update)), FileData::Layers(mut layers)) if delivery.sent > 0 => {
                 let Delivery { mut segments, kill_privileges, sent, claim, .. } = delivery;
                 if let Layers::Writes { batch, newer } = &mut layers {
@@ -326,6 +341,7 @@ impl<D> WriteState<D> {
                 }
                 Phase::InDoubt { layers, update, kill_privileges, claim }
             }
+            // The update carries no data, so it only creates a draft's file.
             (Err(Failure::InDoubt(_, update)), data) => {
                 Phase::CreateInDoubt { buffer: self.restore(data, delivery), update }
             }
@@ -413,7 +429,7 @@ impl<D> WriteState<D> {
         }
     }
 
-    /// Leaves the phase `Closed`. If the file is open, returns its data, and the caller must set the next phase.
+    /// Sets the phase to `Closed`. If the file was open, returns its data, and the caller must then set the next phase.
     fn take_data(&mut self) -> Option<FileData> {
         match mem::replace(&mut self.phase, Phase::Closed) {
             Phase::Buffering(buffer) | Phase::CreateInDoubt { buffer, .. } => Some(FileData::Buffer(buffer)),

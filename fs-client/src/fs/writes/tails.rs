@@ -1,5 +1,6 @@
-//! A small flush of a large file stays in the metadata as a [tail](metadata::wire::compaction), so it waits for the log
-//! and not for an upload. The writer folds its tails into a blob in the background before they fill the file's room.
+//! A small flush of a large file stays inline in the metadata as a [tail](metadata::wire::compaction), so it waits for
+//! the log and not for an upload. A file has room for a limited number of tails and of bytes in them. The writer
+//! *folds* its tails, that is moves them into a blob, in the background before they fill that room.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -15,7 +16,7 @@ use super::compaction::Compaction;
 use super::state::Delivery;
 use crate::fs::file::OpenFile;
 
-/// A flush of more ranges would use up the rows at once.
+/// A flush of more ranges becomes a blob. Each tail takes a row, and such a flush would use up the file's rows at once.
 const RANGES_MAX: usize = 16;
 /// A short tail counts as this long, so that bytes and rows have one measure.
 const ROW_BYTES: u32 = TAIL_BYTES_MAX / TAIL_ROWS_MAX;
@@ -31,10 +32,12 @@ pub(in crate::fs) struct Tails {
 }
 
 impl Writes<'_> {
+    /// True if a flush should try to commit its data as tails. The group may still refuse them for lack of room.
     pub(super) fn may_be_tail(self, file: &OpenFile, delivery: &Delivery) -> bool {
         let node = self.fs.node(file.ino);
         let bytes: u64 = delivery.segments.iter().map(|segment| segment.len).sum();
-        // A tail would end the journal, which answers a flush at once unless the program asks for more.
+        // A tail would end the journal that has leased the file. That journal answers a flush at once, so a tail pays
+        // only if the program calls fsync(2).
         let is_leased = || self.state.journaling.as_ref().is_some_and(|journaling| journaling.holds(node));
         (1..=RANGES_MAX).contains(&delivery.segments.len())
             && delivery.segments.iter().all(|segment| matches!(segment.data, Data::Frozen { .. }))
@@ -44,7 +47,8 @@ impl Writes<'_> {
             && (file.tails.is_synced.load(Ordering::Relaxed) || !is_leased())
     }
 
-    /// Counts a delivery that was sent as tails, and folds the file's tails if that is due.
+    /// Counts a flush that was sent as tails. Starts a fold if half of the room is used, or if the tails have not
+    /// fitted.
     pub(super) fn note_tails(self, file: &OpenFile, delivery: &Delivery, has_fitted: bool) {
         // A tenant may not rewrite files, and leaves this to the nodes.
         if self.fs.tenancy.is_some() {
@@ -68,7 +72,7 @@ impl Writes<'_> {
         });
     }
 
-    /// Waits for the folds that are under way, whose blobs would otherwise be strays.
+    /// Waits for the folds that are under way, whose blobs would otherwise stay in the bucket without a reference.
     pub(in crate::fs) async fn finish_folds(self) {
         drop(self.state.folds.write().await);
     }

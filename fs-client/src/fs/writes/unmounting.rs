@@ -14,7 +14,7 @@ use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::{FsResult, log_errno};
 
-/// For so long after a commit for an unmount, no change is answered early.
+/// For this long after a commit for an unmount, no change is answered early.
 pub const UNMOUNT_WINDOW: Duration = Duration::from_secs(10);
 /// A batch that was sent just before a commit began has failed or succeeded within the deadline and this margin.
 const MARGIN: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub enum Cause {
     BucketFull,
     /// Nodes or bucket have failed or cannot be reached.
     Unavailable,
-    /// The mount has given them up. A loss is reported once.
+    /// The mount has dropped the changes. A loss is reported once.
     Lost,
 }
 
@@ -51,7 +51,8 @@ impl Writes<'_> {
         self.fs.deadline + MARGIN
     }
 
-    /// Commits all files and journals, and waits for that up to `wait`. Safe to cancel.
+    /// Commits all files and journals, and waits for that up to `wait`. `None` if all is committed and nothing was
+    /// lost. Safe to cancel.
     pub async fn commit_for_unmount(self, wait: Duration) -> Option<Uncommitted> {
         if let Some(journaling) = &self.state.journaling {
             journaling.pause(wait + UNMOUNT_WINDOW);
@@ -73,8 +74,9 @@ impl Writes<'_> {
         self.commit_journals().await
     }
 
-    /// Commits the journals. Files get only a moment: that is for those whose mappings have just been closed, and the
-    /// trouble of one that is still open must not hold up the caller.
+    /// Commits the journals, after waiting briefly for the flushes of files. That wait is meant for files whose
+    /// mappings have just been closed. It is short, because a failing file that is still open must not hold up the
+    /// caller.
     pub async fn commit_closed(self) -> FsResult<()> {
         let _ = tokio::time::timeout(MARGIN, self.commit_files()).await;
         self.commit_journals().await

@@ -1,7 +1,8 @@
-//! Files that get their name only when they are complete.
+//! Files that get their name only when they are complete. Giving the name is called *publishing*.
 //!
-//! A small one stays in memory, and takes one update. Any other goes into a nameless file by the ordinary flushes,
-//! which bound its memory and commit its blobs before the collector could retire them.
+//! A small file stays in memory, and one update creates it with its content and name. Any other is written to a
+//! *nameless* file, as with `O_TMPFILE`, by the ordinary flushes. Those bound its memory, and commit its blobs before
+//! the collector could refuse references to them as too old.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,10 +37,12 @@ pub struct Unpublished {
     entry: NewEntry,
     /// The whole content, until there is a nameless file.
     small: Vec<u8>,
+    /// The share of the mount's memory for small files that `small` takes.
     room: Option<OwnedSemaphorePermit>,
     nameless: Option<Arc<OpenFile>>,
     /// False during each call, and for ever if that fails or is cancelled: the content may then have a gap.
     is_usable: bool,
+    /// Lets `drop` close the nameless file from any thread.
     runtime: Handle,
 }
 
@@ -80,6 +83,7 @@ impl Unpublished {
         Ok(())
     }
 
+    /// Appends to the content in memory. False if the file is no longer small, or the mount has no room for it.
     fn keep_in_memory(&mut self, bytes: &[u8]) -> bool {
         if self.nameless.is_some() || self.small.len() + bytes.len() > SMALL_BYTES_MAX {
             return false;
@@ -105,6 +109,7 @@ impl Unpublished {
         Ok(())
     }
 
+    /// Returns the nameless file. The first call creates it, and moves the content from memory into it.
     async fn nameless(&mut self) -> FsResult<Arc<OpenFile>> {
         if let Some(file) = &self.nameless {
             return Ok(file.clone());
@@ -112,6 +117,7 @@ impl Unpublished {
         let attr = match self.fs.names().create_nameless(self.near, &self.entry).await {
             Ok(nameless) => nameless.take(),
             Err(errno) => {
+                // No content is lost, so the call can be repeated.
                 self.is_usable = true;
                 return Err(errno);
             }
@@ -150,6 +156,7 @@ impl Unpublished {
         }
         let file = self.nameless().await?;
         for sources in sources.chunks(SOURCES_AT_ONCE) {
+            // Share what one request per source shows, and leave the rest to `copy_range`.
             let shared = self.share_first_extents(&file, sources).await?;
             for (SharedRange { file: source, range, to }, mut done) in sources.iter().zip(shared) {
                 while range.start + done < range.end {
@@ -166,7 +173,8 @@ impl Unpublished {
         Ok(())
     }
 
-    /// Returns the number of bytes for each source. Usually those are all.
+    /// Shares the extents in the first map of each source. Returns how many bytes of each source's range that has
+    /// covered, which is usually all.
     async fn share_first_extents(&self, file: &Arc<OpenFile>, sources: &[SharedRange]) -> FsResult<Vec<u64>> {
         let (reads, writes, home) = (self.fs.reads(), self.fs.writes(), self.fs.node(file.ino).home);
         let maps =
@@ -228,6 +236,7 @@ impl Unpublished {
         }
     }
 
+    /// Creates the file from the content in memory, and names it, in one update.
     async fn publish_small(
         &self,
         parent: &Attr,
@@ -279,7 +288,7 @@ impl Unpublished {
             }
             writes.note_bucket(uploader.flush(&[id]).await)?;
             blob.id = uploader.stored_as(id);
-            // A diverted blob has another name, also in the other buckets.
+            // A blob that was diverted to another region's bucket has another name, so its copies are made again.
             if let Some(policy) = policy.as_ref().filter(|_| blob != submitted) {
                 holders.clear();
                 copied = writes.spread(policy, (blob_range(&blob).into(), true), Some(bytes), holders).await;
@@ -292,6 +301,7 @@ impl Unpublished {
         Ok(blob_range(&blob))
     }
 
+    /// Flushes the nameless file, sets its attributes, and then names it.
     async fn publish_nameless(
         &mut self,
         name: &Bytes,
@@ -310,7 +320,7 @@ impl Unpublished {
             }
             Ok(())
         };
-        // The file has gone with its session, which must not look like a failed condition.
+        // `ESTALE` here means that the file has gone with its session. That must not look like a failed condition.
         finished.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
         // The directory may have got a policy during the upload. The file must not replace a protected one without it.
         if self.fs.tenancy.is_none() && Safeguard::LatePolicies.is_on() {
