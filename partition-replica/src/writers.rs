@@ -1,13 +1,17 @@
 //! The last day of clients' reports on [who updates what](metadata::wire::writers). They are only in memory.
+//!
+//! Reports are summed in time *slots*. A slot with too many rows adds its smallest rows to those of their parent
+//! directories, which bounds the memory.
 
 use std::collections::VecDeque;
 
 use metadata::wire::writers::{KEPT_SECONDS, REPORTED_ROWS_MAX, Writers};
 
+/// The length of a slot, in seconds.
 const SLOT_S: u64 = 600;
-/// The rows of a slot that has ended. A row takes at most 300 bytes.
+/// Most rows of a slot that has ended. A row takes at most 300 bytes.
 const SLOT_ROWS_MAX: usize = 64;
-/// The rows of the current slot, and of an answer.
+/// Most rows of the current slot, and of each history's part of an answer.
 const ROWS_MAX: usize = 512;
 
 /// Tenants have a history of their own, so that they cannot crowd out the rows of others.
@@ -17,11 +21,12 @@ pub(crate) struct WriterHistory {
     of_tenants: Slots,
 }
 
-/// Each with the time of its first report, in seconds; the newest is last.
+/// Each slot with the time of its first report, in seconds; the newest is last.
 #[derive(Debug, Default)]
 struct Slots(VecDeque<(u64, Writers)>);
 
 impl WriterHistory {
+    /// Adds a client's report, unless it is oversized. `is_tenants`: the client is a tenant.
     pub(crate) fn add(&mut self, now_s: u64, report: &Writers, is_tenants: bool) {
         let Slots(slots) = if is_tenants { &mut self.of_tenants } else { &mut self.of_members };
         if report.rows().len() > REPORTED_ROWS_MAX {
@@ -35,12 +40,12 @@ impl WriterHistory {
         let Some((_, current)) = slots.back_mut() else { return };
         current.merge(report);
         if current.rows().len() > ROWS_MAX {
-            // Well below the limit, so that not every report pays for it.
+            // Well below the limit, so that not every report causes another shrink.
             current.shrink(ROWS_MAX / 2);
         }
     }
 
-    /// The sum of the slots that are at least half within so many seconds.
+    /// The sum of the slots that lie at least half within the last `seconds`.
     pub(crate) fn sum(&self, now_s: u64, seconds: u64) -> Writers {
         let mut all = Writers::default();
         for Slots(slots) in [&self.of_members, &self.of_tenants] {

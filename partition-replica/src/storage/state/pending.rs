@@ -1,5 +1,7 @@
 //! Coalesces writes before they reach RocksDB. A directory's row changes with every name in it, and a file's inode on
 //! creation and on each write; buffering writes each row once for many changes.
+//!
+//! A row's *kind* is the first byte of its key.
 
 use std::collections::HashMap;
 
@@ -8,10 +10,11 @@ use multicast::ids::LogIndex;
 
 use super::ORDER;
 
-/// Pending rows are written at this count or size: a fraction of a millisecond, during which updates wait.
+/// Pending rows are written out at this count, or at `BYTES_MAX` bytes of values. That takes a fraction of a
+/// millisecond, during which updates wait.
 const ROWS_MAX: usize = 1024;
 const BYTES_MAX: usize = 1 << 20;
-/// A usual key with its framing.
+/// The size of a usual key with its framing, for estimates.
 const KEY_BYTES: usize = 40;
 
 /// Rows not yet written to RocksDB, by key. `None` is a deletion.
@@ -26,16 +29,17 @@ pub(super) struct PendingRows {
     /// A bit for each kind of row that is neither here nor in RocksDB. Half of the reads of an unlink are for such rows:
     /// locks, leases, transfers.
     pub(super) vacant_kinds: u64,
-    /// The applied index from which those kinds are to be looked for again.
+    /// The applied index from which `vacant_kinds` is to be computed again.
     pub(super) next_survey: LogIndex,
 }
 
+/// The bit of the key's kind in `vacant_kinds`; zero for a kind of 64 or more, which never counts as vacant.
 fn kind_bit(key: &[u8]) -> u64 {
     key.first().and_then(|kind| 1_u64.checked_shl((*kind).into())).unwrap_or(0)
 }
 
 impl PendingRows {
-    /// The row, if it is pending or cannot exist.
+    /// `Some(None)` if the row is deleted or its kind is vacant; `None` if the caller must look it up elsewhere.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         if self.vacant_kinds & kind_bit(key) == 0 { self.rows.get(key).cloned() } else { Some(None) }
     }
@@ -54,6 +58,7 @@ impl PendingRows {
         self.applied.is_none()
     }
 
+    /// True if the rows should be written out now.
     pub(super) fn is_enough(&self) -> bool {
         self.rows.len() >= ROWS_MAX || self.bytes >= BYTES_MAX
     }
@@ -62,9 +67,11 @@ impl PendingRows {
         self.applied
     }
 
+    /// Adds the changes up to `applied`: the namespace's rows, and those of the ordering state, whose keys get a
+    /// prefix.
     pub(super) fn put_all(&mut self, namespace: WriteSet, order: &[(Vec<u8>, Option<Vec<u8>>)], applied: LogIndex) {
         if self.rows.is_empty() {
-            // One step may remove very many rows.
+            // One step may have removed very many rows, and left the table oversized.
             self.rows.shrink_to(2 * ROWS_MAX);
         }
         for (suffix, value) in order {
@@ -138,6 +145,7 @@ impl PrefixFilter {
         }
     }
 
+    /// The key's bit in `numbers`; `None` if the key is too short to have a number.
     fn number(key: &[u8]) -> Option<usize> {
         let (&kind, rest) = key.split_first()?;
         let number = u64::from_be_bytes(*rest.first_chunk()?);

@@ -19,7 +19,7 @@ use crate::storage::disk::BLOCK;
 
 /// Batches begin at multiples of this.
 pub const ALIGNMENT: u64 = 512;
-/// The pseudo-group of padding entries. Each is followed by an `End` record in the same batch.
+/// The pseudo-group of padding entries. Each is followed by an `End` record in the same batch, which discards it.
 pub const FILLER: GroupId = GroupId(u16::MAX);
 /// Where the first batch of a segment begins.
 pub const SEGMENT_HEADER_LEN: u64 = ALIGNMENT;
@@ -194,6 +194,7 @@ pub fn encode_batch(offset: u64, records: &[WalRecord], batch: &mut Vec<u8>, sta
     starts.extend(records.iter().map(|record| record.encode(batch)));
     let end = offset as usize + batch.len();
     let missing = end.next_multiple_of(BLOCK) - end;
+    // A smaller gap needs no filler: the next batch begins at a multiple of `ALIGNMENT` anyway.
     if missing >= ALIGNMENT as usize {
         let entry = vec![0; missing - FILLER_BYTES];
         let append =
@@ -338,7 +339,7 @@ mod tests {
         assert_eq!(RecordReader::new(&bytes).next().unwrap().unwrap().0, record);
     }
 
-    /// What a program reads that knows nothing of blocks.
+    /// The padding consists of ordinary records, so a program that knows nothing of blocks can read it.
     #[test]
     fn batch_is_padded_to_the_end_of_its_block() {
         let entry = |len: usize| {

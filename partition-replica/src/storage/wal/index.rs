@@ -1,4 +1,8 @@
 //! The in-memory index of each group's log: the positions of all entries, and a cache of the newest.
+//!
+//! The index is built by applying the log's records in order, both while writing and during recovery. Recovery starts
+//! at the oldest segment that is left, so it may meet an entry whose predecessors are gone with their segments. It
+//! accepts such a *gap* provisionally. A `Trim` record later in the log must then cover the gap, or entries were lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,11 +21,11 @@ pub struct LogEntry {
     pub index: LogIndex,
     /// The ballot in which it was appended.
     pub ballot: Ballot,
-    /// The record.
+    /// The entry's payload, which the log does not interpret.
     pub bytes: Bytes,
 }
 
-/// The promise and extent of a group's log.
+/// The promised ballot and the index range of a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// The ballot promised.
@@ -70,7 +74,7 @@ pub struct GroupLog {
     live_bytes: u64,
     /// Runs of equal ballots, as (first index, ballot). Ballots never decrease along a log.
     ballots: VecDeque<(LogIndex, Ballot)>,
-    /// The newest entries' bytes.
+    /// The payloads of the newest entries, without gaps up to the last entry.
     cache: VecDeque<Bytes>,
     cache_bytes: usize,
 }
@@ -125,7 +129,7 @@ impl GroupLog {
         self.live_bytes
     }
 
-    /// The first and the last entry that are still there.
+    /// The first and the last entry that are not trimmed; `None` if there are none.
     pub fn live(&self) -> Option<(LogIndex, LogIndex)> {
         (!self.positions.is_empty()).then(|| (self.trimmed.0.next(), self.last()))
     }
@@ -142,6 +146,7 @@ impl GroupLog {
         if far > INDEX_MAX {
             return Err(format!("entry index {far} is out of range"));
         }
+
         match record {
             WalRecord::Append { index, ballot, bytes, .. } => {
                 self.append(*index, *ballot, position)?;
@@ -170,6 +175,7 @@ impl GroupLog {
         Ok(())
     }
 
+    /// Appends an entry, and discards any entries at or after its index.
     fn append(&mut self, index: LogIndex, ballot: Ballot, position: Position) -> Result<(), String> {
         if index > LogIndex::ZERO && self.is_behind_gap(index) {
             // The segments with the earlier entries are gone. The trim that allowed this follows later in the log;
@@ -200,6 +206,8 @@ impl GroupLog {
         self.trimmed = (before, ballot);
     }
 
+    /// True if the entries before `index` are in segments that are gone: either the log is empty and `index` skips
+    /// ahead, or `index` overwrites an entry within a gap that no trim has covered yet.
     fn is_behind_gap(&self, index: LogIndex) -> bool {
         let first_after_gap = self.positions.is_empty() && index > self.trimmed.0.next();
         let rewritten_before_gap = self.trimmed.0 > self.trim_proven.0 && index <= self.trimmed.0;
@@ -211,6 +219,7 @@ impl GroupLog {
         (self.trimmed.0 > self.trim_proven.0).then(|| (self.trim_proven.0.next(), self.trimmed.0))
     }
 
+    /// Discards the entries from `from` on.
     fn truncate(&mut self, from: LogIndex) -> Result<(), String> {
         if from > self.last() {
             return Ok(());
@@ -226,6 +235,7 @@ impl GroupLog {
                 self.trimmed.0
             ));
         }
+
         let kept = usize::try_from(from.0 - self.trimmed.0.0 - 1).unwrap_or(usize::MAX);
         let dropped = self.positions.len() - kept;
         self.live_bytes -= len_bytes(self.positions.range(kept..));
@@ -241,6 +251,7 @@ impl GroupLog {
         Ok(())
     }
 
+    /// Discards the entries up to `through`, which may lie beyond the last entry. `ballot` is that of `through`.
     fn trim(&mut self, through: LogIndex, ballot: Ballot) {
         if through <= self.trimmed.0 {
             if through == self.trimmed.0 {
@@ -248,6 +259,7 @@ impl GroupLog {
             }
             return;
         }
+
         let gone = usize::try_from(through.0 - self.trimmed.0.0).unwrap_or(usize::MAX).min(self.positions.len());
         self.live_bytes -= len_bytes(self.positions.range(..gone));
         self.positions.drain(..gone);
@@ -260,6 +272,7 @@ impl GroupLog {
                 self.cache_bytes -= bytes.len();
             }
         }
+
         self.trimmed = (through, ballot);
         while self.ballots.len() > 1 && self.ballots[1].0 <= through.next() {
             self.ballots.pop_front();

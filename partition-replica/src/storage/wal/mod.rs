@@ -1,5 +1,12 @@
 //! A node's write-ahead log, shared by its groups. It uses group commit: one writer at a time, one flush per batch, and
 //! a batch is everything submitted during the previous flush.
+//!
+//! The log consists of *segment* files, in which the records of all groups are interleaved. Each group *trims* the
+//! entries that it no longer needs, and the oldest segment is removed once it has no untrimmed entry. A *mark* is a
+//! batch header without records. It follows the last batch, so that recovery can tell damage to that batch from a torn
+//! write. A *promise* is the Paxos ballot that a replica has promised.
+//!
+//! A failed write is final: the disk's contents are then unknown, so nothing more is written or acknowledged.
 
 mod format;
 mod index;
@@ -78,16 +85,20 @@ pub struct Wal {
 #[derive(Default)]
 struct Queue {
     state: Mutex<QueueState>,
+    /// Wakes the log's thread.
     work: Condvar,
+    /// Wakes the submitters that wait for room in the queue.
     space: Condvar,
-    /// The log's thread is to renew the log before it acknowledges another batch.
+    /// The log's thread is to replace the segments, for `Wal::renew`, before it acknowledges another batch.
     wants_renewal: AtomicBool,
 }
 
 #[derive(Default)]
 struct QueueState {
     records: Vec<WalRecord>,
+    /// One callback per submission. Empty exactly if nothing is queued, since a submission may have no records.
     done: Vec<OnDurable>,
+    /// An upper bound on the encoded size of `records`.
     bytes: usize,
     /// A thread is writing a batch.
     writing: bool,
@@ -161,6 +172,7 @@ impl Wal {
     pub fn mark(&self) {
         let flushes = self.tables.lock().flushes + 1;
         if self.marked.swap(flushes, Ordering::Relaxed) != flushes {
+            // A batch without records makes the log's thread write a mark.
             self.submit(Vec::new(), Box::new(|| {}));
         }
     }
@@ -179,9 +191,11 @@ impl Wal {
     pub fn renew(&self) -> bool {
         let newest = self.tables.lock().segments.keys().next_back().copied();
         self.queue.wants_renewal.store(true, Ordering::SeqCst);
+        // The renewal is complete if even the oldest segment is newer than all that existed before.
         self.submit_and_wait(Vec::new()) && self.tables.lock().segments.keys().next().copied() > newest
     }
 
+    /// True once the records are durable; false if the log has dropped them.
     fn submit_and_wait(&self, records: Vec<WalRecord>) -> bool {
         let (done, is_done) = std::sync::mpsc::channel();
         self.submit(records, Box::new(move || _ = done.send(())));
@@ -197,6 +211,7 @@ impl Wal {
         if is_busy || state.stop || state.failed || records.iter().any(WalRecord::frees_entries) {
             return false;
         }
+
         state.writing = true;
         drop(state);
         let writing = WriteGuard::begin(&self.queue);
@@ -212,7 +227,7 @@ impl Wal {
         true
     }
 
-    /// The promise and extent of a group's log.
+    /// The promised ballot and the index range of a group's log.
     #[must_use]
     pub fn state(&self, group: GroupId) -> LogState {
         self.tables.lock().logs.get(&group).map(index::GroupLog::state).unwrap_or_default()
@@ -243,6 +258,8 @@ impl Wal {
                 index = index.next();
             }
         }
+
+        // Read from the disk without the lock, which the writer needs too.
         let read =
             |(index, found): (LogIndex, EntryRef)| Ok(LogEntry { index, ballot: found.ballot, bytes: found.read()? });
         found.into_iter().map(read).collect()
@@ -302,6 +319,7 @@ impl Drop for Wal {
     }
 }
 
+/// The entries that retain an old segment; `None` if all entries are in the two newest segments.
 fn kept_by(tables: &Tables) -> Option<LogRetention> {
     let segment = tables.logs.values().filter_map(index::GroupLog::oldest_segment).min()?;
     let newest = tables.segments.keys().next_back()?;
@@ -314,6 +332,7 @@ fn kept_by(tables: &Tables) -> Option<LogRetention> {
     Some(LogRetention { group, from: log.live()?.0, bytes: log.live_bytes() })
 }
 
+/// The log's thread: writes batches until the log is stopped.
 fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
     while let Some((records, done)) = next_batch(queue) {
         let writing = WriteGuard::begin(queue);
@@ -328,6 +347,8 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
         for done in done {
             done();
         }
+
+        // The cleanup may take long, so it follows the acknowledgements.
         if records.iter().any(WalRecord::frees_entries) {
             writer.move_quiet_entries()?;
             if let Err(error) = writer.remove_unneeded() {
@@ -338,6 +359,8 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
         drop(writer);
         writing.end();
     }
+
+    // Only an orderly stop marks the last batch.
     let is_over = {
         let state = queue.state.lock();
         state.abandoned || state.failed
@@ -349,6 +372,7 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
 /// disk are then unknown.
 struct WriteGuard<'a> {
     queue: &'a Queue,
+    /// The write has succeeded.
     is_whole: bool,
 }
 
@@ -396,6 +420,8 @@ impl Queue {
     }
 }
 
+/// Waits for submissions and for any inline write to end, sets `writing`, and takes all that is queued. `None` once the
+/// log is stopping and nothing is left.
 fn next_batch(queue: &Queue) -> Option<(Vec<WalRecord>, Vec<OnDurable>)> {
     let mut state = queue.state.lock();
     while state.writing || state.done.is_empty() {

@@ -1,8 +1,8 @@
 //! Recovers the log after a restart.
 //!
-//! A crash can tear only the batch being written: the next batch, or the mark in its place, is written after that one's
-//! flush. An invalid batch is therefore a torn tail if no later header follows anywhere. Otherwise it is damage, which
-//! is never skipped.
+//! A crash can tear only the batch being written, because whatever follows a batch is written after its flush: the next
+//! batch, or a *mark* (a header without records) in its place. An invalid batch is therefore a torn tail if no later
+//! header follows anywhere. Otherwise it is damage, which is never skipped.
 
 use std::io;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ pub(super) struct Recovery<'a> {
     tables: Tables,
     /// The number that the next batch must have; `None` before the first.
     next: Option<u64>,
-    /// The last valid batch: (segment, from, to).
+    /// The last valid batch: (segment, start offset, end offset).
     last: Option<(u64, u64, u64)>,
-    /// Where the first invalid batch was found, and why it is invalid.
+    /// The first invalid batch: (segment, offset, why it is invalid).
     torn: Option<(u64, u64, String)>,
-    /// The remains of the torn batch: (segment, from, to).
+    /// The non-zero bytes after the valid batches of each segment: (segment, start offset, end offset).
     debris: Vec<(u64, u64, u64)>,
 }
 
@@ -51,6 +51,8 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Op
     };
     let (number, _, offset) = recovery.last.unwrap_or((first, 0, SEGMENT_HEADER_LEN));
     let segment = recovery.tables.segments[&number].clone();
+
+    // These steps make the disk match what was read.
     recovery.clear_debris()?;
     recovery.write_last_again()?;
     // A killed process's writes may be only in the page cache. They count from now on, so make them durable.
@@ -65,6 +67,7 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Op
 }
 
 impl Recovery<'_> {
+    /// Opens all segments, and checks that their numbers have no gaps and that they belong to this node.
     fn open_segments(&mut self, disk: &dyn Disk) -> Result<()> {
         let names = disk.list().map_err(Error::file("the log directory"))?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| Segment::number_of(name)).collect();
@@ -90,6 +93,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Applies a segment's batches. After an invalid batch, segments are only searched for later headers and debris.
     fn read_segment(&mut self, segment: &Segment) -> Result<()> {
         let number = segment.header.number;
         let mut bytes = vec![0; usize::try_from(segment.file.len_bytes()).unwrap_or(usize::MAX)];
@@ -129,7 +133,7 @@ impl Recovery<'_> {
         file.write_durably(from, &batch).map_err(Error::file(Segment::name(number)))
     }
 
-    /// Returns where the valid batches end.
+    /// Applies a segment's valid batches, and returns the offset at which they end.
     fn read_batches(&mut self, segment: &Segment, bytes: &[u8]) -> Result<u64> {
         let number = segment.header.number;
         let mut offset = SEGMENT_HEADER_LEN;
@@ -161,6 +165,7 @@ impl Recovery<'_> {
         }
     }
 
+    /// Records an invalid batch at `offset`, unless only zeros follow.
     fn note_invalid(&mut self, number: u64, offset: u64, bytes: &[u8], problem: &str) {
         // Zeros are simply the end: the rest of a segment is often too short for the next batch.
         let rest = bytes.get(offset as usize..).unwrap_or_default();
@@ -199,6 +204,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Fails if a group lacks entries that it never trimmed, which means that an old segment is lost.
     fn check_gaps(&self) -> Result<()> {
         for (group, log) in &self.tables.logs {
             if let Some((first, last)) = log.gap() {
@@ -235,7 +241,7 @@ fn corrupt(segment: u64, offset: u64, problem: impl Into<String>) -> Error {
     Error::Corrupt { file: Segment::name(segment), offset, problem: problem.into() }
 }
 
-/// Compares whole pages, because most of a preallocated segment is zeros.
+/// The position of the last non-zero byte. Compares whole pages, because most of a preallocated segment is zeros.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     const ZEROS: &[u8] = &[0; 4096];
     let (number, page) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, page)| !ZEROS.starts_with(page))?;

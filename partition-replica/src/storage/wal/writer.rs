@@ -1,4 +1,8 @@
 //! Writes batches and rotates segments. Synchronous: the thread around it is in `mod.rs`.
+//!
+//! Segments are removed oldest first, and only when they have no *live* (untrimmed) entry. All groups share them, so a
+//! few *quiet* entries of an idle group could retain every later segment. The writer therefore appends such entries
+//! again, with their old indexes and ballots, which frees their old segment.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,11 +19,12 @@ use super::index::{GroupLog, Logs, Position, group_of};
 use crate::error::{Error, Result};
 use crate::storage::disk::{BLOCK, Disk, DiskFile};
 
-/// Entries are rewritten only if at least this many segments follow the one that they retain.
+/// Quiet entries are rewritten only if at least this many segments follow the segment that they retain.
 const QUIET_SEGMENTS_MIN: u64 = 3;
 /// Entries are rewritten only up to the segment size divided by this. More means that their group is busy or that a
 /// follower needs them.
 const QUIET_SHARE: u64 = 8;
+/// An upper bound on an entry's encoded size without its payload.
 const ENTRY_HEADER_BYTES: u64 = 40;
 
 /// The log's settings.
@@ -52,7 +57,7 @@ impl Segment {
     }
 
     /// Creates a segment together with its first batch, which shares a block with the header and so cannot be written
-    /// later. Also returns the next batch's offset.
+    /// later. `batch` is its number and records. Also returns the next batch's offset.
     fn create(
         disk: &dyn Disk,
         config: &WalConfig,
@@ -139,13 +144,17 @@ pub(super) struct Writer {
     config: WalConfig,
     tables: Arc<Mutex<Tables>>,
     current: Segment,
+    /// The offset of the next batch in `current`.
     offset: u64,
+    /// The number of the next batch.
     batch_number: u64,
     /// The value of `batch_number` when the last mark was written.
     marked: u64,
     /// The thread that preallocates the next segment.
     spare: Option<JoinHandle<io::Result<()>>>,
+    /// The encoded batch that is being written.
     buffer: Vec<u8>,
+    /// The offset of each record's payload in `buffer`.
     starts: Vec<usize>,
 }
 
@@ -193,6 +202,7 @@ impl Writer {
     pub fn write(&mut self, records: &[WalRecord]) -> Result<()> {
         let mut rest = records;
         while !rest.is_empty() {
+            // A batch takes at most half a segment, unless its only record is larger.
             let room = (self.config.segment_bytes / 2) as usize;
             let (mut count, mut bytes) = (0, 0);
             for record in rest {
@@ -269,8 +279,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Starts the next segment with every group's promise and trim point, so that older segments can be removed as soon
-    /// as they hold no live entries.
+    /// Starts the next segment with every group's promised ballot and trim point, so that older segments can be removed
+    /// as soon as they hold no live entries.
     fn rotate_segment(&mut self) -> Result<()> {
         let number = self.current.header.number + 1;
         if self.marked == self.batch_number {
@@ -279,6 +289,7 @@ impl Writer {
         }
         // Ignore a failed preallocation: there may be space again by now.
         let _prepared = self.spare.take().map(JoinHandle::join);
+
         let mut states = Vec::new();
         for (&group, log) in &self.tables.lock().logs {
             log.hard_state(group, &mut states);
@@ -293,6 +304,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Starts to preallocate the next segment in the background, once per segment.
     fn prepare_next(&mut self) {
         if !self.config.prepare_ahead || self.spare.is_some() {
             return;
@@ -315,6 +327,7 @@ impl Writer {
     pub fn renew(&mut self) -> Result<()> {
         let earlier = self.tables.lock().segments.len();
         self.rotate_segment()?;
+        // Each round can free at least the oldest segment, unless it has too many live entries.
         for _ in 0..earlier {
             self.move_entries(1)?;
             if let Err(error) = self.remove_unneeded() {
@@ -325,7 +338,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Rewrites the entries that retain the oldest segment, if at least so many segments follow it.
+    /// Rewrites the entries that retain the oldest segment, if at least `segments_min` segments follow it.
     fn move_entries(&mut self, segments_min: u64) -> Result<()> {
         let again = self.quiet_entries(segments_min)?;
         if again.is_empty() { Ok(()) } else { self.write_batch(&again) }
@@ -339,12 +352,15 @@ impl Writer {
         self.find_quiet(segments_min).into_iter().map(read).collect()
     }
 
+    /// All live entries of the groups that retain the oldest segment; none if that segment is too recent, or if they
+    /// are too large. A group's later entries must be rewritten too, because an `Append` discards all that follow it.
     fn find_quiet(&self, segments_min: u64) -> Vec<(GroupId, LogIndex, EntryRef)> {
         let tables = self.tables.lock();
         let Some(&oldest) = tables.segments.keys().next() else { return Vec::new() };
         if self.current.header.number - oldest < segments_min {
             return Vec::new();
         }
+
         let keepers = || tables.logs.iter().filter(|(_, log)| log.oldest_segment().map(u64::from) == Some(oldest));
         let cost = |log: &GroupLog| {
             let count = log.live().map_or(0, |(first, last)| last.0 - first.0 + 1);
@@ -354,6 +370,7 @@ impl Writer {
         if bytes > self.config.segment_bytes / QUIET_SHARE {
             return Vec::new();
         }
+
         let mut again = Vec::new();
         for (&group, log) in keepers() {
             let Some((first, last)) = log.live() else { continue };
