@@ -1,4 +1,8 @@
 //! Checks that a group's rows about copies agree with each other, with its policy and with its references.
+//!
+//! A *copy* is a blob in the bucket of a region other than its *origin*, where it was written. The group's *policy*
+//! names the regions that need copies. A copy that is still to be made is *pending*: it has a row in a queue, and the
+//! blob's row records its *slot* in that queue.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +15,8 @@ use crate::rows::store::Store;
 use crate::rows::{self, BlobRow, history, keys};
 use crate::wire::copies::{Direction, PendingCopy, Policy};
 
-/// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
+/// Passes each row of a kind to `look`, whose `Option` is ignored. Unreadable rows are skipped: the scan of the group
+/// reports them.
 fn each<T: DeserializeOwned>(
     store: &dyn Store,
     kind: u8,
@@ -44,7 +49,8 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         found => found?.regions,
     };
 
-    // A new policy reaches the files by one scan, and their past versions by another.
+    // Each referenced blob must have exactly the copies that are wanted. That holds only once a new policy has reached
+    // the files, by one scan, and their past versions, by another.
     if let Some(Policy { regions, unscanned: None }) = &status.policy
         && !recorder.is_some_and(|recorder| recorder.applies_policy)
     {
@@ -64,6 +70,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
             wrong(Subject::Blob(blob), format!("the copies of blob {blob} do not match the data policy"))
         })?;
     }
+    // A blob with copies must be referenced, and each of its slots must have a pending copy.
     each(store, keys::COPIES, |key, row: BlobCopies| {
         let Some(blob) = keys::blob_of(key) else { return Ok(None) };
         let mut is_right = rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0);
@@ -77,6 +84,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         wrong(Subject::Blob(blob), format!("blob {blob} has copies but no reference, or is missing a pending copy"))
     })?;
 
+    // Each pending copy must be in the slot that its blob records, and the totals of each direction must be exact.
     let backlogs: BTreeMap<_, _> = status.backlogs.into_iter().collect();
     let mut counted: BTreeMap<Direction, ([u64; 4], u64)> = backlogs.keys().map(|key| (*key, ([0; 4], 0))).collect();
     each(store, keys::PENDING, |key, PendingCopy { task, .. }| {
@@ -84,6 +92,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         let (counts, bytes) = counted.entry(direction).or_default();
         counts[slot.queue as usize] += 1;
         *bytes += u64::from(task.blob.len);
+        // Scans of a queue begin at its recorded head, so they would miss an earlier copy.
         let is_reached = backlogs.get(&direction).is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
         let blob = task.blob.id;
         if is_reached && copies_of(blob)?.get(direction.target).is_some_and(|copy| copy.slot == Some(slot)) {

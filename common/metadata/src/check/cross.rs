@@ -1,6 +1,11 @@
 //! Checks across groups: names and inodes, parents and children, references and blobs.
 //!
-//! Facts are partitioned by the inode or blob that they concern, and then joined one part at a time.
+//! A name and its inode may be in different groups, and several groups may refer to one blob, so no scan of one group
+//! can check them. Each scan yields *facts* instead. These are partitioned by the inode or blob that they concern,
+//! *spilled* to a `SpillStore`, and then joined one part at a time.
+//!
+//! A blob that a group no longer refers to is in that group's list of *garbage*, under a number. It is in the list of
+//! *doubtful* garbage instead if other groups may still refer to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +24,7 @@ use crate::wire::types::{BlobId, Dirent, FileKind, InodeId, NodeRef};
 /// Most directory levels that are followed to build a path.
 const DEPTH_MAX: usize = 128;
 
-/// A spilled fact about an inode.
+/// A spilled fact about an inode. `At` is `ScanFact::Inode`; the others are the `ScanFact`s of their names.
 #[derive(Serialize, Deserialize)]
 enum InodeRecord {
     At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
@@ -28,7 +33,7 @@ enum InodeRecord {
     LabelledName { ino: InodeId, label: Label },
 }
 
-/// A spilled fact about a blob.
+/// A spilled fact about a blob. `Row` is `ScanFact::Blob`; the others are the `ScanFact`s of their names.
 #[derive(Serialize, Deserialize)]
 enum BlobRecord {
     Reference { group: GroupId, blob: BlobId, ino: InodeId, len: u32 },
@@ -96,7 +101,9 @@ pub struct Orphan {
 pub struct CrossCheck<H> {
     inodes: Partitions<InodeRecord, H>,
     blobs: Partitions<BlobRecord, H>,
+    /// All linked directories. They stay in memory, for the walk to the root.
     directories: Vec<Directory>,
+    /// The regions whose buckets were listed completely.
     listed: BTreeSet<u16>,
     /// The groups that were scanned completely; `None` if all were.
     complete: Option<BTreeSet<GroupId>>,
@@ -150,6 +157,7 @@ impl<H: SpillStore> CrossCheck<H> {
     /// # Errors
     /// If the spilled facts cannot be read.
     pub fn finish(&mut self, found: &mut dyn FnMut(Violation)) -> Result<(), Error> {
+        // Without all groups, the names and inodes of the missing ones would seem to be lost.
         if self.complete.is_none() {
             self.check_tree(found)?;
         }
@@ -164,7 +172,7 @@ impl<H: SpillStore> CrossCheck<H> {
         })
     }
 
-    /// Runs the checks of names and inodes alone, and returns all that is known of the inodes that they object to.
+    /// Runs only the checks of names and inodes, and returns the homes and names of each inode that fails them.
     ///
     /// # Errors
     /// If the spilled facts cannot be read.
@@ -229,7 +237,7 @@ impl<H: SpillStore> CrossCheck<H> {
                     hangs[here] = Some(true);
                     break true;
                 }
-                // Meeting it again on this walk means a cycle.
+                // Provisionally unreachable: meeting this directory again on this walk means a cycle.
                 hangs[here] = Some(false);
                 way.push(here);
                 at = all[here].parent.and_then(place);
@@ -259,6 +267,7 @@ impl<H: SpillStore> CrossCheck<H> {
     /// # Errors
     /// If the spilled facts cannot be read.
     pub fn all_paths(&mut self, wanted: &BTreeSet<InodeId>) -> Result<BTreeMap<InodeId, Vec<Vec<u8>>>, Error> {
+        // Collect the names of the wanted inodes, then those of their directories, with one scan per level.
         let mut names: BTreeMap<InodeId, Vec<(InodeId, Bytes)>> = BTreeMap::new();
         let mut open: BTreeSet<InodeId> = wanted.clone();
         for _ in 0..DEPTH_MAX {
@@ -277,6 +286,8 @@ impl<H: SpillStore> CrossCheck<H> {
             })?;
             open = next;
         }
+
+        // Follows one name up to the root. The limit on the depth also ends cycles.
         let path = |link: &(InodeId, Bytes)| {
             let (mut link, mut path) = (link, Vec::new());
             for _ in 0..DEPTH_MAX {
@@ -299,18 +310,20 @@ impl<H: SpillStore> CrossCheck<H> {
 #[derive(Default)]
 struct BlobFacts {
     groups: Vec<(GroupId, Counts)>,
+    /// The blob's length in its bucket and whether it is new, if it was found there.
     stored: Option<(u64, bool)>,
 }
 
 /// One group's facts about a blob.
 #[derive(Default)]
 struct Counts {
-    /// References found, and by which file.
+    /// The number of extents that were found to refer to the blob.
     counted: u64,
+    /// One file with such an extent, and the blob's length according to that extent.
     referrer: Option<(InodeId, u32)>,
-    /// References as counted by the group, and its number among the garbage.
+    /// From the blob's row: the recorded reference count, and any garbage number with whether it is doubtful.
     row: Option<(u64, Option<(u64, bool)>)>,
-    /// Its numbers among the garbage, as found there.
+    /// The blob's entries in the lists of garbage: each number, and whether it is in the doubtful list.
     filed: Vec<(u64, bool)>,
 }
 
@@ -339,6 +352,7 @@ impl BlobFacts {
         &mut self.groups[at].1
     }
 
+    /// `is_listed`: the blob's bucket was listed completely, so a blob that was not found is missing.
     fn check(&self, blob: BlobId, is_listed: bool, found: &mut dyn FnMut(Violation)) {
         for &(group, ref counts) in &self.groups {
             let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
@@ -351,6 +365,8 @@ impl BlobFacts {
                 }
                 Some(_) => {}
             }
+
+            // A blob is listed as garbage exactly if it has no references, and then as its row says.
             let expected: Vec<(u64, bool)> = row.and_then(|(_, garbage)| garbage).into_iter().collect();
             let references = row.map_or(*counted, |(references, _)| references);
             if *filed != expected || filed.is_empty() != (references > 0) {
@@ -362,6 +378,7 @@ impl BlobFacts {
             if is_garbage && self.groups.iter().any(|(other, counts)| *other != group && counts.counted > 0) {
                 note(format!("blob {blob} is listed as garbage, but is still referenced"));
             }
+
             let Some((ino, len)) = *referrer else { continue };
             let mut lost = |what| found(Violation { group, about: Subject::Inode(ino), what });
             match self.stored {
@@ -378,7 +395,8 @@ impl BlobFacts {
     }
 }
 
-/// Every name stands for an inode at its home, and every inode has as many names as it says, in its parent.
+/// Checks the facts about one inode: each name finds it in the group that the name states, its link count matches its
+/// names, a directory is in its recorded parent, and it exists in only one group.
 fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
     let (mut homes, mut dirs) = (Vec::new(), Vec::new());
     // The inode's own label, and those of its names.
@@ -391,6 +409,7 @@ fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violat
             InodeRecord::LabelledName { label, .. } => labels.get_or_insert_default().1.push(*label),
         }
     }
+
     for fact in facts {
         match fact {
             InodeRecord::Labelled { .. } | InodeRecord::LabelledName { .. } => {}
@@ -403,6 +422,7 @@ fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violat
             }
             InodeRecord::At { group, ino, kind, nlink, parent } => {
                 let mut note = |what| found(Violation { group: *group, about: Subject::Inode(*ino), what });
+                // A directory has one name at most; its link count also counts its subdirectories.
                 let expected = match kind {
                     FileKind::Directory => usize::from(*nlink > 0 && *ino != InodeId::ROOT),
                     _ => *nlink as usize,

@@ -1,4 +1,11 @@
-//! Checks within one group's rows, a window of inodes at a time.
+//! Checks the invariants within one group's rows, and yields the facts for the checks across groups.
+//!
+//! The rows need not fit into memory. Those that belong to no inode are read first, and summed up in `GroupRows`. The
+//! others are read in *windows*, each of which has all rows of a range of inodes. Finally the totals and indexes that
+//! the group has recorded are compared with what the windows have added up to.
+//!
+//! Some rows without their inode are legitimate: those of a *deferred delete*, which removes them in steps, and those
+//! that are copied ahead of a large file or directory that moves here in steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +36,16 @@ use crate::wire::{copies, validate};
 #[derive(Default)]
 struct GroupRows {
     sessions: BTreeSet<SessionId>,
+    /// The closed sessions whose locks and orphans are still being released.
     closing: BTreeSet<SessionId>,
     file_transfers: BTreeMap<InodeId, rows::FileTransfer>,
+    /// The index of locks by session. The flag is true for flock(2), and false for fcntl(2).
     locked: BTreeSet<(SessionId, InodeId, bool)>,
     reserved: Vec<(SessionId, Reserved)>,
     journals: Vec<(SessionId, JournalRow)>,
-    /// Each holder with the number of the block.
+    /// Each holder of leases, with the number of a `LeaseBlock` in which it has some.
     leases: BTreeSet<(SessionId, u64)>,
+    /// The recorded number of deferred deletes and closing sessions.
     unfinished: u64,
     counters: Counters,
     inline_bytes_max: u32,
@@ -44,7 +54,8 @@ struct GroupRows {
     /// The number of past rows, their bytes, and those of their extents in blobs.
     past: (u64, u64, u64),
     census: Option<Census>,
-    /// A hash of its blob for each counted past reference, less the same for the counts. This needs no table of blobs.
+    /// Zero if the stored counts of past references are right. Each counted past extent adds a hash of its blob, and
+    /// each stored count subtracts that hash as many times. This needs no table of blobs.
     past_balance: u64,
     accounts: BTreeMap<Label, Account>,
 }
@@ -72,6 +83,7 @@ pub(super) fn check(
     // If the row is unreadable, the scan says so.
     let census = references::census(store).unwrap_or_default();
     let (mut common, mut sums) = (GroupRows { census, ..GroupRows::default() }, Sums::default());
+
     for kind in (1..keys::FOREIGN_KIND_MIN).filter(|kind| !window::OF_INODES.contains(kind)) {
         let mut cursor = Cursor::new(store, kind, rows_at_once);
         loop {
@@ -89,11 +101,14 @@ pub(super) fn check(
             see(ScanFact::Rows(rows.len() as u64))?;
         }
     }
+
     let mut cursors = window::OF_INODES.map(|kind| Cursor::new(store, kind, rows_at_once));
     while let Some(rows) = next_window(&mut cursors, &mut tally)? {
         check_window(group, &rows, &common, &mut sums, see)?;
         see(ScanFact::Rows(rows.len() as u64))?;
     }
+
+    // Compare what the group has recorded with what the rows contain.
     let wrong = |what: String| ScanFact::Wrong { about: Subject::Group, what };
     if tally.digest != digest_stored {
         see(wrong(format!(
@@ -116,6 +131,7 @@ pub(super) fn check(
     for (ino, _) in common.file_transfers.iter().filter(|(_, transfer)| !common.sessions.contains(&transfer.session)) {
         see(wrong(format!("inode {ino} is being moved by a session that is not open")))?;
     }
+
     let mut leases = BTreeSet::new();
     for (session, journal) in &common.journals {
         if !common.sessions.contains(session) {
@@ -129,6 +145,7 @@ pub(super) fn check(
     if leases != common.leases {
         see(wrong("the leases do not match those that the journals list".to_owned()))?;
     }
+
     for label in BTreeSet::from_iter(common.accounts.keys().chain(sums.accounts.keys())) {
         let [recorded, counted] = [&common.accounts, &sums.accounts]
             .map(|all| all.get(label).map_or((Amount::ZERO, None), |account| (account.used, account.root)));
@@ -146,6 +163,7 @@ pub(super) fn check(
             common.counters
         )))?;
     }
+
     let Recorder { rows, row_bytes, content_bytes, .. } = common.recorder;
     if common.past != (rows, row_bytes, content_bytes) {
         let recorded = (rows, row_bytes, content_bytes);
@@ -161,6 +179,7 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Turns a row that cannot be decoded into a finding. Any other error ends the scan.
 fn unreadable(key: &[u8], error: Error) -> Result<ScanFact, Error> {
     let about = match key.split_first() {
         Some((kind, _)) if window::OF_INODES.contains(kind) => {
@@ -195,6 +214,8 @@ fn check_window(
     let mut wrong = Vec::new();
     window.check(sums, &mut |about, what| wrong.push(ScanFact::Wrong { about, what }));
     wrong.into_iter().try_for_each(&mut *see)?;
+
+    // The rest are facts for the checks across groups.
     for row in window.inodes.values() {
         let Attr { ino, kind, nlink, parent, .. } = row.attr;
         see(ScanFact::Inode { ino, kind, nlink, parent })?;
@@ -304,6 +325,7 @@ impl GroupRows {
         Ok(None)
     }
 
+    /// True if the session may hold locks and orphans.
     fn is_known(&self, session: SessionId) -> bool {
         self.sessions.contains(&session) || self.closing.contains(&session)
     }
@@ -315,17 +337,22 @@ struct Window<'c> {
     common: &'c GroupRows,
     inodes: BTreeMap<InodeId, InodeRow>,
     dirents: BTreeMap<(InodeId, Vec<u8>), DirentRow>,
+    /// The group to which each departed inode has moved.
     forwards: BTreeMap<InodeId, GroupId>,
     listings: BTreeMap<(InodeId, u64), ListingRow>,
     extents: BTreeMap<InodeId, Vec<(u64, ExtentRow)>>,
+    /// The targets of symbolic links.
     targets: BTreeMap<InodeId, bytes::Bytes>,
+    /// The number of each inode's xattrs, and the bytes of their names and values.
     xattrs: BTreeMap<InodeId, (u32, u32)>,
     orphans: BTreeMap<InodeId, Vec<SessionId>>,
     undecided: BTreeMap<InodeId, rows::Undecided>,
+    /// By inode, and by whether the locks are of flock(2).
     locks: BTreeMap<(InodeId, bool), Vec<LockRow>>,
     deferred: BTreeMap<InodeId, DeferredDelete>,
     departing: BTreeMap<InodeId, Departing>,
     arriving: BTreeSet<InodeId>,
+    /// For each directory, the number of entries that have changed since they were copied to another group.
     stale_copies: BTreeMap<InodeId, u64>,
 }
 
@@ -411,8 +438,10 @@ impl<'c> Window<'c> {
         self.add_to(sums);
     }
 
+    /// Checks the rows of work that takes several steps: deferred deletes and moves of directories.
     fn check_steps(&self, note: &mut impl FnMut(Subject, String)) {
         for (ino, deferred) in &self.deferred {
+            // These two kinds of deferred delete are of a present inode, and all others of an absent one.
             let is_here = self.inodes.contains_key(ino);
             if is_here != matches!(deferred, DeferredDelete::Content { .. } | DeferredDelete::StaleCopies) {
                 note(Subject::Inode(*ino), format!("inode {ino} has the wrong deferred delete {deferred:?}"));
@@ -513,6 +542,7 @@ impl<'c> Window<'c> {
                     }
                 }
             }
+            // Data beyond the end are legitimate while a truncation is still removing them.
             let is_cut = matches!(self.deferred.get(&ino), Some(DeferredDelete::Content { from }) if *end > *from);
             if matches!(extent.source, Source::Blob(_) | Source::Inline(_)) && *end > row.attr.size && !is_cut {
                 note(format!("inode {ino} has data beyond its end"));
@@ -602,6 +632,7 @@ impl<'c> Window<'c> {
                 if lock.range.start > lock.range.end || !self.common.is_known(lock.session) {
                     note(Subject::Inode(*ino), format!("inode {ino} has an invalid lock"));
                 }
+                // The locks of closed sessions only await their release, and conflict with nothing.
                 let open: Vec<LockRow> = held[at + 1..]
                     .iter()
                     .filter(|lock| !self.common.closing.contains(&lock.session))
@@ -614,6 +645,7 @@ impl<'c> Window<'c> {
         }
     }
 
+    /// Adds the window to the totals. A deleted inode's bytes count until its deferred delete has freed them.
     fn add_to(&self, sums: &mut Sums) {
         let deleted = self.deferred.values().filter_map(|deferred| match deferred {
             DeferredDelete::Inode(row) => Some(&**row),

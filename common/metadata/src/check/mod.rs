@@ -75,7 +75,7 @@ pub enum ScanFact {
         /// A description for the operator.
         what: String,
     },
-    /// An inode at home here.
+    /// An inode that lives in the scanned group.
     Inode {
         /// The inode number.
         ino: InodeId,
@@ -86,7 +86,7 @@ pub enum ScanFact {
         /// A directory's recorded parent.
         parent: Option<InodeId>,
     },
-    /// A name in a directory at home here.
+    /// A name in a directory of the scanned group.
     Name {
         /// The directory.
         dir: InodeId,
@@ -113,7 +113,7 @@ pub enum ScanFact {
         /// Its garbage number, and whether it is in the doubtful list.
         garbage: Option<(u64, bool)>,
     },
-    /// A blob among the garbage.
+    /// A blob in the group's list of garbage, or in its doubtful list: garbage that other groups may refer to.
     Garbage {
         /// The blob's id.
         blob: BlobId,
@@ -138,7 +138,7 @@ pub enum ScanFact {
         /// Its regions.
         places: Places,
     },
-    /// From a survey: this inode has changed lately.
+    /// From a survey: this inode has changed since the time that was asked for.
     Changed(Box<Attr>),
     /// From a survey: a piece of the file that was last reported as changed.
     Piece {

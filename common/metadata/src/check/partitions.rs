@@ -1,4 +1,7 @@
 //! A hash join of more records than fit into memory.
+//!
+//! Records are written to 64 *parts* by a hash of their keys, so all records of one key are in one part. The join then
+//! holds one part in memory at a time. A part with too many keys is partitioned again, by the next bits of the hash.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -8,11 +11,12 @@ use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 
+/// The bits of the hash that each level of partitioning uses.
 const PART_BITS: u32 = 6;
 /// Keys that are joined at once. A part with more is split again.
 const KEYS_MAX: usize = 1 << 17;
 
-/// Takes some whole records.
+/// A callback that gets the bytes of some records, none of which is cut off.
 pub type SeeBytes<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Error>;
 
 /// Spill storage for records, in numbered parts.
@@ -135,8 +139,10 @@ impl<T: Keyed, H: SpillStore> Partitions<T, H> {
         add: &dyn Fn(&mut V, T),
         finish: &mut dyn FnMut(T::Key, V) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        // Another level needs unused bits of the hash.
         let can_split = (self.depth + 2) * PART_BITS <= u64::BITS;
         for part in 0..1 << PART_BITS {
+            // Becomes `None` when the part turns out to have too many keys.
             let mut folded = Some(BTreeMap::<T::Key, V>::new());
             self.store.decode(part, |record: T| {
                 if let Some(folded) = &mut folded {
@@ -156,7 +162,7 @@ impl<T: Keyed, H: SpillStore> Partitions<T, H> {
         Ok(())
     }
 
-    /// Numbers that follow each other go to different parts.
+    /// Takes this depth's bits of a multiplicative hash, which spreads consecutive numbers over the parts.
     fn part_of(&self, key: &T::Key) -> usize {
         let hash = T::number(key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (hash << (self.depth * PART_BITS) >> (u64::BITS - PART_BITS)) as usize

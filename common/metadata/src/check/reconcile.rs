@@ -1,6 +1,7 @@
 //! Makes one tree of groups whose backups end at different moments, as the last step of a restore.
 //!
-//! A command of several groups may then be in only some of them. The later group knows better, and no inode is deleted.
+//! A command of several groups may then be in only some of them, so an inode may exist in two groups or in none, or
+//! have the wrong names. Where groups disagree, the group whose backup ends later wins, and no inode is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +47,7 @@ pub fn reconcile<S: BatchStore, H: SpillStore>(
         }
 
         for (mut repair, path) in repairs {
+            // A repair prefers the last copy and the last names, so those of the latest group go last.
             repair.copies.sort_by_key(|copy| ends.get(&copy.home));
             repair.names.sort_by_key(|entry| ends.get(&entry.dir.home));
             reconciled.removed.extend(repair.copies.is_empty().then_some(path));
@@ -93,7 +95,7 @@ pub fn repairs_of<S: Store, H: SpillStore>(stores: &BTreeMap<GroupId, S>) -> Res
 
         let lost_found_dir =
             copies.first().filter(|_| due.needs_lost_found_dir).map(|attr| root_for(stores, attr)).transpose()?;
-        // Without its subvolume's root it stays as it is.
+        // `Some(None)`: the inode needs a new name, but the root of its subvolume is gone. It then stays as it is.
         if lost_found_dir != Some(None) {
             let path = paths.remove(&due.ino).unwrap_or_else(|| format!("inode {}", due.ino));
             repairs.push((due.repair(copies, lost_found_dir.flatten()), path));
@@ -102,6 +104,7 @@ pub fn repairs_of<S: Store, H: SpillStore>(stores: &BTreeMap<GroupId, S>) -> Res
     Ok(repairs)
 }
 
+/// The directory in which an inode without a path gets a name: the root of its subvolume, or else of the volume.
 fn root_for(stores: &BTreeMap<GroupId, impl Store>, attr: &Attr) -> Result<Option<NodeRef>, Error> {
     for (&home, store) in stores {
         let root = match lost_found_label(attr) {

@@ -68,6 +68,7 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
     })
 }
 
+/// Reports a file's pieces: with `blobs`, where each blob is stored; with `all`, each piece itself.
 fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) -> Result<(), Error> {
     let (ino, mut from) = (attr.ino, 0);
     while from < attr.size {
@@ -89,6 +90,7 @@ fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) 
     Ok(())
 }
 
+/// Reports where the blobs are stored that past versions of files refer to.
 fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
     let (prefix, mut start) = (past::prefix(&[keys::EXTENT]), Vec::new());
     loop {

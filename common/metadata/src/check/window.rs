@@ -1,4 +1,7 @@
 //! Reads a group's per-inode rows in windows of whole inodes.
+//!
+//! Keys are ordered by kind first, so the rows of one inode are scattered. There is one cursor per kind, and a *window*
+//! takes from all cursors the rows of those inodes that every cursor has read completely.
 
 use std::collections::VecDeque;
 
@@ -28,7 +31,9 @@ pub(super) const OF_INODES: [u8; 14] = [
 pub(super) struct Cursor<'s> {
     store: &'s dyn Store,
     kind: u8,
+    /// The key from which the next page is read; `None` after the last page.
     next: Option<Vec<u8>>,
+    /// The rows that are read, and not yet passed on.
     rows: VecDeque<Row>,
     rows_at_once: usize,
 }
@@ -67,7 +72,7 @@ impl<'s> Cursor<'s> {
         Ok(self.rows.drain(..).collect())
     }
 
-    /// The inode below which all rows have been read; none if that is so for all inodes.
+    /// All rows of inodes below this number have been read; `None` if the cursor has reached its end.
     fn complete_below(&self) -> Option<u64> {
         self.next.as_ref()?;
         self.rows.back().map(|(key, _)| inode_of(key))
@@ -89,7 +94,7 @@ pub(super) fn next_window(cursors: &mut [Cursor<'_>], tally: &mut Tally) -> Resu
     let Some(first) = first else { return Ok(None) };
     loop {
         let bound = cursors.iter().filter_map(Cursor::complete_below).min();
-        // An inode with more rows than a page has.
+        // A page ends within the rows of the first inode, so the window would be empty: read on.
         if bound.is_some_and(|bound| bound <= first) {
             for cursor in cursors.iter_mut().filter(|cursor| cursor.complete_below() == bound) {
                 cursor.fill(tally)?;

@@ -11,19 +11,20 @@ pub(crate) type Undo = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// The state of the executing command. None of it is stored.
 pub(crate) struct CommandState {
-    /// Present while a tenant's command executes.
+    /// The sender's rights, present while a tenant's command executes.
     pub(crate) scope: Option<Scope>,
-    /// The command has its time from a correction, in any of its destinations.
+    /// The command's time is not its timestamp, because a destination is correcting a wrong clock (see `file_time`).
     pub(crate) is_time_corrected: bool,
     /// The executing update is a journal's entry.
     pub(crate) is_in_journal: bool,
-    /// The number of updates in the command, which share `step_rows` for their deletions.
+    /// The number of updates in the command. They share one budget of rows, `step_rows`, for their deletions.
     pub(crate) updates: usize,
     /// The undo log, present while an update may still be refused after it has written.
     pub(crate) undo: Option<Undo>,
     /// What the command has changed, while history is on.
     pub(crate) touched: Vec<Touched>,
-    /// From the contributions to a command of several groups.
+    /// For a command of several groups: the data policies and pending copies of the inodes that it moves or links,
+    /// merged from all contributions.
     pub(crate) protection: Protection,
 }
 

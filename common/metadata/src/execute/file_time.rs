@@ -1,7 +1,8 @@
 //! File times after a wrong clock.
 //!
-//! An update's time is normally its timestamp. Timestamps never go back, so after clocks that were a month ahead they
-//! stand still for a month. Meanwhile the primary logs beats, and updates take their time from the last one.
+//! An update's time is normally its timestamp in the log. Timestamps never go back, so after clocks that were a month
+//! ahead they stand still for a month. Meanwhile the primary logs *beats*, which are records with its clock's time, and
+//! updates take their time from the last beat. This state is called a *correction*.
 
 use multicast::Context;
 
@@ -23,12 +24,12 @@ impl Namespace<'_> {
 
     /// Begins, continues or ends the correction at a beat.
     pub(crate) fn correct_time(&mut self, beat: &Context, time: TimeNs) -> Result<(), Error> {
-        // Once begun, it lasts until the clocks have caught up, or times would jump ahead.
+        // A correction lasts until the clocks have caught up with the timestamps, or file times would jump ahead.
         let tolerated = if self.corrects_time() { 0 } else { LEAD_NS_MAX };
         if beat.timestamp.0 <= beat.time_ns.saturating_add(tolerated) {
             return self.correction.take().map_or(Ok(()), |_| self.remove(&keys::correction()));
         }
-        // A new primary's clock may be slightly behind the last one's.
+        // A new primary's clock may be slightly behind its predecessor's. Such a small step back is ignored.
         let is_near = self.now.0.abs_diff(time.0) <= LEAD_NS_MAX;
         let correction = Correction { time: if is_near { time.max(self.now) } else { time }, index: beat.index };
         self.correction = Some(correction);

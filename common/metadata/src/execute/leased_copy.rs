@@ -1,5 +1,8 @@
 //! A mount's copy of the inodes that its [journal](crate::wire::journal) holds. It runs the group's own code on the
 //! group's own rows, so its errors, link counts, times and listing cookies are those that the group will give.
+//!
+//! A *lease* is the sole right to change an inode. The mount executes an update of leased inodes on this copy, answers
+//! the program at once, and commits the update later, as an *entry* in a *batch* of its journal.
 
 use std::collections::BTreeMap;
 
@@ -33,15 +36,19 @@ pub struct LeasedCopy {
     volume: Volume,
     session: SessionId,
     inodes: BTreeMap<InodeId, Held>,
+    /// The numbers of the next new inodes. The group assigns them in the same order.
     numbers: Numbers,
+    /// The inode that the copy has created last.
     last_born: Option<InodeId>,
 }
 
 /// How much of an inode the copy has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Held {
+    /// All rows but locks.
     Whole,
-    /// The file had content when it was leased. Entries leave that as it is, so replicas can answer for it.
+    /// The file had content when it was leased, and the copy lacks its extents. No entry changes that content, so
+    /// replicas can answer reads of it.
     WithoutContent,
 }
 
@@ -65,13 +72,14 @@ impl LeasedCopy {
         self.adopt(outcome)
     }
 
+    /// Records the leases and inode numbers of an outcome whose rows are in the store already.
     fn adopt(&mut self, outcome: &BatchOutcome) -> Result<(), Error> {
         for &ino in &outcome.granted {
             let attr = self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })?.attr;
             let has_content = attr.kind == FileKind::File && attr.allocated > 0;
             self.inodes.insert(ino, if has_content { Held::WithoutContent } else { Held::Whole });
         }
-        // The group has not seen the newest entries yet.
+        // The group has not seen the newest entries yet, so it still lists the numbers that those have used.
         self.numbers = outcome.numbers.clone();
         if let Some(ino) = self.last_born {
             self.numbers.use_up_to(ino);

@@ -1,4 +1,15 @@
 //! The state machine that applies a group's log to its part of the namespace.
+//!
+//! Execution is deterministic, so that all replicas compute the same rows. An update takes one of two paths. If it has
+//! one destination by its nature, `run_alone` executes it, and undoes its writes if it is refused. If it may involve
+//! several groups it is *joint*: each destination first computes a *contribution*, which has its refusals and the facts
+//! that the others need. From all contributions each destination derives the same *verdict*, and `run_joint` then
+//! writes this group's part. Between the two steps the command is *prepared*, and the keys of its *footprint* (the keys
+//! that it declares) are locked.
+//!
+//! Long work is spread over many log entries. It continues after each command, or at *ticks*, which the primary logs
+//! while work is left. A *beat* is the record that begins a new *moment*, the unit of time in history. A method that
+//! ends in `_beside` also takes what the log knows of the commands that are prepared meanwhile.
 
 use bytes::Bytes;
 use multicast::command::{Command, Key};
@@ -71,13 +82,14 @@ pub struct Namespace<'s> {
     pub(crate) store: &'s mut dyn StoreMut,
     pub(crate) changes: Changes,
     pub(crate) failure: Option<Error>,
+    /// The budget of rows for one step of long work: `STEP_ROWS_MAX`, except in tests and restores.
     pub(crate) step_rows: usize,
     /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
     /// updates that may have several destinations, on the level in [`verdict::Agreement`].
     pub(crate) level: Level,
     /// The time of the log entry that is being applied.
     pub(crate) now: TimeNs,
-    /// Its index.
+    /// The index of that entry.
     pub(crate) index: LogIndex,
     /// The moment at which rows are written.
     pub(crate) moment: Moment,
@@ -85,7 +97,7 @@ pub struct Namespace<'s> {
     group_moment: Moment,
     /// History is on.
     pub(crate) is_recording: bool,
-    /// A copy of its row.
+    /// Present while file times are corrected after a wrong clock (see `file_time`). A copy of the stored row.
     pub(crate) correction: Option<Correction>,
     pub(crate) command: CommandState,
 }
@@ -158,6 +170,7 @@ impl<'s> Namespace<'s> {
     fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
         let contribution = match admit(command).ok().filter(|op| level_of(command, op) <= self.level) {
             Some(op) => self.in_scope_of(command, |this| this.contribution_unless_leased(&op)).and_then(|mut part| {
+                // With these rows the other groups can tell the client the directories' new attributes.
                 if part.refusals.is_empty() && !is_contended {
                     part.facts.directories = self.changing_directories(&op)?;
                 }
@@ -167,6 +180,7 @@ impl<'s> Namespace<'s> {
             // Every destination detects the invalid payload itself when it executes.
             None => Ok(Contribution { level: self.level, ..Contribution::default() }),
         };
+
         let is_accepted =
             self.level >= ACCESS_LEVEL && contribution.as_ref().is_ok_and(|part| part.refusals.is_empty());
         self.changes.refuses_tenant |= !is_accepted && codec::is_tenants(&command.payload);
@@ -189,16 +203,19 @@ impl<'s> Namespace<'s> {
         contributions: &Contributions,
     ) -> Bytes {
         self.now = now;
-        // Deferred work has changed nothing that programs see.
+        // Forget what deferred work has touched: it has changed nothing that programs see.
         self.command.touched.clear();
         self.command.protection = Protection::default();
         let outcome = self
             .in_scope_of(command, |this| this.run(now, around, command, contributions))
             .and_then(|done| self.record_touched().map(|()| done));
+
+        // Each command also does a step of the deferred deletes, at the group's moment and not at the command's.
         let own = self.changes.keys.len();
         self.moment = self.group_moment;
         let drained = self.drain(around.locked);
         self.record_failure(drained);
+
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
             // All destinations must return the same outcome.
             true => self.note_outdated(&outcome).map(|()| outcome),
@@ -224,7 +241,8 @@ impl<'s> Namespace<'s> {
         Ok(outcome)
     }
 
-    /// Below [`HOLDERS_LEVEL`] deferred deletes ignore locks, so they may have changed `allocated` since this group's contribution.
+    /// Notes the files whose `allocated` differs from that in the outcome. Below [`HOLDERS_LEVEL`] deferred deletes
+    /// ignore locks, so they may have changed it since this group's contribution.
     fn note_outdated(&mut self, outcome: &Outcome) -> Result<(), Error> {
         for attr in outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File) {
             if attr.home == self.group && self.inode(attr.ino)?.is_some_and(|row| row.attr.allocated != attr.allocated)
@@ -303,6 +321,7 @@ impl<'s> Namespace<'s> {
         self.store
     }
 
+    /// Keeps the first error for `failure`, and returns a placeholder, since the caller must discard the batch.
     fn record_failure<T: Default>(&mut self, result: Result<T, Error>) -> T {
         result.unwrap_or_else(|error| {
             self.failure.get_or_insert(error);
@@ -310,6 +329,7 @@ impl<'s> Namespace<'s> {
         })
     }
 
+    /// Admits a command, executes it by the path that fits it, and notes the keys that it has changed.
     fn run(
         &mut self,
         now: TimeNs,
@@ -322,8 +342,12 @@ impl<'s> Namespace<'s> {
             Err(errno) => return Ok(Err(OpError::Errno(errno))),
         };
         let session = command.id.session;
+
+        // The attributes that other groups' directories will have after the update.
         let mut far = Vec::new();
         let is_known = level_of(command, &op) <= self.level;
+        // The refusals below are for commands of one group. A command of several groups gets them through its
+        // contributions, so that all destinations agree. `unchanged`: the update has succeeded without any change.
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
         } else if !command.is_multi_group()
@@ -336,6 +360,7 @@ impl<'s> Namespace<'s> {
             (self.command.updates, self.command.is_in_journal) = (1, false);
             return Ok(Ok(Done::Batch(Box::new(outcome?))));
         } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
+            // A journal has a lease on one of the inodes. The client retries until the recall has ended the lease.
             return Ok(Err(OpError::Stale(Vec::new())));
         } else if !op.outline().is_joint {
             (self.run_alone(now, session, &op)?, false)
@@ -349,8 +374,9 @@ impl<'s> Namespace<'s> {
             let contribution = self.contribution(&op)?;
             self.run_joint(now, session, &op, Some(vec![contribution]))?
         };
+
         if outcome.is_err() && command.is_multi_group() && self.level >= JOURNAL_LEVEL {
-            // The contribution has refused for a lease, but could not write the recall.
+            // A contribution may have refused because of a lease, but it cannot write, so the recall is recorded here.
             self.recall(now, &op)?;
         }
         if let Ok(done) = &outcome
@@ -360,6 +386,9 @@ impl<'s> Namespace<'s> {
             let footprint = command.footprint(self.group).unwrap_or_default();
             self.note_changed(&op, done, footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
         }
+
+        // The client caches the directories' new attributes, so they are left out if a prepared command may have
+        // outdated them.
         match outcome {
             Ok(done) if !around.is_contended => {
                 let mut directories = self.directories_of(&op)?;
@@ -431,6 +460,7 @@ impl<'s> Namespace<'s> {
             Ok(agreement) => agreement,
             Err(error) => return Ok((Err(error), false)),
         };
+
         let done = match op {
             FsOp::Create { .. } => self.apply_create(op, &agreement)?,
             FsOp::Link { node, parent, name } => self.apply_link(*node, *parent, name, &agreement)?,
@@ -485,6 +515,7 @@ impl<'s> Namespace<'s> {
             _ => {}
         }
         if !part.refusals.is_empty() {
+            // One refusal decides the verdict, so no group needs the facts.
             part.facts = Facts::default();
         }
         Ok(part)
@@ -537,10 +568,12 @@ impl<'s> Namespace<'s> {
             | FsOp::Repair(_)
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
+
         let before = self.command.undo.take().unwrap_or_default();
         match step {
             Ok(done) => Ok(Ok(done)),
             Err(EarlyExit::Failed(error)) => Err(error),
+            // The part that was done stays, so caches are invalidated. `Stale` makes the client ask for the rest.
             Err(EarlyExit::Unfinished) => {
                 let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
                 self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
@@ -560,8 +593,8 @@ impl<'s> Namespace<'s> {
     }
 }
 
-/// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
-/// as long as a region is cut off.
+/// True while a tick has work to do. The deferred deletes of inodes that `is_locked` do not count: they may have to
+/// wait for as long as a region is cut off.
 pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
     let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
     let recorder = history::recorder(store)?.unwrap_or_default();
@@ -572,6 +605,7 @@ pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Re
 }
 
 impl Namespace<'_> {
+    /// Takes the level, index, moments and time of the log entry that is being applied.
     fn enter(&mut self, context: &Context) {
         self.level = context.level;
         self.index = context.index;
@@ -591,7 +625,8 @@ impl Machine for Namespace<'_> {
         self.contribute_beside(context.is_contended, command)
     }
 
-    /// A rename moves only the name, so the loss of this group's part leaves the inode to be found.
+    /// With this contribution the group must take over nothing that a repair could not bring back. Only a rename
+    /// qualifies, and only if it moves just the name: the loss of this group's part then leaves the inode to be found.
     fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
         if !matches!(admit(command), Ok(FsOp::Rename { .. })) {
             return self.veto(context, command);
@@ -599,7 +634,8 @@ impl Machine for Namespace<'_> {
 
         let usual = Machine::contribute(self, context, command);
         let Ok(mut part) = codec::decode_contribution(&usual) else { return usual };
-        // An inode follows its name only into a directory that is placed on its own home.
+        // An inode follows its name only into a directory that is placed on its own home. Reporting another placement
+        // therefore keeps the inode where it is.
         let elsewhere = command.groups().find(|group| *group != self.group).unwrap_or(self.group);
         part.facts.parents.iter_mut().for_each(|parent| parent.placement = elsewhere);
         codec::encode_contribution(&part)
@@ -676,6 +712,7 @@ impl Namespace<'_> {
         rows::read(self.store, key)
     }
 
+    /// Writes a row. Saves its old value for history and in the undo log, where those are in use.
     pub(crate) fn put(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {
         if self.is_recording && past::is_versioned(&key) {
             let moment = self.save(&key, Some(&value))?;
@@ -751,13 +788,14 @@ impl Namespace<'_> {
         Ok(row)
     }
 
+    /// The refusal for an inode that is not here: it has moved, is still being created, or is gone.
     fn absent(&self, ino: InodeId) -> Result<EarlyExit, Error> {
         if let Some(home) = self.read(&keys::of_inode(keys::FORWARD, ino))? {
             let error = OpError::Moved { ino, home };
             return Ok(EarlyExit::Refused(Refusal { rank: Rank::Moved, error }));
         }
         if self.is_unborn(ino)? {
-            // Its creation may have executed elsewhere and be about to here: ask again.
+            // Its creation may have executed in the directory's group, and not yet here: the client asks again.
             return Ok(EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
         }
         Ok(EarlyExit::errno(Rank::Gone, Errno::StaleHandle))

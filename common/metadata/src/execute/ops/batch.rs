@@ -1,4 +1,8 @@
-//! The batches of a [journal](crate::wire::journal).
+//! Executes the batches of a [journal](crate::wire::journal).
+//!
+//! A mount that has a *lease* on an inode, the sole right to change it, answers updates from its own copy and commits
+//! them later as the *entries* of a batch. The group executes the entries in order, and then decides on further leases.
+//! An update of another client that meets a lease *recalls* it, and the mount must then end its journal.
 //!
 //! A batch declares no keys: its leases already exclude every other update of its inodes. So it never waits for a
 //! command of several groups, which may itself be waiting for a region that is cut off.
@@ -36,21 +40,27 @@ impl Namespace<'_> {
         let Some(mut journal) = self.continue_journal(session, batch)? else {
             return Ok(BatchOutcome { end: Some(JournalEnd::Revoked), ..outcome });
         };
+
+        // The subvolumes that the entries have changed.
         let mut labels = BTreeSet::new();
         for entry in &batch.entries {
             match self.run_entry(session, &mut journal, entry)? {
                 Ok(done) => labels.extend(done.inodes().map(Attr::label)),
                 Err(error) => {
+                    // The mount's copy has accepted this entry, so the copy no longer matches the group.
                     self.revoke(session, journal)?;
                     return Ok(BatchOutcome { end: Some(JournalEnd::Refused(error)), ..outcome });
                 }
             }
             outcome.executed += 1;
         }
+
+        // Entries may exceed a quota, so a journal must end when a subvolume's share is nearly used up.
         for label in labels {
             outcome.is_recalled |= !self.has_room_for_journal(label)?;
         }
         if let Some(recall) = &mut journal.recall {
+            // The batch shows that the holder is alive, which postpones a revocation.
             recall.since_batch = 0;
             if self.level >= RENEWAL_LEVEL && batch.requests.contains(&LeaseRequest::RENEWAL) {
                 recall.in_all = 0;
@@ -59,6 +69,8 @@ impl Namespace<'_> {
         } else if !batch.ends && !outcome.is_recalled {
             self.grant(now, session, &mut journal, batch, around.locked, &mut outcome)?;
         }
+
+        // A journal without blocks holds no lease.
         if batch.ends || journal.blocks.is_empty() {
             self.end_journal(session, journal)?;
             return Ok(BatchOutcome { end: Some(JournalEnd::Returned), ..outcome });
@@ -83,6 +95,7 @@ impl Namespace<'_> {
         if batch.journal <= last.id {
             return Ok(None);
         }
+        // The overdraft is what a tenant's entries have added beyond a quota. Each journal starts without any.
         self.set_overdraft(session, Amount::ZERO)?;
         let ended = self.end_journal(session, last)?;
         Ok(Some(JournalRow { id: batch.journal, ..ended }))
@@ -94,6 +107,7 @@ impl Namespace<'_> {
             .ok()
             .filter(|op| !codec::is_tenants(&entry.op) && op.journal_home() == Some(self.group));
         let Some(op) = op else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+
         for node in op.guarded_inodes() {
             if self.holder(node.ino)? != Some(session) {
                 return Ok(Err(OpError::Errno(Errno::NotPermitted)));
@@ -102,6 +116,7 @@ impl Namespace<'_> {
         if !self.may_overdraw(session, &op)? {
             return Ok(Err(OpError::Errno(Errno::QuotaExceeded)));
         }
+
         let (outcome, born) = self.run_leased(entry.time, session, &op, &mut journal.numbers)?;
         if let Some(ino) = born {
             self.add_lease(session, journal, ino)?;
@@ -130,6 +145,7 @@ impl Namespace<'_> {
             return Ok((self.run_alone(time, session, op)?, None));
         }
         let mut part = self.contribution(op)?;
+        // A new inode takes the journal's next number instead of the group's, so that mount and group agree on it.
         if part.facts.fresh.is_some() {
             let Some(ino) = numbers.first() else { return Ok((Err(OpError::Errno(Errno::NoSpace)), None)) };
             numbers.use_up_to(ino);
@@ -139,6 +155,7 @@ impl Namespace<'_> {
         Ok((self.run_joint(time, session, op, Some(vec![part]))?.0, born))
     }
 
+    /// Sets the group's next inode numbers aside for a journal.
     fn add_numbers(&mut self, numbers: &mut Numbers) -> Result<(), Error> {
         let mut counters = self.counters()?;
         let first = InodeId::new(self.group, counters.inode_last + 1).0;

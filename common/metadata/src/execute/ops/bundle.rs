@@ -1,4 +1,14 @@
-//! Inodes that move to another group, with all their rows.
+//! Moves an inode to another group, with all its rows.
+//!
+//! The inode's home packs the rows into a *bundle*, which travels in its contribution to the command. If all groups
+//! agree, the old home removes the rows and leaves a forwarding row (`depart`), and the new home writes them
+//! (`arrive`). A file or directory that is too large for one bundle is first copied ahead in steps, which is called a
+//! *transfer* (see `file_transfer` and `transfer`).
+//!
+//! Both groups also keep three kinds of books. Blobs: a blob may now have references in several groups, so it is marked
+//! as `beyond`, and the move is recorded for the garbage collector (see `collect`). Compaction: each group has its own
+//! hints and counts of *tails*, the small writes that stay inline. Quotas: the inode's usage moves, and as much of its
+//! subvolume's share of the quota is *carried* along, so that no move fails for lack of room.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +40,7 @@ impl Namespace<'_> {
         self.bundle_with_names(self.owned_inode(ino)?, 1, to)
     }
 
-    /// The same for a move that changes so many names of the inode.
+    /// As `bundle`, for a move that updates this many names of the inode. A file must have no other names.
     pub(super) fn bundle_with_names(
         &self,
         row: InodeRow,
@@ -38,7 +48,7 @@ impl Namespace<'_> {
         to: GroupId,
     ) -> Result<Option<InodeBundle>, Error> {
         let ino = row.attr.ino;
-        // A tail may also have cut a piece in two.
+        // Each tail may add two extents: its own, and one by splitting the extent that it was written into.
         let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(ino)?.min(TAIL_ROWS_MAX));
         if row.extents > extents_max || !self.is_movable(&row, names)? {
             return Ok(None);
@@ -75,8 +85,10 @@ impl Namespace<'_> {
         Ok(bundle)
     }
 
+    /// True if an inode can move with `names` of its names, whatever the size of its contents.
     pub(super) fn is_movable(&self, row: &InodeRow, names: usize) -> Result<bool, Error> {
         let attr = &row.attr;
+        // A name that the move does not update would point to the old home, and a deferred delete does not move.
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0
         } else {
@@ -96,7 +108,7 @@ impl Namespace<'_> {
         self.depart_with(&row, &self.all_extents(ino, row.extents)?, to, now)
     }
 
-    /// The same for an inode whose row and extents are known.
+    /// As `depart`, for an inode whose row and extents are known.
     pub(super) fn depart_with(
         &mut self,
         row: &InodeRow,
@@ -105,12 +117,16 @@ impl Namespace<'_> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let ino = row.attr.ino;
+        // Only a large file can have a transfer, which its departure makes obsolete.
         if self.is_large(row) {
             self.end_transfer(ino)?;
         }
         for (end, _) in extents {
             self.remove(&keys::extent(ino, *end))?;
         }
+
+        // The references move with the file, so a blob that loses its last one here does not become garbage. A blob
+        // that keeps some is marked as `beyond`: another group refers to it too.
         let blobs = blob_counts(extents);
         for (&blob, &references) in &blobs {
             let key = keys::blob(blob);
@@ -123,9 +139,11 @@ impl Namespace<'_> {
                 self.put(key, rows::encode(&BlobRow { references: left, beyond: true, ..counted }))?;
             }
         }
+        // The collector compares departures with arrivals, to know that no reference is between two groups.
         if !blobs.is_empty() {
             self.note_departure(ino, now)?;
         }
+
         if row.attr.kind == FileKind::Symlink {
             self.remove(&keys::of_inode(keys::SYMLINK, ino))?;
         }
@@ -137,9 +155,13 @@ impl Namespace<'_> {
         if row.attr.kind == FileKind::Directory {
             self.drop_entries(ino, row.attr.size)?;
         }
+
+        // Drops the file's compaction hints, and takes its tails out of the group's total.
         self.note_departed_pieces(row)?;
         self.remove(&keys::inode(ino))?;
         self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
+
+        // `carry` lowers this group's share of the subvolume's quota, and `account` its usage.
         self.carry(row.attr.label(), -Amount::of(&row.attr))?;
         self.account(&row.attr, -Amount::of(&row.attr))
     }
@@ -149,7 +171,8 @@ impl Namespace<'_> {
     pub(super) fn check_absent(&self, node: NodeRef, part: &mut Contribution) -> Result<(), Error> {
         let is_foreign = node.home != self.group && self.level >= ABSENCE_LEVEL;
         if is_foreign && self.store.get(&keys::inode(node.ino))?.is_some() {
-            // The last rank: if the inode has only moved here meanwhile, its old home says so.
+            // The refusal of the earliest rank wins, and `Gone` is the last. So if the inode has merely moved here
+            // since the client looked, the client gets its old home's `Moved` instead.
             note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)))?;
         }
         Ok(())
@@ -158,12 +181,14 @@ impl Namespace<'_> {
     /// Takes in an inode that lives here from now on.
     pub(super) fn arrive(&mut self, bundle: &InodeBundle, attr: Attr, now: TimeNs) -> Result<(), Error> {
         let ino = attr.ino;
+        // An earlier transfer of this file may have left extents here.
         self.clear_transfer(ino)?;
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
         let blobs = blob_counts(&bundle.extents);
         for (&blob, &references) in &blobs {
+            // `true` marks the blob as `beyond`: the old home may still refer to it.
             self.add_references(blob, i64::try_from(references).unwrap_or_default(), true)?;
         }
         if !blobs.is_empty() {
@@ -172,7 +197,7 @@ impl Namespace<'_> {
         self.take_in(bundle, attr)
     }
 
-    /// The same for an inode whose extents are here already.
+    /// The rest of `arrive`, for an inode whose extents are here already. `attr` has its new home.
     pub(super) fn take_in(&mut self, bundle: &InodeBundle, attr: Attr) -> Result<(), Error> {
         let ino = attr.ino;
         if let Some(target) = &bundle.target {
@@ -181,6 +206,8 @@ impl Namespace<'_> {
         for (name, value) in &bundle.xattrs {
             self.put(keys::xattr(ino, name), value.to_vec())?;
         }
+
+        // This group now owes the copies that its own data policy and the file's ask for.
         let policy = self.inode_policy(&attr)?;
         for (_, extent) in &bundle.extents {
             if let Source::Blob(range) = extent.source {
@@ -190,14 +217,18 @@ impl Namespace<'_> {
         if attr.kind == FileKind::Directory {
             self.unload_entries(bundle)?;
         }
+
+        // The inode may have lived here before.
         self.remove(&keys::of_inode(keys::FORWARD, ino))?;
         let row = InodeRow { attr, ..bundle.row.clone() };
+        // As in `depart_with`: compaction hints and tails, then the share of the quota, then the usage.
         self.note_arrived_pieces(&row, &bundle.extents)?;
         self.put_inode(&row)?;
         self.carry(row.attr.label(), Amount::of(&row.attr))?;
         self.account(&row.attr, Amount::of(&row.attr))
     }
 
+    /// All extents of a file, with their ends. `count` is their number according to the inode; zero spares the scan.
     pub(super) fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {
         if count == 0 { Ok(Vec::new()) } else { self.extents_after(ino, 0, usize::MAX) }
     }
@@ -223,6 +254,7 @@ impl Namespace<'_> {
     }
 }
 
+/// How many of the extents refer to each blob.
 pub(super) fn blob_counts(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, u64> {
     let mut counts = BTreeMap::new();
     for (_, extent) in extents {

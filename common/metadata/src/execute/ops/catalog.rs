@@ -1,5 +1,9 @@
-//! The global group's catalog of [history]: the window, the calendar, snapshots and their
-//! schedule.
+//! The global group's catalog of [history]: the window, the calendar, snapshots and their schedule.
+//!
+//! A *moment* is a logical time that names one state of all groups, and a *beat* is the log record that begins a new
+//! moment each second. The *calendar* has the moment and the clock's time of each beat. All moments in the *window* are
+//! kept; the *horizon* is the last moment before it. A snapshot keeps its moment even beyond that. Ages are counted in
+//! beats, so that a wrong clock cannot expire anything early.
 
 use chrono::DateTime;
 use multicast::Moment;
@@ -26,6 +30,8 @@ fn refuse<T>(errno: Errno) -> OpResult<T> {
 impl Namespace<'_> {
     pub(crate) fn change_catalog(&mut self, change: &CatalogChange) -> OpResult<Done> {
         let (mut catalog, mut retention) = (history::catalog(self.store)?, history::retention(self.store)?);
+        // The order of the arms matters: those after each `_ if` require that history is on, and then that all groups
+        // have begun to keep it.
         match change {
             CatalogChange::SetWindow { seconds } => (catalog.window_s, retention.is_on) = (Some(*seconds), true),
             CatalogChange::SwitchOff if !retention.snapshots.is_empty() || catalog.schedule != [0; 3] => {
@@ -44,7 +50,8 @@ impl Namespace<'_> {
             _ if !retention.is_on => return refuse(Errno::StaleHandle),
             CatalogChange::Complete if catalog.is_complete => {}
             CatalogChange::Complete => {
-                // The client's clock has brought the moments at which the other groups began.
+                // The client's vector clock has advanced this group's moment to those at which the other groups began.
+                // Earlier moments are not kept everywhere.
                 (catalog.is_complete, retention.horizon) = (true, retention.horizon.max(self.moment));
             }
             _ if !catalog.is_complete => return refuse(Errno::StaleHandle),
@@ -64,6 +71,7 @@ impl Namespace<'_> {
                 let mut activity = backup::activity(self.store)?;
                 activity.note(*group, *span, groups, backup.point);
                 self.put(keys::activity(), rows::encode(&activity))?;
+                // While all groups are idle, the backup also has the state of later times.
                 if backup.time.is_some() && activity.backed_up.until > backup.point {
                     backup.time = history::time_of(self.store, &catalog, activity.backed_up.until)?;
                     self.put(keys::backup(), rows::encode(&backup))?;
@@ -84,10 +92,12 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    /// Removes the groups' reports on when they were idle.
     pub(super) fn forget_activity(&mut self) -> Result<(), Error> {
         if self.store.get(&keys::activity())?.is_some() { self.remove(&keys::activity()) } else { Ok(()) }
     }
 
+    /// Stores `backup`, with its restore point advanced to the latest moment that the backups of all `groups` have.
     fn advance_backup(
         &mut self,
         mut backup: Backup,
@@ -107,7 +117,8 @@ impl Namespace<'_> {
         self.put(keys::backup(), rows::encode(&backup))
     }
 
-    /// A restore would bring the snapshot back until the backup has its deletion, so its moment is kept until then.
+    /// Deletes a snapshot. A restore would bring it back until the backup has the deletion, so its moment is kept until
+    /// then.
     fn drop_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
         if let Some(mut backup) = backup::status(self.store)? {
             backup.deleted.push((snapshot.moment, self.moment));
@@ -141,6 +152,7 @@ impl Namespace<'_> {
         let beat = Beat { moment: self.moment, time: self.now };
         self.put(keys::numbered(keys::CALENDAR, catalog.beats), rows::encode(&beat))?;
         catalog.beats += 1;
+
         if catalog.next_expiry.is_some_and(|expiry| expiry < catalog.beats) {
             self.expire_snapshots(&mut catalog)?;
             retention.snapshots = self.snapshot_moments()?;
@@ -148,7 +160,8 @@ impl Namespace<'_> {
         for period in Period::ALL {
             self.take_scheduled(period, &mut catalog, &mut retention)?;
         }
-        // A restored cluster gets a whole window too.
+
+        // With a backup, the window ends at the restore point, so that a restored cluster gets a whole window too.
         let window_end = backup::status(self.store)?.map_or(catalog.beats, |backup| backup.beats);
         for number in (catalog.first_beat..catalog.first_kept(window_end)).take(self.step_rows) {
             retention.horizon = retention.horizon.max(history::beat(self.store, number)?.moment.previous());
@@ -189,8 +202,9 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// A snapshot is due in a new period, once half a period of beats has passed: clocks that jump back and forth must not
-    /// push out the older ones.
+    /// Takes the period's snapshot if it is due, and deletes the oldest beyond the number to keep. It is due in a new
+    /// period, once half a period of beats has passed: clocks that jump back and forth must not push out older
+    /// snapshots.
     fn take_scheduled(
         &mut self,
         period: Period,
@@ -204,6 +218,7 @@ impl Namespace<'_> {
         if keep == 0 || !last.is_none_or(is_due) || self.moment.previous() <= retention.horizon {
             return Ok(());
         }
+
         *last = Some((number, catalog.beats));
         let name =
             format!("{}-{}", period.name(), DateTime::from_timestamp_nanos(self.now.0).format("%Y-%m-%dT%H:%MZ"));
@@ -220,6 +235,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// The moments to keep: those of all snapshots, and of deleted ones whose deletion is not in the backup yet.
     fn snapshot_moments(&self) -> Result<Vec<Moment>, Error> {
         let deleted = backup::status(self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
         let mut all: Vec<_> = history::snapshots(self.store)?.iter().map(|live| live.moment).chain(deleted).collect();

@@ -1,4 +1,9 @@
-//! Counts the [past references](crate::rows::history::references) to blobs, also in history from before that was done.
+//! Counts the [past references](crate::rows::history::references) to blobs: those of extents that only history keeps.
+//!
+//! A blob's reference count includes them, but compaction and data policies must know how many *live* extents use the
+//! blob. Groups below `PAST_REFERENCES_LEVEL` kept no separate count, so after an upgrade a *census* runs in steps. It
+//! first counts the existing past extents. It then reviews the live extents, to free the space and the copies that were
+//! kept because past references looked like uses by other files.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +25,7 @@ impl Namespace<'_> {
     /// Adds or removes the reference of the past row with this key.
     pub(super) fn add_past_reference(&mut self, key: &[u8], blob: BlobId, change: i64) -> Result<(), Error> {
         self.add_references(blob, change, false)?;
+        // A row that the census has not reached is left for the census to count.
         match references::census(self.store)?.is_some_and(|census| census.counts(key)) {
             true => self.count_past_reference(blob, change),
             false => Ok(()),
@@ -42,7 +48,7 @@ impl Namespace<'_> {
         if self.lacks_census()? { self.put(keys::census(), rows::encode(&Census::Done)) } else { Ok(()) }
     }
 
-    /// After an upgrade, has ticks free the room that history has kept needlessly at lower levels.
+    /// Begins the census after an upgrade. Ticks then free the space that history has kept needlessly at lower levels.
     pub(crate) fn begin_census_if_due(&mut self) -> Result<(), Error> {
         if !self.lacks_census()? {
             return Ok(());
@@ -77,8 +83,10 @@ impl Namespace<'_> {
         self.put(keys::census(), rows::encode(&next))
     }
 
-    /// Looks again at the blobs of live extents, which compactors and changes of policies may have left to past rows.
+    /// Looks again at the blobs of live extents. Compactors and changes of policies may have left such a blob alone,
+    /// because its past references made it look shared.
     fn review(&mut self, extents: &[Row]) -> Result<(), Error> {
+        // For each file and blob: the number of these extents, and their bytes.
         let mut uses: BTreeMap<(InodeId, StoredBlob), (u64, u64)> = BTreeMap::new();
         for (key, value) in extents {
             if let ExtentRow { len, source: Source::Blob(range) } = rows::decode(key, value)? {
@@ -89,6 +97,7 @@ impl Namespace<'_> {
         for ((ino, blob), (pieces, bytes)) in uses {
             let Some(file) = self.inode(ino)? else { continue };
             let live = references::live(self.store, blob.id)?;
+            // Only if no other file uses the blob does this file's policy alone decide on its copies.
             if live == pieces {
                 self.unpin_unwanted(blob, &file.attr)?;
             }

@@ -44,6 +44,7 @@ impl Namespace<'_> {
             }
             if let Some(row) = row {
                 self.remove(&key)?;
+                // Garbage that other groups may refer to is in a list of its own.
                 let kind = if row.beyond { keys::DOUBTFUL } else { keys::GARBAGE };
                 if let Some(number) = row.garbage {
                     self.remove(&keys::numbered(kind, number))?;
@@ -54,7 +55,8 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
-    /// Keeps one watermark per writer. It also retires the writer's earlier blobs, which at worst costs another upload.
+    /// Refuses first references to this blob from now on. There is one watermark per writer, so this also retires the
+    /// writer's earlier blobs, which at worst costs another upload.
     fn retire(&mut self, blob: BlobId) -> Result<(), Error> {
         if self.is_retired(blob)? {
             return Ok(());
@@ -62,7 +64,7 @@ impl Namespace<'_> {
         self.put(keys::retired(blob), rows::encode(&Retired { sequence: blob.counter() }))
     }
 
-    /// True if it is too late for a first reference.
+    /// True if a collector may have deleted the blob, so that it must not get a first reference here.
     pub(crate) fn is_retired(&self, blob: BlobId) -> Result<bool, Error> {
         let retired: Option<Retired> = self.read(&keys::retired(blob))?;
         Ok(retired.is_some_and(|retired| blob.counter() <= retired.sequence))

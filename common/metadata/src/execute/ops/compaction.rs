@@ -1,4 +1,10 @@
 //! Keeps the rows of [compaction](crate::wire::compaction), and executes rewrites.
+//!
+//! A *piece* is a range of a file that is stored in one place, and a *tail* is a small write that stays inline in the
+//! metadata. Updates note a file's tails and *wear* (short pieces, and unused bytes in its blobs) in its *candidate*
+//! row, by which compactors find their work. A compactor copies ranges of the file into a new blob, and sends a
+//! *rewrite*. Writers do not wait for it, so only the ranges that still have the bytes that it read are switched to the
+//! new blob.
 
 use multicast::levels::COMPACTION_LEVEL;
 
@@ -59,7 +65,7 @@ impl Namespace<'_> {
         self.put_candidate(ino, before, Some(candidate))
     }
 
-    /// A file has moved here. Its old group's hints have not.
+    /// Rebuilds the candidate row of a file that has moved here, since that row does not move, and counts its tails.
     pub(super) fn note_arrived_pieces(&mut self, row: &InodeRow, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
         let inline_rows = extents.iter().filter(|(_, extent)| matches!(extent.source, Source::Inline(_))).count();
         let changes = PieceChanges {
@@ -76,14 +82,14 @@ impl Namespace<'_> {
         self.note_pieces(row, changes)
     }
 
-    /// A file has moved away.
+    /// Drops the compaction rows of a file that has moved away, and takes its tails out of the group's total.
     pub(super) fn note_departed_pieces(&mut self, row: &InodeRow) -> Result<(), Error> {
         self.forget_logged(row.attr.ino)?;
         self.count_tail_bytes(row.inline_bytes, 0)?;
         self.put_candidate(row.attr.ino, self.candidate(row.attr.ino)?, None)
     }
 
-    /// Updates the group's total when a file's inline bytes have changed.
+    /// Updates the group's total when a file's inline bytes have changed. Only those beyond the inline limit count.
     pub(super) fn count_tail_bytes(&mut self, before: u32, after: u32) -> Result<(), Error> {
         let [before, after] =
             [before, after].map(|bytes| u64::from(bytes.saturating_sub(self.volume.inline_bytes_max)));
@@ -116,6 +122,7 @@ impl Namespace<'_> {
         self.read(&keys::of_inode(keys::CANDIDATE, ino))
     }
 
+    /// Replaces the stored row `before` by `after`. A candidate without tails and wear is removed.
     fn put_candidate(
         &mut self,
         ino: InodeId,
@@ -130,7 +137,7 @@ impl Namespace<'_> {
         }
     }
 
-    /// A compactor has dealt with this wear. What has happened since stays noted.
+    /// Subtracts the wear that a compactor has dealt with. Wear that was added since stays noted.
     pub(crate) fn compacted(&mut self, files: &[(InodeId, Wear)]) -> OpResult<Done> {
         for &(ino, seen) in files {
             let before = self.candidate(ino)?;
@@ -144,7 +151,8 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
-    /// Is never refused: each blob must end up either referenced or as garbage.
+    /// Executes rewrites. They are never refused: each blob must end up either referenced or as garbage. `known_origin`
+    /// is the region of the files' writer, if the sender has stated it.
     pub(crate) fn rewrite_all(&mut self, rewrites: &[Rewrite], known_origin: Option<u16>) -> OpResult<Done> {
         let mut bytes = 0;
         for rewrite in rewrites {
@@ -156,12 +164,16 @@ impl Namespace<'_> {
     /// Returns the bytes that have moved.
     fn rewrite(&mut self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<u64, Error> {
         let Rewrite { node, blob, places, ranges } = rewrite;
+        // A rewrite's blob must be new to this group.
         if self.read::<BlobRow>(&keys::blob(blob.id))?.is_some() {
             return Ok(0);
         }
+
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
         let wanted = row.as_ref().map(|row| regions(self.store, row.attr.ino)).transpose()?.unwrap_or_default();
+        // Nothing moves unless the blob is encrypted as the file is, cannot have been collected, and is in all regions
+        // that must have it, and unless the file is free of leases and deferred deletes.
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
             && !self.is_retired(blob.id)?
             // Without a policy, the only copy would be in a bucket that was given up.
@@ -174,20 +186,25 @@ impl Namespace<'_> {
             moved = self.unchanged_parts(node.ino, ranges, whole)?;
         }
         let Some(row) = row.filter(|_| !moved.is_empty()) else {
+            // Adding no reference to a new blob makes it garbage.
             self.add_references(blob.id, 0, false)?;
             return Ok(0);
         };
-        // Not `places`: nothing watches a copy that the policies have dropped meanwhile, so it must not count.
+
+        // Record the copies that the compactor has made, but only the wanted ones and not all of `places`: nothing
+        // watches a copy that the policies have dropped meanwhile, so it must not count.
         for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
             self.set_slot(blob.id, region, None)?;
         }
         let bytes: u64 = moved.iter().map(|piece| piece.end - piece.start).sum();
         let is_whole = bytes == ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
+        // A file that consists of one tail is rewritten in history too.
         if self.fold(&row, &moved)? {
             return Ok(bytes);
         }
 
-        // Tails that are left have been appended since, and are like those of any file.
+        // The file no longer awaits its upload. Tails that are left were appended since, and are like those of any
+        // file.
         if is_whole && moves_tails(rewrite) {
             self.forget_logged(node.ino)?;
         }
@@ -225,6 +242,7 @@ impl Namespace<'_> {
 fn has_bytes_of(piece: &Piece, range: &MovedRange) -> bool {
     match (&piece.source, range.from) {
         (Source::Blob(now), Found::Blob { id, start }) => {
+            // The same offset in the file must map to the same offset in the blob.
             now.blob == id && u64::from(now.start) + range.offset == u64::from(start) + piece.start
         }
         (Source::Inline(bytes), Found::Inline(_)) => {

@@ -1,4 +1,7 @@
 //! Changes a file's [pieces](crate::rows::pieces), and counts their references to blobs.
+//!
+//! A *piece* is a range of a file that is stored in one place: in a blob, inline in its row, or nowhere if it is
+//! preallocated zeros. Pieces never overlap, so a write first cuts its range out of the existing ones.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +18,7 @@ use crate::wire::subvolume::Amount;
 use crate::wire::types::{BlobId, BlobRange};
 use crate::wire::values::{ExtentRow, InodeRow, Source};
 
+/// Pieces that are read together.
 const PAGE: usize = 256;
 
 /// Changes a file's pieces and keeps count of them; [`FileEdit::finish`] settles the blobs' reference counts and the
@@ -24,15 +28,19 @@ pub(crate) struct FileEdit<'n, 's> {
     row: InodeRow,
     allocated_before: u64,
     inline_bytes_before: u32,
-    /// Nothing has happened to the file since it was made: it has no piece yet, nor any that is still to be removed.
+    /// Nothing has happened to the file since it was made: it has no piece yet, nor any that is still to be removed. So
+    /// the keys of new pieces cannot exist.
     is_untouched: bool,
+    /// The net change of each blob's reference count.
     references: BTreeMap<BlobId, i64>,
-    /// The blobs of new pieces. Even a mere remainder counts: it may now lie behind the scan for copies.
+    /// The blobs of new pieces, whose copies `finish` requests. Even the remainder of a cut piece counts: its new key
+    /// may lie in the part that the scan for a changed policy has passed.
     added: BTreeMap<BlobId, BlobRange>,
     /// The bytes of each blob that the file has lost, less those that it has gained.
     lost_bytes: BTreeMap<BlobId, i64>,
     changes: PieceChanges,
-    /// The ends of the pieces that were added or removed, if the file may be in a transfer.
+    /// The end offsets of the pieces that were added or removed, if the file is large enough to be moving to another
+    /// group in steps. That group's copies of them are stale.
     changed_ends: Option<Vec<u64>>,
 }
 
@@ -77,6 +85,7 @@ impl<'n, 's> FileEdit<'n, 's> {
                 from = piece.end;
                 self.take(&piece)?;
                 taken += 1;
+                // Put back the parts outside the range.
                 if piece.start < start {
                     self.add(piece.cut(piece.start, start))?;
                 }
@@ -94,7 +103,8 @@ impl<'n, 's> FileEdit<'n, 's> {
 
     /// Replaces a range with one piece.
     pub(crate) fn replace(&mut self, start: u64, len: u64, source: Source) -> Result<(), Error> {
-        // A small file that is written at once is as good as it can be.
+        // Short pieces count as wear, except in a file that was empty: a small file that is written at once needs no
+        // compaction.
         let is_short = matches!(source, Source::Blob(_)) && len < SHORT_BYTES && self.allocated_before > 0;
         self.changes.wear.short_pieces += u64::from(is_short);
         self.clear(start, start + len)?;
@@ -184,8 +194,8 @@ impl<'n, 's> FileEdit<'n, 's> {
         }
     }
 
-    /// As [`FileEdit::finish`], for a compactor's edit. That is no reason for another look, unless it has turned tails
-    /// into a short piece.
+    /// As [`FileEdit::finish`], for a compactor's edit. It adds no wear, which would bring the compactor back, unless
+    /// it has turned tails (inline writes) into a short piece.
     pub(crate) fn finish_rewrite(mut self) -> Result<InodeRow, Error> {
         self.lost_bytes.clear();
         let short_pieces = self.changes.wear.short_pieces.min((self.changes.inline_rows < 0).into());
@@ -193,7 +203,7 @@ impl<'n, 's> FileEdit<'n, 's> {
         self.finish()
     }
 
-    /// As [`FileEdit::finish`], for a file whose only piece has become a blob, and which needs no further look.
+    /// As [`FileEdit::finish`], for a file whose only piece has moved from inline bytes into a blob. Adds no wear.
     pub(crate) fn finish_fold(mut self) -> Result<InodeRow, Error> {
         self.changes.wear = Wear::default();
         self.finish()
@@ -208,6 +218,7 @@ impl<'n, 's> FileEdit<'n, 's> {
             if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
                 self.namespace.want_copies((*range).into(), &policy, Reference::Written)?;
             }
+            // Lost bytes are wasted only in a blob that stays.
             if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
                 self.changes.wear.wasted_bytes += u64::try_from(*lost).unwrap_or(0);
             }
@@ -245,6 +256,7 @@ impl<'n, 's> FileEdit<'n, 's> {
         if self.is_untouched { self.namespace.put_new(key, row) } else { self.namespace.put(key, row) }
     }
 
+    /// Removes a whole piece.
     fn take(&mut self, piece: &Piece) -> Result<(), Error> {
         self.row.extents = self.row.extents.saturating_sub(1);
         self.row.attr.allocated = self.row.attr.allocated.saturating_sub(piece.end - piece.start);
@@ -266,8 +278,8 @@ impl<'n, 's> FileEdit<'n, 's> {
 }
 
 impl Namespace<'_> {
-    /// Changes how often a blob is referred to here. One that nothing refers to any more becomes garbage; `beyond` says
-    /// that another group may refer to it. Returns the new count.
+    /// Changes how often a blob is referred to here, and returns the new count. A blob without references becomes
+    /// garbage. `beyond` says that another group may refer to it; its garbage then goes to the doubtful list.
     pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<u64, Error> {
         let key = keys::blob(blob);
         let found: Option<BlobRow> = self.read(&key)?;

@@ -1,5 +1,13 @@
 //! Keeps the rows of [copies](crate::wire::copies) in line with the policy, the references and the replicators'
 //! reports.
+//!
+//! A blob is written to the bucket of one region, its *origin*. The policies of its group and of its file name further
+//! regions that need a *copy*. The update that refers to the blob also queues the missing copies as *pending*, so that
+//! no crash can lose the request. Each *direction* (origin and target) has its own queues, and a *slot* is a place in
+//! one. A replicator *claims* pending copies for a while, makes them, and reports the results.
+//!
+//! A copy is *pinned* if a file's own policy has asked for it; it then stays whatever the group's policy says. A region
+//! that was given up is *suspended*, and its *substitute*, if it has one, gets its copies too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,27 +32,31 @@ use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{ExtentRow, Source};
 
-/// A writer that waits for copies makes them itself. Replicators leave them to it for so long.
+/// A writer that waits for copies makes them itself. Replicators leave them to the writer for this long.
 const WRITER_FIRST_MS: u64 = 5000;
 /// The pause after a copy's first failure. It doubles with each further one.
 const PAUSE_FIRST_MS: u64 = 5000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
 /// An extent costs about this many rows when the policy has changed.
 pub(super) const ROWS_PER_EXTENT: usize = 8;
-/// The queues in the order in which a claim takes from them, each up to this part of the claim.
+/// The queues in the order in which a claim takes from them, each with the divisor of the claim's limits. Failed and
+/// old copies first get up to a quarter each, so that new ones cannot starve them, and at the end whatever is left.
 const SHARES: [(Queue, u64); 6] =
     [(Queue::Claimed, 1), (Queue::Failed, 4), (Queue::Old, 4), (Queue::New, 1), (Queue::Old, 1), (Queue::Failed, 1)];
 
 /// How a group has come by a reference to a blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reference {
+    /// An update has written the extent here.
     Written,
+    /// The file has moved here from another group.
     Arrived,
-    /// It is older than the policy.
+    /// The extent is older than the policy, which is now applied to it.
     Scanned,
 }
 
 impl Namespace<'_> {
+    /// Sets the group's policy. If its regions change, ticks scan all extents from the beginning.
     pub(crate) fn set_data(&mut self, regions: &[u16]) -> OpResult<Done> {
         let before = copies::policy(self.store)?.unwrap_or_default();
         let unscanned = if before.regions == regions { before.unscanned } else { Some((InodeId(0), 0)) };
@@ -55,7 +67,8 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
-    /// A substitute that comes or goes changes where blobs are wanted, as a new policy does.
+    /// Replaces the suspended regions `before` by `regions`. A substitute that comes or goes changes where blobs are
+    /// wanted, as a new policy does.
     pub(super) fn suspend(&mut self, before: &Suspensions, regions: &Suspensions) -> OpResult<Done> {
         self.put(keys::suspensions(), rows::encode(&GroupSuspensions { regions: regions.clone(), since: self.now }))?;
 
@@ -73,12 +86,14 @@ impl Namespace<'_> {
     pub(crate) fn scan_for_copies(&mut self) -> Result<(), Error> {
         let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(self.store)? else { return Ok(()) };
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
+        // One extent more than the step takes, which tells where the next step begins.
         let mut page = self.store.scan(&[keys::EXTENT], &keys::extent(ino, end), step + 1)?;
         let mut unscanned = None;
         if let Some((key, _)) = page.split_off(step.min(page.len())).pop() {
             let next = keys::number_at(&key, 1).map(InodeId).zip(keys::end_of_extent(&key));
             unscanned = Some(next.ok_or(Error::CorruptRow { key })?);
         }
+
         let has_substitutes = copies::suspensions(self.store)?.regions.0.values().any(Option::is_some);
         for (key, value) in page {
             if let ExtentRow { source: Source::Blob(range), .. } = rows::decode(&key, &value)? {
@@ -104,6 +119,7 @@ impl Namespace<'_> {
                 false => self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)?,
             };
         }
+
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
         let page = if row.extents == 0 { Vec::new() } else { pieces_from(self.store, node.ino, from, step)? };
         let mut counts: BTreeMap<StoredBlob, u64> = BTreeMap::new();
@@ -113,7 +129,7 @@ impl Namespace<'_> {
             }
         }
         for (blob, count) in counts {
-            // Otherwise another file's policy may have pinned them.
+            // Unpin the copies only if no other extent uses the blob: another file's policy may have pinned them.
             if references::live(self.store, blob.id)? == count {
                 self.pin(blob.id, |_| false)?;
             }
@@ -138,7 +154,7 @@ impl Namespace<'_> {
         Ok(value.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default())
     }
 
-    /// The same, as it is stored and inherited.
+    /// An inode's own policy in its encoded form, as it is stored and inherited.
     pub(super) fn policy_xattr(&self, attr: &Attr) -> Result<Option<Bytes>, Error> {
         if attr.xattrs == 0 {
             return Ok(None);
@@ -146,12 +162,14 @@ impl Namespace<'_> {
         Ok(self.store.get(&keys::xattr(attr.ino, POLICY_XATTR))?.map(Bytes::from))
     }
 
-    /// Requests the copies of a blob to which an extent of a file with the policy `own` refers.
+    /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
+    /// that `own` names, and forgets those that no policy wants.
     pub(super) fn want_copies(&mut self, blob: StoredBlob, own: &InodePolicy, how: Reference) -> Result<(), Error> {
         let group = copies::policy(self.store)?;
         if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
             return Ok(());
         }
+
         let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
         let suspensions = copies::suspensions(self.store)?.regions;
         let named = group.iter().chain(&own.regions).copied();
@@ -159,13 +177,14 @@ impl Namespace<'_> {
         let pinned = known.regions.iter().filter(|copy| copy.is_pinned && own.regions.is_empty());
         let kept_in = named.clone().chain(pinned.flat_map(|copy| [copy.region, origin]));
         let wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
+
         for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
             if how == Reference::Arrived && self.level >= ENFORCEMENT_LEVEL {
                 self.take_over_debt(blob, target)?;
                 continue;
             }
             let (queue, may_exist) = match how {
-                // Tenants cannot copy blobs.
+                // The writer makes these copies itself, unless it is a tenant: tenants cannot copy blobs.
                 Reference::Written if own.sync > 0 && self.command.scope.is_none() => {
                     ((Queue::New, WRITER_FIRST_MS), true)
                 }
@@ -175,6 +194,7 @@ impl Namespace<'_> {
             };
             self.request(blob, target, queue, may_exist)?;
         }
+
         self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
         // Nothing watches a copy that is not wanted, so it must not count if its region is named again.
         self.want_no_copies(blob.id, |copy| {
@@ -190,7 +210,7 @@ impl Namespace<'_> {
         self.want_no_copies(blob, |_| true)
     }
 
-    /// Requests blobs again that a region has lost.
+    /// Requests the copies again that the region `target` has lost.
     pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> Result<Done, Error> {
         for &blob in blobs {
             let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
@@ -198,7 +218,7 @@ impl Namespace<'_> {
             if !is_referenced || (known.is_none() && target != blob.id.origin) {
                 continue;
             }
-            // A report that is on its way may be about the object that is lost now.
+            // A pending copy gets a new task number: a report that is on its way may be about the object that is lost.
             if let Some(slot) = known.and_then(|copy| copy.slot) {
                 self.dequeue(Direction { target, origin: blob.id.origin }, slot)?;
             }
@@ -207,6 +227,8 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    /// Queues a new pending copy. `queue` also has the milliseconds until it is due. `may_exist`: the replicator should
+    /// look in the target's bucket first.
     fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist };
@@ -228,11 +250,12 @@ impl Namespace<'_> {
         let since = self.command.protection.pending_since.map_or(self.now, |since| since.min(self.now));
         let (queue, reason) =
             if self.command.protection.is_overdue { (Queue::Old, BACKFILL) } else { (Queue::New, "") };
-        // The judge reads only the head of each queue.
+        // The judge of promises reads only the head of each queue, so the copy must be sorted by its age.
         let due = TimeNs(since.0.max(0));
         self.enqueue_at(direction, queue, due, &PendingCopy { task, since, failures: 0, reason: reason.into() })
     }
 
+    /// Pins exactly those of a blob's copies for which `is_pinned` is true.
     fn pin(&mut self, blob: BlobId, is_pinned: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
         if known.regions.iter().all(|copy| copy.is_pinned == is_pinned(copy)) {
@@ -244,6 +267,7 @@ impl Namespace<'_> {
         self.put_copies(blob, &known)
     }
 
+    /// Forgets the copies for which `is_unwanted` is true, and takes them out of their queues.
     fn want_no_copies(&mut self, blob: BlobId, is_unwanted: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
         let unwanted: Vec<_> = known.regions.extract_if(.., |copy| is_unwanted(copy)).collect();
@@ -255,6 +279,7 @@ impl Namespace<'_> {
         if unwanted.is_empty() { Ok(()) } else { self.put_copies(blob, &known) }
     }
 
+    /// Executes a replicator's update: records its reports, and gives it new tasks if it asks for some.
     pub(crate) fn replicate(
         &mut self,
         direction: Direction,
@@ -273,6 +298,7 @@ impl Namespace<'_> {
 
     fn note_report(&mut self, direction: Direction, report: &CopyReport) -> Result<(), Error> {
         let known = self.copies_of(report.blob)?.get(direction.target).copied();
+        // Ignore a report on a task that is done, or has been dropped or replaced since.
         let Some(slot) = known.and_then(|copy| copy.slot).filter(|slot| slot.number == report.number) else {
             return Ok(());
         };
@@ -289,6 +315,7 @@ impl Namespace<'_> {
         })
     }
 
+    /// Moves due copies to the queue of claimed ones, where they are due again when the claim expires.
     fn claim(&mut self, direction: Direction, claim: Claim) -> Result<Vec<CopyTask>, Error> {
         if self.store.get(&keys::backlog(direction))?.is_none() {
             return Ok(Vec::new());
@@ -299,7 +326,9 @@ impl Namespace<'_> {
             let limit = (TASKS_MAX / part as usize).min(TASKS_MAX - tasks.len());
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
             for (slot, copy) in copies::queued(self.store, direction, queue, head, limit)? {
+                // A blob that exceeds the whole claim is taken alone, or it would never be copied.
                 let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
+                // No pause is longer than the maximum, so a copy that is due much later was queued under a wrong clock.
                 let queued_after = TimeNs(slot.due.0.saturating_sub_unsigned(PAUSE_MAX_MS * 1_000_000));
                 if (slot.due > self.now && !self.is_wrong_time(queued_after)) || !fits {
                     break;
@@ -310,6 +339,8 @@ impl Namespace<'_> {
                 tasks.push(copy.task);
             }
         }
+
+        // Advance each queue's head, so that later scans skip the deleted rows.
         let mut backlog = copies::backlog(self.store, direction)?;
         for (queue, head) in Queue::ALL.into_iter().zip(&mut backlog.queues) {
             if let Some((first, _)) = copies::queued(self.store, direction, queue, *head, 1)?.pop() {
@@ -364,6 +395,8 @@ impl Namespace<'_> {
         Ok(self.read(&keys::copies(blob))?.unwrap_or_default())
     }
 
+    /// Records a copy as pending in `slot`, or as made if that is `None`. The origin is listed only while it lacks the
+    /// blob.
     pub(super) fn set_slot(&mut self, blob: BlobId, target: u16, slot: Option<Slot>) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
         match known.regions.binary_search_by_key(&target, |copy| copy.region) {

@@ -1,4 +1,8 @@
 //! open(2) with `O_CREAT`, mkdir(2), symlink(2), mknod(2).
+//!
+//! A new inode may live in another group than its directory. In `check_create` the directory's group contributes what
+//! the inode inherits, and the inode's group its number. In `apply_create` both compute the same attributes from that,
+//! and each writes its own rows. The other ways to create an inode involve only one group.
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, SessionId};
@@ -33,6 +37,8 @@ impl Namespace<'_> {
             }
         }
         if *home == self.group && part.refusals.is_empty() {
+            // Across groups, the number must stay free until the command executes. So it comes from a counter that the
+            // command has locked, and not from the group's running counter.
             let ino = if parent.home == self.group {
                 InodeId::new(self.group, self.counters()?.inode_last + 1)
             } else {
@@ -75,6 +81,7 @@ impl Namespace<'_> {
         }
         let dir = self.directory(*parent)?.attr;
         let inherited = self.inherited(&dir)?;
+        // The client has left out the umask because of a default ACL that is gone: it must ask again.
         if inherited.default_acl.is_none() && mode & UNMASKED != 0 {
             return Err(EarlyExit::again());
         }
@@ -87,6 +94,7 @@ impl Namespace<'_> {
         attr.nlink = 0;
         self.note_number(ino)?;
         self.account(&attr, Amount::INODE)?;
+        // In a file, a `cookie_last` of zero means that it has never had a name, and so may still be linked.
         let row = InodeRow { cookie_last: 0, ..self.put_xattrs(InodeRow::new(attr), xattrs)? };
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
@@ -127,7 +135,8 @@ impl Namespace<'_> {
         Ok(node)
     }
 
-    /// Checks that the entry can be created. Also returns what the new inode inherits.
+    /// Checks that the entry can be created, with the mode `asked` and its inode in the group `home`. Also returns what
+    /// the new inode inherits.
     fn check_new_entry(
         &self,
         parent: NodeRef,
@@ -144,6 +153,7 @@ impl Namespace<'_> {
         }
         let is_symlink = matches!(node, NewNode::Symlink { .. });
         let inherited = if is_symlink { Inherited::default() } else { self.inherited(&dir.attr)? };
+        // As in `create_nameless`: the client's mode relies on a default ACL that is gone.
         if inherited.default_acl.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
             return Err(EarlyExit::again());
         }
@@ -185,6 +195,7 @@ impl Namespace<'_> {
         let default_acl = default_acl.filter(|_| agreement.level >= ACL_LEVEL);
         let xattrs =
             inherit(&mut attr, &Inherited { default_acl, policy: policy.filter(|_| agreement.level >= COPIES_LEVEL) });
+
         if parent.home == self.group {
             let links = i32::from(attr.kind == FileKind::Directory);
             let entry = NodeRef { ino, kind: attr.kind, home: *home };
@@ -199,12 +210,14 @@ impl Namespace<'_> {
             }
             self.account(&attr, Amount::INODE)?;
         }
+        // The directory's group has checked the quota, so it passes one inode of its share to the inode's group.
         if *home != parent.home {
             self.carry(dir.label, if *home == self.group { Amount::INODE } else { -Amount::INODE })?;
         }
         Ok(Some(Done::node(attr)))
     }
 
+    /// Records that an inode number is in use, by advancing the counter that it came from.
     pub(super) fn note_number(&mut self, ino: InodeId) -> Result<(), Error> {
         if let Some(birth) = Birth::of_inode(ino) {
             return self.note_birth(birth);

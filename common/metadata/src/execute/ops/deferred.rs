@@ -25,7 +25,7 @@ const AT_ONCE: usize = 2;
 
 impl Namespace<'_> {
     pub(super) fn deferred(&self, ino: InodeId) -> Result<Option<DeferredDelete>, Error> {
-        // Usually nothing is deferred, which one row shows that every update reads anyway.
+        // Usually nothing is deferred. The count shows that, and every update reads its row anyway.
         if self.store.get(&keys::unfinished())?.is_none() {
             return Ok(None);
         }
@@ -56,7 +56,8 @@ impl Namespace<'_> {
         self.deferred(ino)?.map_or(Ok(()), |deferred| self.drain_deferred(ino, deferred, usize::MAX).map(drop))
     }
 
-    /// Truncated content must be deleted before the file grows into that range again.
+    /// Truncated content must be deleted before the file grows into that range again. Until then, a change whose `end`
+    /// reaches the range is refused, and its client retries.
     pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> OpResult<()> {
         match self.deferred(row.attr.ino)? {
             Some(DeferredDelete::Content { from }) if end >= from => Err(EarlyExit::again()),
@@ -82,6 +83,8 @@ impl Namespace<'_> {
             let removed = self.drain_deferred(ino, deferred, left)?;
             left = left.saturating_sub(removed + 1);
         }
+
+        // The rest of the budget goes to closed sessions.
         while left > 0 {
             let Some((key, value)) = self.store.scan(&[keys::CLOSING], &[], 1)?.pop() else { break };
             let session =
@@ -169,7 +172,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Releases some locks and orphans of a closed session, and returns the number of rows visited.
+    /// Releases some locks and orphans of a closed session, and returns the number of rows visited. Orphans have no
+    /// index by session, so all are scanned, starting at the inode `from`.
     fn drain_session(
         &mut self,
         locked: LockedKeys<'_>,
@@ -188,6 +192,7 @@ impl Namespace<'_> {
         if limit_left == 0 {
             return Ok(limit);
         }
+
         let orphans = self.store.scan(&[keys::ORPHAN], &keys::of_inode(keys::ORPHAN, from), limit_left)?;
         let mut next = from;
         for (key, _) in &orphans {

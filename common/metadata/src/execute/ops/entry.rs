@@ -1,4 +1,7 @@
-//! Directory entries: a name, its place in the listing, and what they do to their directory.
+//! Directory entries, and what a change of one does to its directory.
+//!
+//! An entry has two rows: one keyed by name, for lookups, and one keyed by its *cookie*, for listings. Cookies grow
+//! with each new entry of a directory and never change, so a listing can resume at one.
 
 use bytes::Bytes;
 
@@ -28,7 +31,7 @@ impl Namespace<'_> {
         }
     }
 
-    /// The name must be free.
+    /// Checks that the directory has no entry of this name.
     pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> OpResult<()> {
         match self.dirent(parent, name)? {
             None => Ok(()),
@@ -75,6 +78,7 @@ impl Namespace<'_> {
     pub(super) fn repoint_entry(&mut self, parent: InodeId, name: &[u8], node: Dirent) -> Result<(), Error> {
         let key = keys::dirent(parent, name);
         let row: DirentRow = self.read(&key)?.ok_or(Error::CorruptRow { key })?;
+        // If the directory is moving to another group in steps, that group may have a copy of the old entry.
         self.note_stale_copy(parent, row.cookie)?;
         self.put_entry(parent, name, DirentRow { node, ..row })
     }
@@ -121,6 +125,7 @@ impl EntryChange {
     }
 }
 
+/// The refusal that tells a client what a name really refers to.
 pub(super) fn stale_name(parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> EarlyExit {
     EarlyExit::stale(Fact::Name { parent, name: Bytes::copy_from_slice(name), dirent })
 }

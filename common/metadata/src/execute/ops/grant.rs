@@ -1,4 +1,5 @@
-//! Granting leases. The outcome carries the inodes' rows, so the mount's copy starts from exactly the group's state.
+//! Grants leases: the sole right of a mount's journal to change an inode. The outcome carries the inodes' rows, so the
+//! mount's copy starts from exactly the group's state.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ const NAMES_MAX: u64 = 4096;
 const ROW_BYTES_MAX: usize = 512 << 10;
 /// Most inodes of trees that one batch looks at.
 const VISITS_MAX: usize = 2048;
-/// A journal whose leases fill this many rows gets no further ones.
+/// A journal whose leases fill this many rows gets no further leases.
 const BLOCKS_MAX: usize = 512;
 
 /// The grants of one batch.
@@ -31,9 +32,11 @@ struct Granting<'a> {
     journal: &'a mut JournalRow,
     outcome: &'a mut BatchOutcome,
     locked: LockedKeys<'a>,
+    /// The inodes whose leases were recalled lately, and which are not leased again yet.
     contested: BTreeSet<InodeId>,
     bytes_left: usize,
     visits_left: usize,
+    /// The mount's release respects the borders of subvolumes, so it may have leases within them.
     knows_subvolumes: bool,
 }
 
@@ -59,6 +62,8 @@ impl Namespace<'_> {
         let knows_subvolumes = batch.requests.contains(&LeaseRequest::SUBVOLUMES);
         let mut granting =
             Granting { session, journal, outcome, locked, contested, bytes_left, visits_left, knows_subvolumes };
+
+        // The requested inodes come first, and the trees below them get the bytes that are left.
         let mut trees = Vec::new();
         for request in &batch.requests {
             if self.grant_all(&mut granting, &request.inodes)? {
@@ -81,6 +86,7 @@ impl Namespace<'_> {
             let Some(row) = self.leasable(granting, ino)? else { return Ok(false) };
             all_rows.append(&mut self.rows_for_copy(row)?);
         }
+
         let bytes = all_rows.iter().map(|(key, value)| key.len() + value.len()).sum();
         let Some(bytes_left) = granting.bytes_left.checked_sub(bytes) else {
             // Nothing further is tried, so that rows are read in vain only once.
@@ -125,6 +131,7 @@ impl Namespace<'_> {
         }
         // An orphan goes when its holders release it, which needs no lease.
         let Some(row) = self.inode(ino)?.filter(|row| row.attr.nlink > 0) else { return Ok(None) };
+        // A tenant gets leases only on inodes that it may change.
         if self.check_change_of(&row.attr, false).is_err() {
             return Ok(None);
         }
@@ -132,6 +139,7 @@ impl Namespace<'_> {
         if label != Label::NONE && !(granting.knows_subvolumes && self.has_room_for_journal(label)?) {
             return Ok(None);
         }
+        // A departing directory is being copied to another group.
         if row.attr.kind == FileKind::Directory
             && (row.attr.size > NAMES_MAX || self.store.get(&keys::of_inode(keys::DEPARTING, ino))?.is_some())
         {
@@ -150,7 +158,7 @@ impl Namespace<'_> {
         };
         let mut all = Vec::new();
         for &kind in kinds.iter().chain((row.attr.xattrs > 0).then_some(&keys::XATTR)) {
-            // Mounts of older releases cannot decode stamps.
+            // Mounts of older releases cannot decode the stamps that history adds to all of these rows but xattrs.
             let plain = |(key, value): Row| (key, if kind == keys::XATTR { value } else { rows::unstamped(value) });
             all.extend(self.rows_of(kind, ino)?.into_iter().map(plain));
         }

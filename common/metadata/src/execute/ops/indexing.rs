@@ -1,4 +1,8 @@
 //! Keeps the [index] of history in line with the updates.
+//!
+//! The index has two kinds of rows. *Touches* list the inodes and names that have changed at each *moment* (the unit of
+//! time in history), so that a diff needs no scan. *Name rows* lead from an inode to each version of a directory entry
+//! that refers to it, whether that version is live or a *past row*, which history has saved.
 
 use multicast::Moment;
 
@@ -12,7 +16,7 @@ use crate::rows::{self, keys};
 use crate::wire::history::Touched;
 use crate::wire::row_codec::ROW_VERSION;
 
-/// So many consecutive log entries share a row of touches, so that few rows reach the disk.
+/// This many consecutive log entries share a row of touches, so that few rows reach the disk.
 const ENTRIES_PER_ROW: u64 = 32;
 /// A longer row is not appended to.
 const SHARED_ROW_BYTES_MAX: usize = 8 << 10;
@@ -43,7 +47,8 @@ impl Namespace<'_> {
         self.put(key, value)
     }
 
-    /// Follows the change of a directory entry whose old version, if there is one, is not saved.
+    /// Updates the name rows for a change of the directory entry with this key. `unsaved` is its old value, unless
+    /// history has saved that, whose name row then stays. `new` is its new value, with the moment from which it holds.
     pub(super) fn index_entry(
         &mut self,
         key: &[u8],
@@ -81,7 +86,7 @@ impl Namespace<'_> {
         }
         let Some(mut state) = index::state(self.store)? else { return self.begin_index(self.moment) };
         let horizon = history::retention(self.store)?.horizon;
-        // Not from the first key, where the store would have to pass all that it has deleted lately.
+        // Do not start at the first key, where the store would have to skip all rows that it has deleted lately.
         let mut from = keys::touches(state.since, 0);
         for _ in 0..self.step_rows {
             let Some((key, _)) = self.store.scan(&[keys::TOUCHES], &from, 1)?.pop() else { break };

@@ -1,4 +1,9 @@
 //! The leases of [journals](crate::wire::journal): who holds an inode, and how recalls take it away.
+//!
+//! A lease gives one session the sole right to change an inode. An update that meets a lease is refused, which
+//! *recalls* the lease, and its client retries. The holder learns of the recall with its next batch, and ends its
+//! journal. If it does not, the group *revokes* the journal after a number of recalls. Counting recalls instead of
+//! seconds does not blame the holder for a time in which the group was unavailable.
 
 use multicast::ids::SessionId;
 
@@ -8,13 +13,14 @@ use crate::rows::{self, Contested, JournalRow, LeaseBlock, Recall, keys};
 use crate::wire::op::FsOp;
 use crate::wire::types::{InodeId, TimeNs};
 
-/// A recall counts if the last one that counted is this old. Time alone would blame the holder for the group's absence.
+/// A recall counts towards a revocation only if the last one that counted is at least this old.
 const RECALL_PAUSE_NS: i64 = 200_000_000;
-/// A journal is revoked after so many recalls without a batch: its mount is dead or cut off.
+/// A journal is revoked after this many recalls without a batch: its mount is dead or cut off.
 const SILENT_RECALLS_MAX: u8 = 10;
-/// A journal is revoked after so many recalls in all, well before the deadline of those who wait.
+/// A journal is revoked after this many recalls in all, well before the deadline of the clients that wait.
 const RECALLS_MAX: u8 = 50;
-/// A recalled inode is not leased again for so long, so that mounts that share it do not take turns.
+/// A recalled inode is *contested*, and not leased again, for this long, so that mounts that share it do not take
+/// turns.
 const CONTESTED_NS: i64 = 10_000_000_000;
 /// Most contested inodes; the oldest are forgotten.
 const CONTESTED_MAX: usize = 256;
@@ -56,6 +62,7 @@ impl Namespace<'_> {
         Ok(true)
     }
 
+    /// Counts a recall against the holder's journal, and revokes the journal if it has had too many.
     fn count_recall(&mut self, now: TimeNs, holder: SessionId) -> Result<(), Error> {
         let key = keys::journal(holder);
         let mut journal: JournalRow = self.read(&key)?.ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
@@ -83,7 +90,7 @@ impl Namespace<'_> {
         Ok(contested)
     }
 
-    /// The caller must write the journal's row.
+    /// Leases an inode to a session. The caller must write the journal's row.
     pub(super) fn add_lease(
         &mut self,
         session: SessionId,
@@ -111,7 +118,7 @@ impl Namespace<'_> {
         Ok(ended)
     }
 
-    /// Ends a journal that its mount takes for running.
+    /// Ends a journal without its mount's knowledge, and notes that the mount must be told.
     pub(super) fn revoke(&mut self, session: SessionId, journal: JournalRow) -> Result<(), Error> {
         self.changes.revoked.push(session);
         self.end_journal(session, journal).map(drop)

@@ -1,4 +1,7 @@
 //! link(2), unlink(2), rmdir(2).
+//!
+//! The name and the inode may be in different groups. In the `check_` functions each group examines what it has, and
+//! the inode's group contributes its attributes. In the `apply_` functions each group writes its own rows.
 
 use multicast::ids::SessionId;
 
@@ -37,6 +40,7 @@ impl Namespace<'_> {
 
     pub(super) fn check_linkable(&self, node: NodeRef) -> OpResult<Attr> {
         let row = self.subject(node)?;
+        // A file that was created without a name may get one, but a removed file may not.
         if row.attr.nlink == 0 && !row.is_nameless() {
             return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound));
         }
@@ -161,6 +165,7 @@ impl Namespace<'_> {
         Ok(row.attr)
     }
 
+    /// Does this group's part of an unlink or rmdir. `holder` is `session` if that still has the target open.
     pub(crate) fn apply_remove(
         &mut self,
         parent: NodeRef,

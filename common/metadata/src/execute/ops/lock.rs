@@ -23,13 +23,16 @@ impl Namespace<'_> {
         self.subject(*node)?;
         let key = keys::locks(node.ino, *flock);
         let mut held: Vec<LockRow> = self.read(&key)?.unwrap_or_default();
+        // Without a kind, the operation unlocks the range.
         if let Some(kind) = *kind {
             // The locks of an unknown session would never be released.
             if self.store.get(&keys::session(session))?.is_none() {
                 return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
             }
             let wanted = LockRow { range: *range, session, owner: *owner, kind, pid: *pid };
+            // Not `held`, which may still have locks of closed sessions that await their deferred release.
             if let Some(LockRow { session, pid, kind, range, .. }) = conflict(&open_locks(self.store, &key)?, &wanted) {
+                // The rank only orders the refusals of several groups, so it has no effect here.
                 let error = OpError::LockHeld { session, pid, kind, range };
                 return Err(EarlyExit::Refused(Refusal { rank: Rank::Gone, error }));
             }
@@ -51,6 +54,7 @@ impl Namespace<'_> {
         self.put_locks(ino, flock, session, &held)
     }
 
+    /// Writes an inode's locks, and updates the index by which the end of `session` finds them.
     fn put_locks(&mut self, ino: InodeId, flock: bool, session: SessionId, held: &[LockRow]) -> Result<(), Error> {
         let index = keys::locked(session, ino, flock);
         if held.iter().any(|lock| lock.session == session) {

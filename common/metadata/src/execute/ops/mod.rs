@@ -1,5 +1,6 @@
-//! The operations, one file per family. Those that may have several destinations come in two halves: a check in each
-//! group before the verdict, and each group's own part after it.
+//! The operations, one file per family. An operation that may involve several groups has two halves. Its `check_`
+//! function gives each group's refusals and facts, and writes nothing. If no group has refused, its `apply_` function
+//! writes each group's own part.
 
 mod access;
 mod batch;

@@ -24,8 +24,8 @@ const BLOCKS_MAX: usize = 8;
 const LOST_NUMBERS_MAX: u64 = 1 << 36;
 
 impl Namespace<'_> {
-    /// For a group that has lost its last entries. Mounts and other groups may know inodes that those have created,
-    /// whose numbers must never lead to other files.
+    /// Skips many inode numbers, in a group that may have lost its last log entries. Mounts and other groups may know
+    /// inodes that the lost entries have created, whose numbers must never lead to other files.
     pub(crate) fn skip_lost_numbers(&mut self) -> Result<(), Error> {
         let counters = self.counters()?;
         self.put_counters(&Counters { inode_last: counters.inode_last + LOST_NUMBERS_MAX, ..counters })

@@ -1,4 +1,9 @@
 //! Orphans (inodes without a name that a session may hold open), session cleanup, and inode deletion.
+//!
+//! Opening a file asks no group, so a group does not know who has a removed inode open. If other sessions exist, the
+//! inode is first *undecided*. The primary gathers the sessions' reports of their open inodes, and logs a *decision*.
+//! The sessions that have the inode open, or that were silent, become its *holders*, and each must release it. The
+//! inode is deleted when it is decided and has no holder.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
@@ -21,10 +26,11 @@ use crate::wire::types::{FileKind, InodeId};
 use crate::wire::values::InodeRow;
 
 impl Namespace<'_> {
-    /// Orphans an inode that has lost its last name. The removing session holds it only if it says so; see
-    /// [`crate::wire::holders`] for the others.
+    /// Orphans an inode whose last name `session` has removed. `holder` is that session if it has the inode open; see
+    /// [`crate::wire::holders`] for the other sessions.
     pub(super) fn orphan(&mut self, row: InodeRow, session: SessionId, holder: Option<SessionId>) -> Result<(), Error> {
         let ino = row.attr.ino;
+        // Two sessions are enough to tell whether there is any other. Below the level, all others become holders.
         let is_undecided = self.level >= HOLDERS_LEVEL && self.sessions(2)?.iter().any(|known| *known != session);
         let mut holders = if is_undecided { self.open_of(holder)? } else { self.sessions(usize::MAX)? };
         holders.retain(|known| *known != session || holder == Some(session));
@@ -42,6 +48,7 @@ impl Namespace<'_> {
         self.put(keys::of_inode(keys::UNDECIDED, ino), rows::encode(&Undecided { since: self.index, remover }))
     }
 
+    /// Adds `new` to the present `holders` of an orphan, and notes that they must be told.
     fn add_holders(&mut self, ino: InodeId, mut holders: Vec<SessionId>, new: Vec<SessionId>) -> Result<(), Error> {
         if new.is_empty() {
             return Ok(());
@@ -53,6 +60,7 @@ impl Namespace<'_> {
         self.put(keys::of_inode(keys::ORPHAN, ino), rows::encode(&holders))
     }
 
+    /// Gives undecided inodes their holders, and deletes those that have none.
     pub(crate) fn apply_decision(&mut self, locked: LockedKeys<'_>, decision: &Decision) -> Result<(), Error> {
         let at_once = self.step_rows / decision.inodes.len().max(1);
         let silent = self.open_of(decision.silent.iter().copied())?;
@@ -63,6 +71,8 @@ impl Namespace<'_> {
             let Some(row) = self.read::<Undecided>(&key)?.filter(|row| row.since <= decision.through) else { continue };
             self.remove(&key)?;
             let mut new = Vec::new();
+            // Without a remover, all holders are gone already, and only a prepared command has kept the inode. The
+            // remover has said itself whether it holds the inode.
             if let Some(remover) = row.remover {
                 new = self.open_of(open.iter().copied())?;
                 new.extend(&silent);
@@ -79,7 +89,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Removes the tenants that cannot have the inode open, and would keep its space. `scopes` spares reads.
+    /// Removes from `sessions` the tenants that cannot have the inode open, and would keep its space. `scopes` caches
+    /// the sessions' rights between calls.
     fn keep_readers(
         &self,
         ino: InodeId,
@@ -101,12 +112,13 @@ impl Namespace<'_> {
     pub(crate) fn release_orphans(&mut self, session: SessionId, inodes: &[InodeId]) -> OpResult<Done> {
         let at_once = self.step_rows / inodes.len().max(1);
         for &ino in inodes {
-            // The inodes are in the footprint, so no prepared command has them.
+            // The inodes are in this command's footprint, so no prepared command has locked them.
             self.release_orphan(LockedKeys::default(), session, ino, at_once)?;
         }
         Ok(Done::Nothing)
     }
 
+    /// Removes one holder, and deletes the orphan if that was the last and no decision is outstanding.
     pub(super) fn release_orphan(
         &mut self,
         locked: LockedKeys<'_>,
@@ -150,6 +162,9 @@ impl Namespace<'_> {
         }
         self.remove(&keys::inode(ino))?;
         self.account(&row.attr, -Amount::INODE)?;
+
+        // A directory that was being copied to another group may have stale-copy rows, which only a deferred delete
+        // removes.
         let departing = keys::of_inode(keys::DEPARTING, ino);
         let was_departing = row.attr.kind == FileKind::Directory && self.store.get(&departing)?.is_some();
         if was_departing {
@@ -159,6 +174,7 @@ impl Namespace<'_> {
         if was_departing || rows > at_once as u64 || self.deferred(ino)?.is_some() {
             return self.defer_delete(ino, &DeferredDelete::Inode(Box::new(row)));
         }
+
         if row.attr.xattrs > 0 {
             for (key, _) in self.rows_of(keys::XATTR, ino)? {
                 self.remove(&key)?;
@@ -196,6 +212,7 @@ impl Namespace<'_> {
         rows.into_iter().map(|(key, _)| session(key)).collect()
     }
 
+    /// Ends a session with its reserved numbers, journal and transfers. Its locks and orphans are released in steps.
     pub(crate) fn forget_session(&mut self, session: SessionId) -> Result<(), Error> {
         let key = keys::session(session);
         if self.store.get(&key)?.is_none() {

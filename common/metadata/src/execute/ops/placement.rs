@@ -1,4 +1,8 @@
 //! Directory placement, and moves of inodes between groups.
+//!
+//! An inode's *home* is the group that has its rows, and a directory's *placement* is the home of the inodes that are
+//! created in it. A move involves the old home, the new home and the groups of the inode's names. The old home
+//! contributes all rows as a *bundle*. What is too large for one bundle is *copied ahead* in the steps of a *transfer*.
 
 use multicast::ids::{GroupId, SessionId};
 
@@ -13,7 +17,7 @@ use crate::wire::moves::NamedInode;
 use crate::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::wire::types::{Attr, FileKind, NodeRef, TimeNs};
 
-/// A batch ends before the inode with which its rows would exceed this: half of a contribution's limit.
+/// A batch of moves ends before the inode with which its rows would exceed this: half of a contribution's limit.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
 impl Namespace<'_> {
@@ -39,6 +43,7 @@ impl Namespace<'_> {
             let checked = self.directory(parent).and_then(|_| self.check_name(parent.ino, name, node));
             note(&mut part.refusals, checked)?;
         }
+        // The new home reports how far a directory's entries have been copied ahead.
         if to == self.group {
             self.check_absent(node, part)?;
             let checked = self.arrived_ahead(node.ino);
@@ -92,7 +97,8 @@ impl Namespace<'_> {
         Ok(Ok(Done::node(attr)))
     }
 
-    /// Only the inodes' home leaves some of a batch out. So the bundles alone tell all groups which inodes move.
+    /// Checks a batch of moves from one home. Only that home may leave inodes out, and does so by contributing no
+    /// bundle for them. So the bundles alone tell all groups which inodes move.
     pub(crate) fn check_moves(&self, inodes: &[NamedInode], to: GroupId, part: &mut Contribution) -> Result<(), Error> {
         for NamedInode { node, names } in inodes {
             for (parent, name) in names.iter().filter(|(parent, _)| parent.home == self.group) {
@@ -102,15 +108,18 @@ impl Namespace<'_> {
             }
             if to == self.group {
                 self.check_absent(*node, part)?;
-                // A directory whose entries were copied ahead moves by itself.
+                // A directory whose entries were copied ahead needs a `MoveInode` of its own.
                 let is_staged =
                     |ahead: Option<_>| ahead.map_or(Ok(()), |_| Err(EarlyExit::errno(Rank::Limit, Errno::Busy)));
                 note(&mut part.refusals, self.arrived_ahead(node.ino).and_then(is_staged))?;
             }
         }
+
+        // A batch of one inode may be a step in the transfer of a large file.
         if let ([only], true) = (inodes, to == self.group) {
             part.facts.ahead = self.file_transfer(only.node.ino)?.map(|transfer| transfer.copied);
         }
+
         if inodes[0].node.home != self.group || !part.refusals.is_empty() {
             return Ok(());
         }
@@ -138,6 +147,7 @@ impl Namespace<'_> {
         session: SessionId,
         agreement: &Agreement,
     ) -> Result<Done, Error> {
+        // A chunk marks a step in the transfer of a large file.
         if let ([file], Some(_)) = (inodes, &agreement.facts.chunk) {
             return self.apply_step(file, to, session, agreement);
         }

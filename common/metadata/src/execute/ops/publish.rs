@@ -1,4 +1,8 @@
 //! Gives a name to a finished file, or takes it away, under a condition.
+//!
+//! The condition is that the name still has the target that the client expects, or is still free. `publish_new` creates
+//! the file in the same update, in one group. `check_publish` and `apply_publish` may involve several groups: they link
+//! a file that was created without a name, or only remove the name.
 
 use multicast::ids::SessionId;
 
@@ -28,7 +32,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Returns the directory.
+    /// Checks that the name has the expected target, or is free if none is expected. Returns the directory.
     fn check_expected_name(&self, Publish { parent, name, replaced, .. }: &Publish) -> OpResult<Attr> {
         let dir = self.directory(*parent)?;
         let found = self.dirent(parent.ino, name)?.map(|row| row.node);
@@ -55,12 +59,14 @@ impl Namespace<'_> {
         let Publish { parent, name, replaced, .. } = publish;
         let attr_of = |node: NodeRef| agreement.facts.node(node.ino).cloned();
         match (publish.nameless().and_then(attr_of), replaced) {
+            // A contribution lacks the attributes that its group owes.
             _ if publish.nodes().any(|node| attr_of(node).is_none()) => Ok(None),
             (Some(file), _) => {
                 let file = self.put_linked(file, agreement.time)?;
                 let old = replaced.and_then(|replaced| attr_of(replaced.node));
                 self.put_name(agreement.time, session, publish, file, old).map(Some)
             }
+            // Without a file, the operation only removes the name.
             (None, Some(Replaced { node, keep_open, .. })) => {
                 self.apply_remove(*parent, name, *node, session, keep_open.then_some(session), agreement)
             }
@@ -78,7 +84,7 @@ impl Namespace<'_> {
         for (name, value) in attributes.xattrs_of(&self.owned_inode(node.ino)?.attr) {
             self.set_xattr(now, node, &name, &value, XattrCondition::Any)?;
         }
-        // Last, because a refusal would not undo the notices about an orphan.
+        // This comes last: the replaced file may become an orphan, and a refusal would not undo the notices of that.
         Ok(self.put_name(now, session, publish, self.owned_inode(node.ino)?.attr, old)?)
     }
 
