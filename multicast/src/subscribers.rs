@@ -1,13 +1,15 @@
 //! Replicas of other groups that subscribe to this group's commit index.
 //!
-//! A client learns of commits here as they happen, and soon claims them in another group. If the primary there asked
-//! only then, each such command would wait for a wide-area round trip. So a replica that asks gets progress reports for
-//! a while, and learns of commits about when the client does. An idle group sends nothing and sets no timer.
+//! A client learns of commits here as they happen, and soon *claims* them in another group: the clock of its next
+//! command there says that it has seen them. The primary of that group must verify the claim before it logs the
+//! command. If it asked only then, each such command would wait for a wide-area round trip. So a replica that asks gets
+//! progress reports for a while, and learns of commits about when the client does. An idle group sends nothing and sets
+//! no timer.
 //!
-//! Most clients learn of a commit from the primary's reply, and one that alternates between groups claims it a moment
-//! later. So a primary reports faster than other replicas: on average one message per millisecond, shared among its
-//! subscribers. That costs a few percent of a processor per group, so it ends soon after the last question: a client
-//! that changed groups only once does not cause that cost for long.
+//! Most clients learn of a commit from the primary's reply, and a client that alternates between groups claims it a
+//! moment later. So a primary reports faster than other replicas: on average one message per millisecond, shared among
+//! its subscribers. That costs a few percent of a processor per group, so it ends soon after the last question: a
+//! client that changed groups only once does not cause that cost for long.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +20,11 @@ use crate::time::Time;
 /// The subscribers and the last index reported to them. Volatile: a subscriber that hears nothing asks again.
 #[derive(Clone, Debug)]
 pub(crate) struct Subscribers {
+    /// How long a subscription lasts after a question.
     keep_ms: u64,
+    /// The least time between two reports at the normal rate.
     pause_ms: u64,
+    /// How long after a question a primary reports at the faster rate.
     eager_ms: u64,
     count_max: usize,
     /// When each subscription ends.
@@ -63,6 +68,7 @@ impl Subscribers {
         let is_news = !self.ends.is_empty() && committed > self.reported;
         let Some(reported_at) = self.reported_at else { return is_news.then(Time::default) };
         let is_eager = is_primary && reported_at < self.eager_until;
+        // The faster rate is a pause of one millisecond per subscriber.
         let pause_ms = if is_eager { self.pause_ms.min(self.ends.len() as u64) } else { self.pause_ms };
         is_news.then(|| reported_at.after_ms(pause_ms))
     }

@@ -1,10 +1,15 @@
 //! State transfers: the header that accompanies a replica's rows when they are copied to another replica.
 //!
-//! The driver transfers the rows itself: all rows of the machine and of the order, as they are at the entry that
-//! [`crate::Core::transfer_header`] names. The receiver loads the order from them and gives it the header
-//! ([`crate::OrderState::begin_at`]), writes the row that this makes beside the others, replaces its own state
-//! atomically, and calls [`crate::Core::install_transfer`]. After a crash right after that step [`crate::Core::new`]
-//! sees from the state where the log must begin. An interrupted transfer can be restarted.
+//! The driver transfers the rows itself: all rows of the state machine and of the ordering state, as they are at the
+//! entry that [`crate::Core::transfer_header`] names. The receiver then:
+//!
+//! 1. loads the ordering state from the rows, and gives it the header ([`crate::OrderState::begin_at`]);
+//! 2. writes the row that results from this beside the others;
+//! 3. replaces its own state atomically;
+//! 4. calls [`crate::Core::install_transfer`].
+//!
+//! After a crash between the last two steps, [`crate::Core::new`] sees from the state where the log must begin. An
+//! interrupted transfer can be restarted.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! Hashing and planted mistakes of the sequencer, for exhaustive exploration.
+//! The sequencer's support for the tests that explore every order of events: a hash by which they recognise a state
+//! that they have visited, and *planted mistakes*, deliberate defects that they must find.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -18,12 +19,12 @@ use crate::record::Contribution;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Mistake {
     pub(super) planted: Option<Planted>,
-    /// For [`Planted::PrepareWaits`].
+    /// The commands whose `Prepare` is delayed by [`Planted::PrepareWaits`].
     waiting: VecDeque<Arc<Command>>,
 }
 
 impl RemoteFacts {
-    /// For [`Planted::FinishEarly`].
+    /// Pretends that a missing contribution has arrived empty, for [`Planted::FinishEarly`].
     pub(super) fn assume_contribution(&mut self) {
         let nothing = || Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
         self.contribution.get_or_insert_with(nothing);

@@ -1,14 +1,16 @@
-//! What other groups have learned from entries that a forced membership has lost.
+//! Recovers from a *force*, by which an operator makes one survivor the only voter of a group that has lost its quorum.
+//! The group loses the committed entries that the survivor lacked, but other groups may have acted on them. There are
+//! three cases:
 //!
-//! A force can undo a `Prepare`, or a `Finish` after which the others have forgotten the command. A group would then
-//! wait for facts that nobody has, with its keys locked. It is refused instead, even after its `Commit`.
-//!
-//! The forced group may also prepare such a command again, with another timestamp. The destinations then disagree on
-//! its place in the order, and could wait for each other. One that notices aborts the command or, after its `Commit`,
-//! asks the others to. They do unless they have committed, too, and then they have a contribution to send.
-//!
-//! Other groups' states may also depend on lost indexes, and pass them on to every reader. The forced group would make
-//! those readers wait, so it pads its log past these indexes.
+//! 1. The force has undone a `Prepare`, or a `Finish` after which the other destinations have forgotten the command. A
+//!    group would then wait, with its keys locked, for *facts* (timestamps and contributions) that nobody has. It gets
+//!    a refusal instead, even after its `Commit`.
+//! 2. The forced group prepares such a command again, with another timestamp. The destinations then disagree on the
+//!    command's place in the order, and could wait for each other. A destination that notices this aborts the command
+//!    or, after its own `Commit`, asks the others to abort. They do so unless they have committed too, and then they
+//!    have a contribution to send.
+//! 3. Another group's state depends on a lost log index, and passes that dependency on to every reader. The forced
+//!    group would make those readers wait for the index, so it pads its log past it.
 
 use super::exchange::answer_rejected;
 use super::peers::Peer;
@@ -33,8 +35,9 @@ impl Sequencer {
         cx.log.membership().follows_force() || self.peers.get(&other).is_some_and(Peer::was_forced)
     }
 
-    /// A forced group that can have made this one lose or abort a command which `other` has committed. It may be a
-    /// third destination, whose refusal has aborted the command here.
+    /// A group to name as the cause if this group has lost or aborted a command that `other` has committed: this group
+    /// if it or `other` was forced, or else any forced group. That may be a third destination, whose refusal has
+    /// aborted the command here. `None` if no known group was forced.
     pub(super) fn group_to_blame(&self, cx: &CallContext<'_>, other: GroupId) -> Option<GroupId> {
         let third = || self.peers.iter().find(|(_, peer)| peer.was_forced()).map(|(group, _)| *group);
         self.may_have_lost(cx, other).then_some(self.group).or_else(third)
@@ -42,12 +45,14 @@ impl Sequencer {
 
     /// Tells a group that the facts for which it waits are lost.
     pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        // The asker believes that only of a forced group, unless it is one itself.
+        // The asker believes in a loss only if a group involved was forced: the sender, the named group, or the asker
+        // itself.
         answer_rejected(cx, to, id, binding, lost_by(self.group_to_blame(cx, to.0).unwrap_or(self.group)));
     }
 
-    /// As [`Sequencer::refuse_lost`], for a command that this group might still prepare. The asker will finish it without
-    /// effect but keep its contribution, with which a retry would execute here alone. So the refusal is logged first.
+    /// As [`Sequencer::refuse_lost`], for a command that this group might still prepare. The asker will finish the
+    /// command without effect, but keeps its own contribution. With that contribution, a retry would execute in this
+    /// group alone. So the refusal is logged first, which rules the retry out.
     pub(super) fn refuse_for_good(
         &mut self,
         cx: &mut CallContext<'_>,

@@ -1,5 +1,12 @@
 //! The sequencer makes a primary's decisions: it assigns timestamps, orders conflicting commands and appends records.
-//! Volatile: a new primary rebuilds it from the replicated state, and asks the other groups for their facts again.
+//!
+//! Commands that conflict must execute in the same order in all groups that they share. That order is the order of
+//! their timestamps. A *single*, a command of this group alone, is logged at once, or is *held* unlogged while an
+//! earlier conflicting command is unfinished. A *multi*, a command of several groups, goes through the stages of
+//! `multi.rs`. For that, the primaries exchange *facts*: their timestamps, contributions (verdicts) and refusals.
+//!
+//! The sequencer is volatile: a new primary rebuilds it from the replicated state, and asks the other groups for their
+//! facts again.
 //!
 //! A record may rely on earlier records before they are committed: if one is lost, so are all that follow it. Facts for
 //! other groups are taken from the applied state only.
@@ -52,7 +59,8 @@ pub(crate) struct Sequencer {
     group: GroupId,
     limits: Limits,
     timing: Timing,
-    /// At least the largest timestamp in the log. A hybrid clock: at least the time, too.
+    /// A hybrid clock: at least the largest timestamp in the log, and raised to the current time for each new
+    /// timestamp.
     clock: Timestamp,
     /// Commands of this group alone that are logged or held, with their bytes.
     singles: HashMap<CommandId, usize, BuildWordHasher>,
@@ -60,24 +68,29 @@ pub(crate) struct Sequencer {
     held: BTreeMap<CommandId, BlockedCommand>,
     /// Commands whose clients claim to have seen more of another group than is known here.
     unproven: BTreeMap<CommandId, UnprovenCommand>,
+    /// When `unproven` is next checked for timeouts, and its questions are repeated.
     proof_due: Option<Time>,
     /// A counter that orders `HowFar` questions and unproven commands.
     serial: u64,
+    /// The unfinished commands that later conflicting commands must wait for.
     conflicts: Conflicts,
-    /// Those of `conflicts` that have stalled; see `stalls.rs`.
+    /// The commands of `conflicts` that have waited too long for another group; see `stalls.rs`.
     stalled: Conflicts,
+    /// The facts that wait for their entries to reach a second region; see `spread.rs`.
     spread: Spread,
+    /// The multi-group commands, from their first record until they are aborted or all destinations have closed them.
     multis: ByCommand<MultiCommand>,
     load: Load,
     /// Timestamps that came before their command.
     early: BTreeMap<CommandId, EarlyTimestamps>,
     peers: BTreeMap<GroupId, Peer>,
-    /// Commands that may be able to advance.
+    /// Commands that may be able to advance; `run` drains this queue.
     awake: VecDeque<CommandId>,
     /// Timers for requesting missing facts.
     timers: BTreeSet<(Time, CommandId)>,
+    /// Commands that all destinations have closed, for the next `Forget` record.
     forgettable: Vec<CommandId>,
-    /// Executed commands not yet reported as `Closed`, by destination.
+    /// Executed commands not yet reported as `Closed`, each with its binding, by destination.
     closed: BTreeMap<GroupId, Vec<(CommandId, u64)>>,
     /// The deadline for logging `forgettable` and sending `closed`.
     forget_due: Option<Time>,
@@ -98,7 +111,7 @@ struct BlockedCommand {
 /// An answer that waits for proof that this replica was primary when the question arrived.
 #[derive(Clone, Debug)]
 struct PendingClose {
-    /// An entry that was appended after the question.
+    /// An entry that was appended after the question. Applying it is the proof.
     after: LogIndex,
     to: (GroupId, ReplicaId),
     id: CommandId,
@@ -107,7 +120,7 @@ struct PendingClose {
     is_refusal: bool,
 }
 
-/// Commands taken and not executed.
+/// The commands that were accepted and have not executed yet. Beyond its limits, new commands are declined.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     commands: usize,
@@ -194,7 +207,7 @@ impl Sequencer {
             return;
         }
         let mut peer = Peer::new(cx.now, members);
-        // An earlier primary may have known it, and have logged commands with it.
+        // An earlier primary may have known the group, and have logged commands that are shared with it.
         peer.unfinished = self.multis.unsorted().filter(|(_, multi)| multi.others.get(group).is_some()).count();
         self.peers.insert(group, peer);
         self.ask_again(cx, group);
@@ -216,21 +229,26 @@ impl Sequencer {
         self.run(cx);
     }
 
+    /// Answers a retry, declines the command, holds it until its clock is proven, or starts to order it.
     fn submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>, proof: Proof) {
         let id = command.id;
         if let Err(reason) = self.check_shape(cx, &command) {
             return cx.decline(id, reason);
         }
+
+        // The binding is a hash of the command's contents. It tells a retry from another command that reuses the id.
         let binding = command.binding();
         if let Some(reply) = cx.order.stored_reply(id, binding) {
             return cx.outputs.push_back(Output::Reply(reply));
         }
+        // The first attempt is still under way, and its reply serves this retry too.
         if self.singles.contains_key(&id) || self.unproven.contains_key(&id) {
             return;
         }
         if self.multis.contains(id) {
             return self.submitted_again(cx, id, binding);
         }
+
         match cx.order.command_status(id, binding) {
             CommandStatus::New => {}
             CommandStatus::Refused(reason) => return cx.decline(id, Decline::Refused(reason)),
@@ -242,12 +260,14 @@ impl Sequencer {
                 return cx.decline(id, Decline::Refused(Refusal::UnknownSession));
             }
         }
+
         if self.is_overloaded() || cx.order.session_is_full(&command) {
             return cx.decline(id, Decline::Overloaded);
         }
         if proof != Proof::Waived && !self.prove(cx, &command, proof) {
             return;
         }
+
         if command.is_multi_group() {
             self.begin_multi(cx, command);
         } else {
@@ -266,7 +286,7 @@ impl Sequencer {
         self.take_unproven(id);
     }
 
-    /// A session is to be opened or closed.
+    /// Logs the opening or closing of a session, or declines it.
     pub(crate) fn handle_session(
         &mut self,
         cx: &mut CallContext<'_>,
@@ -300,7 +320,7 @@ impl Sequencer {
         cx.append(Record::Tick { timestamp });
     }
 
-    /// An entry was applied to the state.
+    /// Advances the command of an entry that was just applied, and the commands that have waited for it.
     pub(crate) fn handle_applied(&mut self, cx: &mut CallContext<'_>, applied: &Applied) {
         match &applied.change {
             Change::Executed(command) if !command.is_multi_group() => self.release_single(command.id),
@@ -339,6 +359,7 @@ impl Sequencer {
             self.wake_blocked();
             self.run(cx);
         }
+
         self.release_facts(cx);
         if self.forget_due.is_some_and(|due| due <= cx.now) {
             self.forget_due = None;
@@ -366,6 +387,7 @@ impl Sequencer {
         self.load.commands
     }
 
+    /// The groups that have not answered for `silence_ms`, each with the start of its silence.
     pub(crate) fn silent_groups(&self, now: Time) -> Vec<(GroupId, Time)> {
         let since = |(&group, peer): (&GroupId, &Peer)| {
             let since = peer.silent_since().filter(|_| peer.is_silent(now, self.timing.silence_ms));
@@ -374,6 +396,7 @@ impl Sequencer {
         self.peers.iter().filter_map(since).collect()
     }
 
+    /// The multi-group commands that are not forgotten yet, the oldest first.
     pub(crate) fn unfinished(&self, order: &OrderState) -> Vec<Unfinished> {
         let mut unfinished: Vec<Unfinished> =
             self.multis.unsorted().map(|(id, multi)| multi.describe(id, self.group, &self.conflicts, order)).collect();
@@ -393,11 +416,14 @@ impl Sequencer {
         held
     }
 
+    /// Gives a single-group command its timestamp. Logs it, or holds it if an earlier conflicting command is
+    /// unfinished.
     fn take_single(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
         let timestamp = self.next_timestamp(cx);
         let bytes = len_bytes(&command);
         self.load.add(bytes);
         self.singles.insert(command.id, bytes);
+
         let is_blocked = self.conflicts.blocker(&command, timestamp).is_some();
         #[cfg(feature = "explore")]
         let is_blocked = is_blocked && !self.has(Planted::SinglesOvertake);
@@ -427,6 +453,7 @@ impl Sequencer {
                 && !self.set_aside_or_requeue(cx, id)
                 && self.conflicts.blocker_of(id).is_none()
             {
+                // Nothing blocks the held command any more. Once it is appended, the log keeps its place in the order.
                 if let Some(BlockedCommand { timestamp, command, .. }) = self.held.remove(&id) {
                     cx.append(Record::Single { command, timestamp });
                 }

@@ -1,4 +1,16 @@
 //! The stages of a multi-group command on this group's primary.
+//!
+//! All *destinations*, the groups that execute the command, must give it the same place in their order and reach the
+//! same verdict. Each of them takes these steps, and sends the others its *facts*, the committed results:
+//!
+//! 1. It logs `Prepare`, which locks the keys and proposes a timestamp. The largest proposal is the final timestamp.
+//! 2. Once no earlier conflicting command is unfinished, it logs `Commit`. That computes its *contribution*: its own
+//!    verdict, with the data that the others need.
+//! 3. With all contributions it logs `Finish`, which executes the command. The command is then *settled*.
+//! 4. It tells the others that it has *closed* the command: it needs nothing more from them. Once they all have closed
+//!    it too, it logs `Forget`.
+//!
+//! A destination that cannot prepare the command logs `Refuse`, and the others log `Abort`.
 
 use std::sync::Arc;
 
@@ -22,8 +34,10 @@ use crate::time::Time;
 /// The number of forgettable ids that triggers a `Forget` record at once.
 const FORGET_BATCH: usize = 256;
 
+/// What the primary knows of one multi-group command.
 #[derive(Clone, Debug)]
 pub(super) struct MultiCommand {
+    /// A hash of the command's destinations, footprints and payload, which exposes a reused id.
     pub(super) binding: u64,
     /// `None` once settled.
     pub(super) command: Option<Arc<Command>>,
@@ -39,21 +53,24 @@ pub(super) struct MultiCommand {
     pub(super) restamped_by: Option<GroupId>,
     /// An index at or after the entry that has executed the command; zero if none has.
     pub(super) executed_by: LogIndex,
-    /// This group's; the highest until it is known.
+    /// What a failover of this group could lose of the command. The highest stake is assumed until it is known.
     pub(super) stake: Stake,
-    /// A forced membership may have lost a contribution on which the others have acted. A new one might differ from it,
-    /// and give away what nobody has taken.
+    /// A forced membership may have lost a contribution on which the others have acted. A new contribution might differ
+    /// from the lost one, and give away what no other group has taken. So the command yields.
     may_have_answered: bool,
+    /// When this primary learned of the command.
     since: Time,
-    /// When it entered its stage.
+    /// When the command entered its stage.
     pub(super) stage_since: Time,
+    /// When the missing facts are next requested.
     pub(super) resend_due: Time,
-    /// The time of its entry in [`Sequencer::timers`]; never after `resend_due`.
+    /// The time of the command's entry in [`Sequencer::timers`]; never after `resend_due`.
     timer_at: Option<Time>,
+    /// The current back-off between requests for missing facts.
     pub(super) resend_after_ms: u64,
     /// The current back-off after a `Busy` answer.
     pub(super) busy_after_ms: u64,
-    /// The bytes that it adds to the load; zero once settled.
+    /// The bytes that the command adds to the load; zero once settled.
     load_bytes: usize,
 }
 
@@ -81,6 +98,7 @@ pub(super) enum Stage {
 pub(super) struct RemoteFacts {
     pub(super) timestamp: Option<Timestamp>,
     pub(super) contribution: Option<Contribution>,
+    /// The destination needs nothing more about the command.
     pub(super) closed: bool,
 }
 
@@ -203,6 +221,7 @@ impl Sequencer {
                 return cx.decline(command.id, Decline::Overloaded);
             }
         }
+
         for group in command.groups().filter(|&group| group != own) {
             self.ask(cx, group, Message::Propose { command: Arc::clone(&command) });
         }
@@ -221,6 +240,8 @@ impl Sequencer {
         let binding = command.binding();
         self.insert_multi(cx.now, id, binding, Stage::Preparing, command.groups());
         self.attach_command(command, timestamp);
+
+        // Other destinations' timestamps may have arrived before the command itself.
         if let Some(early) = self.early.remove(&id).filter(|early| early.binding == binding) {
             for (group, timestamp) in early.timestamps {
                 self.learn_timestamp(id, group, timestamp);
@@ -273,6 +294,7 @@ impl Sequencer {
         self.conflicts.insert(command, bound);
     }
 
+    /// Records another destination's timestamp, which may move the command to a later place in the conflict queues.
     pub(super) fn learn_timestamp(&mut self, id: CommandId, group: GroupId, timestamp: Timestamp) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         let Some(remote) = multi.others.get_mut(group) else { return };
@@ -293,9 +315,12 @@ impl Sequencer {
         let clock = self.clock;
         let Some(multi) = self.multis.get_mut(id) else { return };
         let before = multi.stage;
+
+        // With all timestamps known, `bound` is the final timestamp.
         if multi.stage == Stage::Preparing && multi.lacks_nothing() {
             multi.stage = Stage::Ordered;
-            // A contribution that is here already may follow a `Prepare` that was lost too.
+            // If another destination has contributed or closed already, it may have answered an earlier `Prepare` of
+            // this group, which the force has lost too.
             multi.may_have_answered |= cx.log.membership().follows_force()
                 && multi.others.iter().any(|(_, remote)| remote.closed || remote.contribution.is_some());
             // Commands that arrive from now on are ordered after this one.
@@ -305,12 +330,17 @@ impl Sequencer {
         if self.mistake.planted == Some(Planted::ClockStays) {
             self.clock = clock;
         }
+
         let is_blocked = multi.stage == Stage::Ordered && self.conflicts.blocker_of(id).is_some();
         #[cfg(feature = "explore")]
         let is_blocked = is_blocked && self.mistake.planted != Some(Planted::CommitOvertakes);
+
+        // Avoid holding locks for as long as a dead group or region is away. `Yield` ends the command without effect,
+        // and its client retries. `CommitAlone` goes on without the members in other regions.
         if multi.stage == Stage::Ordered && self.conflicts.allows_overtaking && cx.order.level() >= YIELD_LEVEL {
             let stalled = multi.command.as_ref().and_then(|command| self.stalled.blocker(command, multi.bound));
             let is_behind_stalled = is_blocked && stalled.is_some_and(|stalled| stalled != id);
+            // True if the contribution would have to wait for members in other regions, and those are all silent.
             let is_alone = spread::would_stall(cx, multi);
             if is_behind_stalled || multi.may_have_answered || (is_alone && !spread::stays_in_region(cx, multi)) {
                 multi.stage = Stage::Committing;
@@ -323,6 +353,7 @@ impl Sequencer {
                 cx.append(Record::CommitAlone { id, timestamp: multi.bound });
             }
         }
+
         if multi.stage == Stage::Ordered && !is_blocked {
             multi.stage = Stage::Committing;
             cx.append(Record::Commit { id, timestamp: multi.bound });
@@ -334,6 +365,8 @@ impl Sequencer {
         if multi.stage == Stage::Committing && self.mistake.planted == Some(Planted::FinishEarly) {
             multi.others.iter_mut().for_each(|(_, remote)| remote.assume_contribution());
         }
+
+        // Conflicting commands may follow as soon as `Finish` is appended, because the log keeps them behind it.
         if multi.stage == Stage::Committing && !multi.needs_order_alone && multi.lacks_nothing() {
             multi.stage = Stage::Finishing;
             let take =
@@ -342,6 +375,7 @@ impl Sequencer {
             cx.append(Record::Finish { id, contributions });
             self.conflicts.remove(id, &mut self.awake);
         }
+
         if multi.stage != before {
             multi.stage_since = cx.now;
             self.end_stall(id);
@@ -370,10 +404,12 @@ impl Sequencer {
         }
     }
 
+    /// Sends this group's timestamp, now that the `Prepare` is applied.
     pub(super) fn multi_locked(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.broadcast_facts(cx, id);
     }
 
+    /// Sends this group's contribution, once the applied `Commit` is safe from a failover; see `spread.rs`.
     pub(super) fn multi_committed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.send_when_spread(cx, id, Withheld::Contribution);
     }
@@ -436,8 +472,10 @@ impl Sequencer {
         }
     }
 
+    /// Queues a settled command for the next `Forget` record, if all other destinations have closed it.
     pub(super) fn forget_if_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
-        // A group that has forgotten a command says that it is closed.
+        // A group that has forgotten a command answers that it has closed it. So this group may not forget the command
+        // while its own `Closed` is still withheld.
         let closed = self.multis.get(id).is_some_and(|multi| {
             multi.stage == Stage::Settled && multi.lacks_nothing() && self.spread.has_released(multi, multi.executed_by)
         });

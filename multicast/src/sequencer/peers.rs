@@ -14,7 +14,7 @@ pub(super) struct Peer {
     target: ReplicaId,
     /// Since when `target` has left requests unanswered.
     target_since: Time,
-    /// Since when the group leaves questions unanswered.
+    /// Since when the whole group has left requests unanswered; `None` if it owes no answer.
     unanswered_since: Option<Time>,
     /// When all requests were last resent because the target changed.
     redirected: Option<Time>,
@@ -22,25 +22,29 @@ pub(super) struct Peer {
     pub(super) unfinished: usize,
     /// The highest commit index that any of its voters has reported.
     pub(super) reached: LogIndex,
-    /// The same, from logs that have the known membership. Unlike `reached`, it names no entry that a force has lost.
+    /// The highest commit index reported from a log that has the known membership. Unlike `reached`, it names no entry
+    /// that a forced membership has lost.
     pub(super) reached_by_members: LogIndex,
     /// The time of the last progress report.
     pub(super) reached_at: Time,
+    /// The latest `HowFar` question, until a quorum has answered it.
     pub(super) inquiry: Option<Inquiry>,
-    /// When `HowFar` was last sent. Its voters report progress for a while after that.
+    /// When `HowFar`, the question for the group's progress, was last sent. The group's voters report progress for a
+    /// while after that.
     pub(super) inquired_at: Option<Time>,
 }
 
 /// An outstanding `HowFar` question to all voters of a group.
 #[derive(Clone, Debug)]
 pub(super) struct Inquiry {
+    /// The question's serial number, which the answers repeat.
     pub(super) question: u64,
     /// The last log index of each voter that has answered.
     pub(super) lasts: BTreeMap<ReplicaId, LogIndex>,
 }
 
-/// The silence that a new primary assumes for each group: it may have been unheard this long while commands that depend
-/// on it executed.
+/// The silence that a new primary assumes for each group: the group may have been unheard this long while commands that
+/// depend on it executed. The longer the silence, the more progress a client may claim without proof.
 const UNHEARD_NS: u64 = 24 * 3600 * 1_000_000_000;
 
 impl Peer {
@@ -125,7 +129,8 @@ impl Peer {
         std::mem::replace(&mut self.target, from) != from && self.may_redirect(now, pause_ms)
     }
 
-    /// Two replicas that point at each other, or that both take themselves for primary, must not keep the network busy.
+    /// Allows one immediate resend per `pause_ms`. Two replicas that point at each other, or that both take themselves
+    /// for primary, must not keep the network busy.
     fn may_redirect(&mut self, now: Time, pause_ms: u64) -> bool {
         let may = self.redirected.is_none_or(|redirected| now.ms_since(redirected) >= pause_ms);
         if may {
@@ -143,6 +148,7 @@ impl Peer {
         self.may_redirect(now, pause_ms)
     }
 
+    /// Makes `hint` the target or, without a hint, the next voter in turn.
     fn aim(&mut self, now: Time, hint: Option<ReplicaId>) {
         let voters = self.voters();
         let at = voters.iter().position(|&voter| voter == self.target).unwrap_or(voters.len() - 1);

@@ -1,20 +1,23 @@
-//! Verifies the positions in other groups' logs that clients claim to have seen.
+//! Verifies *claims*: the positions in other groups' logs that a client says it has seen, in its command's vector
+//! clock.
 //!
 //! A command's clock becomes part of the replicated dependencies: a reader of its effect must be able to read its
 //! causes. A claim of more than there is would make all those readers wait for ever, so a primary logs only what is
 //! proven: what the group's own state depends on already, or what a voter of the other group says to be committed
-//! there. If a client claims more, the primary asks all voters of that group. The replica that the client has read from
-//! is among them and probably near, so this takes no longer than a read there.
+//! there. If a client claims more, the primary asks all voters of that group (`HowFar`). The replica that the client
+//! has read from is among them and probably near, so this takes no longer than a read there.
 //!
 //! An asked voter also sends progress reports for a while (see [`crate::subscribers`]), so this primary learns of
 //! progress at about the same time as a client that follows that group. While claims keep advancing, the primary renews
-//! the question before the reports slow down, and claims are proven on arrival or by the next report. An unsolicited
-//! report proves claims but never clips them: it may predate the command.
+//! the question before the reports slow down, and claims are proven on arrival or by the next report.
 //!
-//! Impossible claims are clipped: an index that was read was on a quorum's disks, so any quorum asked afterwards
-//! includes a voter that has it. To clip such a claim loses no cause, and a client that came by it innocently (from a
-//! group that was deceived) is not punished. If no quorum answers, an honest client must not wait for the other group
-//! to come back: the claim is taken unless it is far beyond what that group can have done meanwhile.
+//! An impossible claim is *clipped*: lowered to the longest log of a quorum. An index that was read was on a quorum's
+//! disks, so any quorum asked afterwards includes a voter that has it. Clipping therefore loses no cause, and does not
+//! punish a client that has inherited the claim from a group that was deceived. An unsolicited report proves claims but
+//! never clips them: it may predate the command.
+//!
+//! If no quorum answers, an honest client must not wait for the other group to come back: the claim is accepted unless
+//! it is far beyond what that group can have done meanwhile.
 //!
 //! Clients may know a new group before this primary does. The primary then asks for its members, and treats it as a
 //! group that does not answer until they are known.
@@ -41,9 +44,11 @@ const UNSEEN_PER_SECOND_MAX: u64 = 10_000;
 /// Whether a command's clock must be proven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proof {
-    /// Also if the other group does not answer.
+    /// The command is declined if the other group does not answer. For untrusted clients.
     Required,
+    /// If the other group does not answer, a plausible claim is accepted without proof.
     Wanted,
+    /// The command has been through the check already.
     Waived,
 }
 
@@ -53,15 +58,19 @@ pub(super) struct UnprovenCommand {
     command: Arc<Command>,
     /// Only answers to questions with a higher serial may clip its clock.
     serial: u64,
+    /// When the wait for the proof ends.
     due: Time,
     proof: Proof,
 }
 
 /// The content of a [`Message::Reached`].
 pub(super) struct ProgressReport {
+    /// The serial number of the `HowFar` that is answered; zero in an unsolicited report.
     pub(super) question: u64,
     pub(super) committed: LogIndex,
+    /// The last index in the sender's log.
     pub(super) last: LogIndex,
+    /// The version of the membership in the sender's log.
     pub(super) version: u64,
     pub(super) incarnation: Incarnation,
 }
@@ -102,6 +111,9 @@ impl Sequencer {
         self.proof_due.get_or_insert(cx.now.after_ms(self.timing.resend_ms));
         let groups: Vec<GroupId> = self.claims(cx, &command).map(|(group, ..)| group).collect();
         self.unproven.insert(id, UnprovenCommand { command, serial, due, proof });
+
+        // Do not replace a recent question that is still open. When it is answered, `handle_reached` asks again for the
+        // commands that came later.
         for group in groups {
             let resend_ms = self.timing.resend_ms;
             let is_open = |peer: &Peer| peer.inquiry.is_some() && !peer.last_inquired_before(cx.now, resend_ms);
@@ -149,6 +161,8 @@ impl Sequencer {
         }
     }
 
+    /// Handles a progress report: submits the commands that it proves, and clips claims if it completes a quorum's
+    /// answer.
     pub(super) fn handle_reached(
         &mut self,
         cx: &mut CallContext<'_>,
@@ -160,6 +174,7 @@ impl Sequencer {
         if committed > INDEX_MAX || last > INDEX_MAX {
             return;
         }
+
         peer.reached = peer.reached.max(committed);
         peer.reached_at = cx.now;
         if version == peer.version() {
@@ -168,12 +183,14 @@ impl Sequencer {
         if version > peer.version() {
             cx.send(from, Message::AskMembers { version: peer.version() });
         }
-        // A different quorum may have committed under a newer membership; but then any quorum of the known one includes
-        // a voter whose log has that membership.
+
+        // An answer from a newer membership does not count, since a different quorum may have committed under that one.
+        // In that case any quorum of the known membership includes a voter whose log has the newer one.
         let counts = version <= peer.version() && peer.is_voter(from.1, incarnation);
         let quorum_size = peer.quorum_size();
         let reached = peer.reached;
         let asked = peer.inquiry.as_mut().filter(|inquiry| counts && inquiry.question == question);
+        // The highest index that a client can have seen, once a quorum has answered the open question.
         let judged = asked.and_then(|inquiry| {
             inquiry.lasts.insert(from.1, last);
             let longest = inquiry.lasts.values().max().copied()?;
@@ -183,6 +200,7 @@ impl Sequencer {
             peer.inquiry = None;
             self.clip_claims(group, question, longest);
         }
+
         self.release_proven(cx);
         if judged.is_some() && self.waits_for_more(cx, group, question) {
             self.inquire(cx, group);
@@ -220,6 +238,7 @@ impl Sequencer {
     pub(super) fn proof_timeout(&mut self, cx: &mut CallContext<'_>) {
         self.proof_due = None;
         self.release_proven(cx);
+
         let due: Vec<CommandId> =
             self.unproven.iter().filter(|(_, unproven)| unproven.due <= cx.now).map(|(&id, _)| id).collect();
         for id in due {
@@ -234,6 +253,7 @@ impl Sequencer {
                 None => self.submit(cx, unproven.command, Proof::Waived),
             }
         }
+
         let mut groups: Vec<GroupId> = Vec::new();
         for unproven in self.unproven.values() {
             groups.extend(self.claims(cx, &unproven.command).map(|(group, ..)| group));
