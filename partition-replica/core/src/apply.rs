@@ -53,19 +53,21 @@ impl AppliedBatch {
     }
 }
 
-/// The entries of one batch, each with the end offset of its keys in `changed`.
+/// The entries of one batch, and the sum of their `metadata::Changes`, which explains the fields.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
+    /// Each entry with the end offset of its keys in `changed`.
     pub entries: Vec<(Applied, usize)>,
     pub changed: BatchKeys,
     /// See [`metadata::Changes::same_content`].
     pub same_content: Vec<Key>,
     pub orphans: Vec<(SessionId, InodeId)>,
+    /// Removed inodes that await a decision on their holders, each with the index of its removal.
     pub undecided: Vec<(LogIndex, InodeId)>,
     pub revoked: Vec<SessionId>,
     pub emptied: Vec<InodeId>,
     pub opened: Vec<(SessionId, String)>,
-    /// See [`metadata::Changes::refuses_tenant`].
+    /// The entries whose keys must not be announced to their session; see [`metadata::Changes::refuses_tenant`].
     pub unannounced: Vec<LogIndex>,
 }
 
@@ -79,6 +81,7 @@ impl Batch {
         self.opened.extend(changes.opened);
         self.unannounced.extend(changes.refuses_tenant.then_some(applied.index));
         self.entries.push((applied, self.changed.push(changes.keys)));
+        // These keys follow the entry's end offset, so they count as changed after it, and its outcome is not cached.
         self.changed.push(changes.outdated);
     }
 }

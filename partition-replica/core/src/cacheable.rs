@@ -1,5 +1,8 @@
-//! The keys under which a client may cache an update's outcome. The session is subscribed to them, as for a read, if
-//! the outcome still holds at the reply's position.
+//! The keys under which a client may cache an update's outcome.
+//!
+//! Caching the outcome saves the client a read, but the replica must then invalidate it. So the session is subscribed
+//! to these keys, as for a read, if the outcome still holds at the reply's position: the end of the batch of entries
+//! that executed the update.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -112,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    /// Its client caches what it becomes, and another one that has it open may change it.
+    /// The writer caches the file's new attributes, and another client that has the file open may change them.
     #[test]
     fn what_a_write_to_an_open_file_without_a_name_tells_is_noted() {
         let node = NodeRef { ino: InodeId(7), kind: FileKind::File, home: GroupId(1) };

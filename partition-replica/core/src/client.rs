@@ -18,7 +18,8 @@ pub trait Connection {
         None
     }
 
-    /// False if the client's release does not know [`Event::same_content`].
+    /// True if the client keeps a file's cached pages when an event says that the content is unchanged. False if its
+    /// release does not know [`Event::same_content`].
     fn keeps_pages(&self) -> bool {
         true
     }

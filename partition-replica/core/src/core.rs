@@ -1,4 +1,17 @@
-//! The replica's state machine, free of I/O.
+//! One replica of one group, as a state machine without I/O. Its *driver* supplies the inputs and the time, and
+//! performs the outputs.
+//!
+//! The *ordering core* (`multicast`) replicates the log and orders the commands. This module executes the committed
+//! entries on the namespace in batches, and *publishes* each batch: it advances the state that readers see, invalidates
+//! the subscribers' caches, and replies to the waiting clients. A primary also logs entries of its own:
+//!
+//! - a *barrier* for linearizable reads, whose commit proves that the replica was still primary;
+//! - *ticks*, which advance deferred deletes in an idle group;
+//! - *beats*, which begin a new moment of the history each second;
+//! - decisions on removed inodes, and the closing of expired sessions.
+//!
+//! A replica is *quarantined* if its state differs from its group's, and *halted* if it cannot execute an entry. In
+//! both cases it serves no client, and asks for a *copy* of the state.
 
 mod beats;
 mod halt;
@@ -121,13 +134,16 @@ pub enum LogEvent {
 pub struct ReplicaCore<T: Ticket> {
     config: ReplicaConfig,
     ordering: Core,
+    /// The unanswered requests, and the queue of messages to clients.
     waiting: PendingRequests<T>,
     /// Linearizable reads of this turn that have no barrier yet.
     linearize: Vec<PendingRead<T>>,
     /// Linearizable reads, each waiting for its barrier entry to be applied in the same ballot.
     barriers: VecDeque<(LogIndex, PendingRead<T>)>,
     outputs: VecDeque<Output<T>>,
+    /// The primary that readers were last told of.
     published_primary: Option<ReplicaId>,
+    /// When this replica became a ready primary, or resumed from a suspension as one. No lease counts from earlier.
     ready_since: Option<Time>,
     last_housekeeping: Option<Time>,
     digests: Digests,
@@ -139,19 +155,21 @@ pub struct ReplicaCore<T: Ticket> {
     executing: Option<LogIndex>,
     /// Bytes of entries received since the replica halted.
     backlog_bytes: usize,
+    /// The number of commands executed since the start.
     executed: u64,
     /// When to check for deferred deletes, and to log a tick if there are any.
     tick_at: Option<Time>,
-    /// The applied state has history.
+    /// The group needs beats: for its history, or to correct its file times.
     needs_beats: bool,
     /// No beat is logged before this time.
     next_beat: Time,
     /// When idle subscribers are next sent the applied index.
     progress_at: Option<Time>,
-    /// When that would be after the round that is under way.
+    /// The next value of `progress_at`, if the progress round that is under way leaves subscribers behind.
     progress_next: Time,
-    /// Loaded when the replica has become primary.
+    /// The removed inodes whose holders are not decided yet. Loaded when the replica has become primary.
     undecided: Option<Undecided>,
+    /// Finds the multi-group commands that stay unfinished for too long after their `Commit`.
     stalls: StallTimer,
 }
 
@@ -159,7 +177,9 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Wraps a recovered ordering core.
     #[must_use]
     pub fn new(config: ReplicaConfig, mut ordering: Core) -> ReplicaCore<T> {
-        // The namespace adds only to directories, and a lock or a nameless file does not depend on their entries.
+        // A command that only relies on a directory may overtake changes of its entries. That is safe because the
+        // namespace uses the mode `Add` only for directories, and a lock or a nameless file does not depend on their
+        // entries.
         ordering.allow_overtaking();
         ordering.set_stake(|group, command| {
             metadata::wire::codec::decode_op(&command.payload).map_or(multicast::Stake::Nothing, |op| op.stake(group))
@@ -385,22 +405,27 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() {
             return Ok(());
         }
+
         self.beat_if_due(now);
         self.append_barrier(now);
         if self.ordering.poll_timeout().is_some_and(|due| due <= now) {
             self.ordering.handle_timeout(now);
         }
+
         if self.tick_at.is_some_and(|due| due <= now) {
             self.tick_at = None;
             if self.ordering.is_ready() {
                 self.continue_deferred(now, store)?;
             }
         }
+
         if self.progress_at.is_some_and(|due| due <= now) {
             (self.progress_at, self.progress_next) = (None, now.after_ms(PROGRESS_PAUSE_MS));
             self.outputs.push_back(Output::Progress);
         }
+
         self.watch_stalls(now);
+        // `Progress` also publishes the stall, which lets some parked reads proceed.
         if self.stalls.expire(self.ordering.order(), now) {
             self.outputs.push_back(Output::Progress);
         }
@@ -438,12 +463,15 @@ impl<T: Ticket> ReplicaCore<T> {
         for id in self.waiting.forget_old(now) {
             self.ordering.handle_withdraw(now, id);
         }
+
         // A suspended process has received no keep-alives, so restart all leases.
         if self.last_housekeeping.replace(now).is_some_and(|last| now.ms_since(last) > ASLEEP_MS)
             && self.ready_since.is_some()
         {
             self.ready_since = Some(now);
         }
+
+        // The rest is the work of a ready primary.
         let Some(since) = self.ready_since.filter(|_| self.ordering.is_ready()) else { return };
         self.ordering.handle_housekeeping(now);
         let sessions = self.ordering.order().sessions();
@@ -451,11 +479,13 @@ impl<T: Ticket> ReplicaCore<T> {
             self.outputs.push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
             self.ordering.handle_session(now, SessionChange::Close(session));
         }
+
         let order = self.ordering.order();
         if let Some(undecided) = &mut self.undecided {
             let sessions = order.sessions().map(|session| (session, leases.holding(session)));
             undecided.decide((now, self.config.group, order.applied()), sessions, |ino| is_locked(order, ino));
         }
+        // `continue_deferred` loads the undecided inodes, and appends the decisions.
         if self.undecided.as_ref().is_none_or(Undecided::has_decisions) {
             self.tick_soon(now);
         }
@@ -545,6 +575,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() || self.has_missed_skip(now) || !self.ordering.can_apply() {
             return Ok(None);
         }
+
         let mut overlay = Overlay::new(store)?;
         let mut namespace = Namespace::open(self.config.group, &mut overlay)?;
         let mut batch = Batch::default();
@@ -552,6 +583,7 @@ impl<T: Ticket> ReplicaCore<T> {
             let applied = if self.ordering.is_next_skipped() {
                 self.ordering.apply_next(now, &mut halt::Refusing)
             } else {
+                // Set first, so that `failed_entry` names the entry even after a panic.
                 self.executing = Some(self.ordering.order().applied().next());
                 apply.apply_next(&mut self.ordering, now, &mut namespace)
             };
@@ -561,17 +593,21 @@ impl<T: Ticket> ReplicaCore<T> {
             }
             self.executing = None;
             let Some(applied) = applied else { break };
+
             if applied.index.0.is_multiple_of(self.config.digest_interval) {
                 self.broadcast_digest(applied.index, namespace.store().digest());
             }
             batch.push(applied, namespace.take_changes());
         }
+
         if batch.entries.is_empty() {
             return Ok(None);
         }
+        // The batch may have added a digest that a quorum contradicts. It is then neither stored nor published.
         if self.is_diverged(now) {
             return Ok(None);
         }
+
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
@@ -579,6 +615,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.needs_beats = namespace.corrects_time()
             || metadata::rows::history::needs_beats(namespace.store())?
             || namespace.has_old_calendar()?;
+
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (overlay.into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
@@ -598,6 +635,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if let Some(waiting) = &mut self.undecided {
             waiting.extend(undecided);
         }
+
         let order = self.ordering.order();
         header.applied = step.applied;
         header.dependencies.clone_from(order.depends_on());
@@ -612,24 +650,31 @@ impl<T: Ticket> ReplicaCore<T> {
         if changes_locks(&entries) || contributes(&entries) {
             header.locks.contributed = Arc::new(order.contributed().collect());
         }
+
         let waiting = &mut self.waiting;
         for session in revoked {
-            // First, so that its stream never passes a change to what it had leased.
+            // The session has lost its journal's leases. Its cache is invalidated first, so that its stream never
+            // passes a change to what it had leased.
             subscriptions.invalidate_all(session, header.applied, &mut |client, event| waiting.tell(client, event));
         }
+
+        // Make sure that the sessions whose commands have advanced get this batch's event.
         let mut announced = Vec::new();
         for (at, (applied, end)) in entries.iter().enumerate() {
             match &applied.change {
                 Change::Locked(command) => subscriptions.expect(command.id.session),
                 Change::Executed(command) => subscriptions.tell_next(command.id.session),
-                // Another group may send the client the outcome long before the command executes here.
+                // Another group may send the client the outcome long before the command executes here. So the session
+                // is subscribed now to the keys that it may cache from that outcome.
                 Change::Committed(id)
                     if subscriptions.has_stream(id.session) && !unannounced.contains(&applied.index) =>
                 {
+                    // The command is no longer unfinished if a later entry of this batch has executed it.
                     let finished = || entries[at..].iter().find_map(|(later, _)| executed(later, *id));
                     if let Some(command) = order.unfinished(*id).or_else(finished) {
                         let keys = cacheable::announced(self.config.group, command).into_iter();
-                        // Later changes in this batch must invalidate these keys; earlier ones must not.
+                        // Later changes in this batch must invalidate these keys; earlier ones must not. So `told` is
+                        // subscribed before the batch's invalidations are sent, and `kept` after them.
                         let (told, kept): (Vec<Key>, Vec<Key>) =
                             keys.partition(|&key| changed.is_changed_after(*end, key));
                         let tell = &mut |client: &_, event| waiting.tell(client, event);
@@ -640,6 +685,8 @@ impl<T: Ticket> ReplicaCore<T> {
                 _ => {}
             }
         }
+
+        // Send the events. They include the outcomes of multi-group commands that another replica answers.
         let learned = waiting.cacheable_outcomes(&entries, &changed, header, subscriptions);
         let tell = &mut |client: &_, event| waiting.tell(client, event);
         let same_content = keys_with_same_content(changed.all(), &same_content);
@@ -647,10 +694,13 @@ impl<T: Ticket> ReplicaCore<T> {
         for (session, keys) in announced {
             subscriptions.announce(session, &keys, header.applied, tell);
         }
+
+        // The replies follow the events, on which they depend.
         for (applied, end) in entries {
             let is_changed = |key| changed.is_changed_after(end, key);
             self.settle(applied, BatchEnd { header, subscriptions, is_changed: &is_changed });
         }
+
         while self.barriers.front().is_some_and(|&(index, _)| index <= step.applied) {
             let Some((index, read)) = self.barriers.pop_front() else { break };
             self.outputs.push_back(Output::Serve(read.not_before(index)));
@@ -668,6 +718,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
+    /// Answers the requests that have waited for this entry.
     fn settle(&mut self, applied: Applied, mut end: BatchEnd<'_, T>) {
         let dependencies = &end.header.dependencies;
         match &applied.change {
@@ -723,6 +774,7 @@ impl<T: Ticket> ReplicaCore<T> {
                 self.enter_quarantine(now, why);
             }
         }
+
         self.outputs.push_back(Output::LogEvent(LogEvent::Ordering(event)));
         let primary = self.ordering.primary();
         if self.published_primary != primary {
@@ -737,10 +789,13 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.linearize.is_empty() {
             return;
         }
+
         let last = self.ordering.status().last;
         if self.ordering.is_ready() {
             self.ordering.handle_tick(now);
         }
+
+        // The log has grown only if this replica is a ready primary. Otherwise the reads are declined.
         let status = self.ordering.status();
         for read in std::mem::take(&mut self.linearize) {
             if status.last > last {
@@ -753,6 +808,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
+    /// On a ready primary, schedules `continue_deferred`, unless it is scheduled already.
     fn tick_soon(&mut self, now: Time) {
         if self.tick_at.is_none() && self.ordering.is_ready() {
             self.tick_at = Some(now.after_ms(TICK_PAUSE_MS));
@@ -765,6 +821,7 @@ fn is_locked(order: &OrderState, ino: InodeId) -> bool {
     order.blocked(key_inode(ino), LogIndex(u64::MAX)).is_some()
 }
 
+/// True if stepwise work is left that a tick would advance: deferred deletes, or a background scan of the rows.
 fn needs_ticks(store: &dyn Store, order: &OrderState) -> Result<bool, Error> {
     let is_locked = |ino| order.level() >= multicast::levels::HOLDERS_LEVEL && is_locked(order, ino);
     match metadata::execute::namespace::needs_ticks(store, is_locked) {

@@ -1,6 +1,13 @@
 //! When the blobs in a group's garbage lists are due for deletion: grace periods, retries and the size of a round.
 //! Whether a due blob may be deleted is decided by `maintenance_core`.
 //!
+//! A reader with an old extent map, or on a lagging replica, may still fetch a blob that the group no longer refers to.
+//! So a blob is due only after a *grace period*, which grows with the lag of the region furthest behind.
+//!
+//! A group has two lists: its own garbage, and the *doubtful* blobs, which other groups may still use. Each entry has a
+//! *garbage number*, which rises in the order of listing. In each *round* the collector reads pages of both lists, and
+//! then asks which of those blobs are due.
+//!
 //! All times are durations since an origin that the driver chooses, on a clock that never goes back.
 
 use std::collections::BTreeMap;
@@ -59,13 +66,14 @@ struct Candidate {
     is_used: bool,
 }
 
-/// When a group's garbage numbers were reached. Only the head of a long list is read, and the grace period of the rest
-/// must run meanwhile: it may be a day.
+/// The time at which each of a group's recent garbage numbers was first seen. Only the head of a long list is read, but
+/// the grace period of the rest must run meanwhile, because it may last a day.
 #[derive(Default)]
 struct GarbageAges(BTreeMap<u64, Duration>);
 
 impl GarbageAges {
-    /// Keeps only the latest of the times that are further back than `enough`.
+    /// Records that `last` is the latest garbage number at `now`. Of the times that are further back than `enough`,
+    /// only the latest is kept.
     fn note(&mut self, last: u64, now: Duration, enough: Duration) {
         self.0.entry(last).or_insert(now);
         while self.0.values().nth(1).is_some_and(|at| now.saturating_sub(*at) >= enough) {
@@ -98,7 +106,7 @@ pub struct Listing {
     pages: usize,
     /// Blobs of the current list that have not been found in use.
     waiting: usize,
-    /// Each with a time at which it was garbage already.
+    /// The blobs read so far, each with a time at which it was garbage already.
     listed: BTreeMap<BlobId, Duration>,
 }
 
@@ -127,6 +135,7 @@ pub struct Due {
 /// The collector's knowledge of one group's garbage. It lasts while the node is the group's primary.
 pub struct GarbageSchedule {
     times: CollectorTimes,
+    /// The blobs that wait for their grace period or a retry.
     seen: BTreeMap<BlobId, Candidate>,
     ages: GarbageAges,
     /// The position in the doubtful list up to which all blobs are in use by other groups.
@@ -159,8 +168,11 @@ impl GarbageSchedule {
         let is_waiting = |blob| self.seen.get(blob).is_none_or(|seen| !seen.is_used);
         listing.waiting += page.iter().filter(|(_, blob)| is_waiting(blob)).count();
         listing.pages += 1;
+        // Where the next page begins; zero at the end of the list.
         let after = page.last().filter(|_| page.len() == PAGE_BLOBS).map_or(0, |(number, _)| *number);
         listing.listed.extend(page.into_iter().map(|(number, blob)| (blob, self.ages.since(number).unwrap_or(now))));
+
+        // Read on in this list, or else go from the group's own garbage to the doubtful list, and end after that.
         let enough = self.blobs_within(self.times.grace).max(PAGE_BLOBS);
         if after != 0 && listing.waiting < enough && listing.pages < PAGES_MAX {
             listing.next = Some(PageRequest { after, ..request });
@@ -182,7 +194,8 @@ impl GarbageSchedule {
         seen.retain(|blob, seen| garbage.contains_key(blob) || seen.since > now);
         let grace = self.times.grace + lag.min(self.times.lag_max);
         let due = garbage.into_iter().filter_map(|(blob, since)| {
-            // Since the last round a file may have come with the blob, and have gone.
+            // The later time counts: since the last round, a file that uses the blob may have come and gone, and so
+            // have made it garbage again.
             let since = since.max(seen.entry(blob).or_insert(Candidate { since, is_used: false }).since);
             (since <= now && now - since >= grace).then_some(blob)
         });
@@ -197,7 +210,8 @@ impl GarbageSchedule {
         if deleted.again {
             return;
         }
-        // The group that has used it may be waiting for this one to let go.
+        // A blob that is merely in use is delayed by at most a grace period: the group that has used it may be waiting
+        // for this group to let go.
         let since = now + if deleted.problem.is_some() { RETRY } else { RETRY.min(self.times.grace) };
         for blob in batch.iter().filter(|blob| !deleted.gone.contains(blob)) {
             self.seen.insert(*blob, Candidate { since, is_used: true });
@@ -209,6 +223,7 @@ impl GarbageSchedule {
         gone.iter().for_each(|blob| _ = self.seen.remove(blob));
     }
 
+    /// The number of blobs that the rate limit allows within `time`.
     fn blobs_within(&self, time: Duration) -> usize {
         usize::try_from(u64::from(self.times.blobs_per_second) * time.as_secs()).unwrap_or(usize::MAX)
     }

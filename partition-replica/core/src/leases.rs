@@ -1,4 +1,8 @@
-//! What a node has heard from each session: its last sign of life, and which inodes it holds.
+//! What a node has heard from each session: its last sign of life, and its latest holding.
+//!
+//! A primary closes a session that has been silent for longer than its *lease*. A *holding* is a session's report of
+//! the inodes that it has open, and of the log positions that it has seen. The primary needs it to decide whether a
+//! removed inode can be deleted. Neither is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +20,12 @@ const HELD_MAX: usize = 1 << 22;
 /// A node's session leases, used by those of its replicas that are primaries.
 #[derive(Debug, Default)]
 pub struct Leases {
+    /// When each session was last heard from.
     heard: BTreeMap<SessionId, Time>,
     /// The time of the last eviction.
     pushed_out: Option<Time>,
     holdings: BTreeMap<SessionId, Arc<Holding>>,
-    /// The sum of their [`weight`]s.
+    /// The sum of the holdings' [`weight`]s; at most `HELD_MAX`.
     held: usize,
 }
 
@@ -78,6 +83,8 @@ impl Leases {
         if now.ms_since(since) <= lease_ms {
             return Vec::new();
         }
+
+        // A session without an entry may have been evicted, so its lease counts from the last eviction.
         let unheard = self.pushed_out.map_or(since, |at| at.max(since));
         let last = |session| self.heard.get(&session).map_or(unheard, |&heard| heard.max(since));
         sessions.filter(|&session| now.ms_since(last(session)) > lease_ms).collect()

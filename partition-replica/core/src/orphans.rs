@@ -1,4 +1,9 @@
 //! The primary's part in deciding who holds removed inodes; [`metadata::wire::holders`] has the protocol.
+//!
+//! An open asks no group, so a removed inode is *undecided* until the primary knows who has it open. Each session sends
+//! *holdings*: its open inodes, and the log index up to which it has seen the group's removals. When all holdings have
+//! passed a removal, the primary logs a *decision*. It names the inode's *holders*, which must release it; an inode
+//! without holders is deleted. A session whose holding does not pass the removal in time counts as a holder.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,20 +24,20 @@ const HOLDERS_MAX: usize = 1 << 16;
 /// The undecided inodes of a group, on its primary.
 #[derive(Debug, Default)]
 pub(crate) struct Undecided {
-    /// By the index since which they are undecided. Each leaves when a decision is appended: if that entry is lost, so
-    /// is this primary's ballot.
+    /// The inodes, by the index since which they are undecided. An inode is dropped from here once its decision is
+    /// made. If that decision's entry is lost, so is this primary's ballot, and the next primary loads the inode again.
     waiting: BTreeSet<(LogIndex, InodeId)>,
     /// The applied index at each recent round, to tell the age of a removal.
     rounds: VecDeque<(Time, LogIndex)>,
     /// Removals up to here have waited for [`HOLDING_PATIENCE_MS`].
     overdue: LogIndex,
-    /// Appended one at a time, so that updates come in between.
+    /// The decisions to be logged. They are appended one at a time, so that updates come in between.
     decisions: VecDeque<Decision>,
 }
 
 impl Undecided {
-    /// Leaves out the inodes from before the last `skipped` entry. It may have been the decision on them, which would
-    /// halt the group again.
+    /// Leaves out the inodes from before the last `skipped` entry. That entry may have been the decision on them, and
+    /// repeating it would halt the group again.
     pub fn new(inodes: Vec<(LogIndex, InodeId)>, skipped: Option<LogIndex>) -> Undecided {
         Undecided {
             waiting: inodes.into_iter().filter(|(since, _)| Some(*since) > skipped).collect(),
@@ -44,8 +49,8 @@ impl Undecided {
         self.waiting.extend(inodes);
     }
 
-    /// Decides on all inodes that the holdings of `sessions` have passed, or that are overdue. An inode that `is_locked`
-    /// waits for a later round.
+    /// Decides on all inodes that the holdings of `sessions` have passed, or that are overdue. An inode that
+    /// `is_locked` waits for a later round.
     pub fn decide<'h>(
         &mut self,
         (now, group, applied): (Time, GroupId, LogIndex),
@@ -58,6 +63,8 @@ impl Undecided {
             self.overdue = index;
             self.rounds.pop_front();
         }
+
+        // Removals are due up to the lowest position of any session, or as far as they are overdue.
         let position = |holding: Option<&Arc<Holding>>| {
             let through = holding.and_then(|holding| holding.through.iter().find(|(of, _)| *of == group));
             through.map_or(LogIndex::ZERO, |(_, index)| *index)
@@ -79,6 +86,8 @@ impl Undecided {
             }
             !is_due
         });
+
+        // A holding from before the newest of these removals proves nothing, so its session holds all the inodes.
         let mut silent = Vec::new();
         for (session, position, holding) in sessions {
             match holding.filter(|_| position >= newest) {
@@ -90,6 +99,8 @@ impl Undecided {
                 None => silent.push(session),
             }
         }
+
+        // Split the inodes into decisions of bounded size.
         let mut due = due.into_iter().peekable();
         while due.peek().is_some() {
             let mut decision = Decision { through: newest, silent: silent.clone(), inodes: Vec::new() };

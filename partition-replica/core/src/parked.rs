@@ -1,4 +1,8 @@
 //! Reads that wait for the state to advance, and change tracking for long reads.
+//!
+//! A read is *parked* while the replica lacks entries that the reader has seen, or while an unfinished command blocks
+//! one of its keys. A *long read* runs on a snapshot while the state advances. Its answer may be cached only if none of
+//! its keys has changed meanwhile, which a `Watch` tells.
 
 use std::collections::BTreeSet;
 
@@ -84,6 +88,7 @@ fn behind<T: Ticket>(read: PendingRead<T>, applied: LogIndex) -> ClientMessage<T
 #[derive(Debug, Default)]
 pub struct Watch {
     keys: BTreeSet<Key>,
+    /// The changes are no longer tracked, so every key counts as changed.
     is_lost: bool,
 }
 

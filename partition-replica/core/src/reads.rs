@@ -1,5 +1,16 @@
 //! The consistency rules for reads. The namespace computes an answer; this module decides whether it may be sent and
 //! cached.
+//!
+//! Any replica may answer, but the answer must include all that the reader has seen. So a read waits:
+//!
+//! - until the replica has applied the reader's log index;
+//! - while one of its keys is locked by a multi-group command that the reader may have seen executed in another group.
+//!   That is so if the command's `Commit` lies within the reader's *effects*, an index of this group's log;
+//! - if it reads a past *moment*, a logical time of the history, until nothing that affects it can execute at that
+//!   moment any more.
+//!
+//! An answer may be cached only if it is current when the session is subscribed to its keys: a change before that would
+//! never be invalidated.
 
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::protocol::{Position, Reply};
@@ -85,10 +96,14 @@ impl<T> PendingRead<T> {
         mut result: ReadResult,
     ) -> Verdict {
         let is_awaited = |key, effects| before.awaited(&self.op, key, effects).next().is_some();
+
+        // A missing inode may be about to be created here, or to move here, by a command that the reader has seen.
         let missing = matches!(result, Err(OpError::Errno(Errno::StaleHandle)));
         if missing && self.op.keys_if_missing(group).into_iter().any(|key| is_awaited(key, self.effects)) {
             return Verdict::Wait;
         }
+
+        // This read of the past has no keys to wait for, so it waits until no command at all can execute at its moment.
         if let Some(moment) = self.op.closed_moment() {
             let is_open = moment >= before.dependencies.moment() || before.locks.keeps_open(moment);
             return match is_open && result.is_ok() {
@@ -96,6 +111,7 @@ impl<T> PendingRead<T> {
                 false => Verdict::Answer(Reply::Read { result, position: before.position() }, None),
             };
         }
+
         if let ReadOp::At { moment, .. } = self.op {
             // Without history the group has no beats, so the moment might never end.
             if moment >= before.dependencies.moment() && result != Err(OpError::Errno(Errno::OutOfRange)) {
@@ -105,19 +121,26 @@ impl<T> PendingRead<T> {
             result.iter_mut().for_each(|answer| answer.detach(|key| is_awaited(key, self.effects)));
             return Verdict::Answer(Reply::Read { result, position: before.position() }, None);
         }
+
+        // `holds_back` has let this read pass a stalled change of the directory's entries. Attributes that lack the
+        // change must not confirm a cached listing.
         if let Ok(ReadAnswer::Attr(attr)) = &mut result
             && keys.iter().any(|&key| is_awaited(key, self.effects))
         {
             attr.make_provisional(before.applied);
         }
+
         let is_current = !keys.iter().any(|&key| is_changed(key));
         if let Ok(answer) = &mut result {
-            // Attached attributes must not be older than effects that the rest of the answer may show.
+            // Drop the attributes that come attached to names if they are outdated. They must not be older than effects
+            // that the rest of the answer may show.
             let effects = self.effects.max(before.dependencies.effects(group));
             answer.detach(|key| is_awaited(key, effects) || (is_current && is_changed(key)));
             keys.extend(answer.attached());
         }
-        // An error may depend on more than the operation's keys.
+
+        // `is_noted`: the session is subscribed to the keys, and may cache the answer. An error may depend on more than
+        // the operation's keys, so it is cached only if the state has not advanced at all.
         let is_noted = is_current && (result.is_ok() || now.applied == before.applied);
         let position = if is_noted { now.position() } else { before.position() };
         Verdict::Answer(Reply::Read { result, position }, is_noted.then_some(keys))
@@ -156,8 +179,8 @@ impl StateHeader {
 
     /// True if a read of `keys` must wait for the state to advance.
     ///
-    /// Every path through a directory needs its permissions, which no change of its entries affects. So those reads do
-    /// not wait for such a change once it has stalled.
+    /// Every path through a directory needs its permissions, which no change of its entries (`Mode::Add`) affects. So
+    /// reads of attributes and extended attributes do not wait for such a change once it has stalled.
     #[must_use]
     pub fn holds_back<T>(&self, read: &PendingRead<T>, keys: &[Key]) -> bool {
         let is_for_walk =
@@ -169,7 +192,7 @@ impl StateHeader {
     }
 
     /// The unfinished changes of `key` that a reader with these effects may have seen in another group. A past state
-    /// must never change, so its reader awaits all that may execute at that moment instead.
+    /// must never change, so a reader of a moment instead awaits all changes that may execute at that moment.
     fn awaited(&self, op: &ReadOp, key: Key, effects: LogIndex) -> impl Iterator<Item = (Contributed, Mode)> {
         self.locks.contributed_on(key).filter(move |(command, _)| match op {
             ReadOp::At { moment, .. } => command.earliest <= *moment,

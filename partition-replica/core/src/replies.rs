@@ -1,4 +1,8 @@
 //! Tracks pending requests and turns the ordering core's results into replies.
+//!
+//! The reply to an update also says whether the client may cache its outcome (`is_noted`). Entries are published in
+//! batches, so a later entry of the same batch may have changed the same keys already. An outcome is therefore
+//! cacheable only if it still holds at the batch's end, and the session is then subscribed to its keys.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,6 +29,7 @@ pub struct PendingRequests<T: Ticket> {
     group: GroupId,
     updates: BTreeMap<CommandId, Waiter<T>>,
     sessions: BTreeMap<SessionId, Vec<Waiter<T>>>,
+    /// Replies and events, in the order in which the clients must get them.
     tells: VecDeque<ClientMessage<T>>,
 }
 
@@ -115,6 +120,7 @@ impl<T: Ticket> PendingRequests<T> {
         let learned = entries.iter().filter_map(|(applied, end)| {
             let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else { return None };
             let CommandId { session, sequence } = command.id;
+            // If the request waits here, its reply carries the outcome.
             let is_answered = self.updates.contains_key(&command.id);
             if !command.is_multi_group() || is_answered || !subscriptions.has_stream(session) {
                 return None;
@@ -195,6 +201,8 @@ fn still_cacheable(
     let directories = |done: &Done| -> Vec<Key> {
         done.directories().iter().filter(|attr| attr.home == group).map(|attr| key_inode(attr.ino)).collect()
     };
+
+    // Without the directories' attributes, the rest of the outcome may still be cacheable.
     if !directories(done).iter().all(is_settled) {
         cacheable::forget_directories(done);
     }
@@ -217,6 +225,7 @@ fn declined(group: GroupId, reason: Decline) -> Reply {
     }
 }
 
+/// The reply to an update: `body` of its outcome, unless the command was rejected or the outcome is unreadable.
 fn updated(reply: multicast::Reply, body: impl FnOnce(Outcome) -> Reply) -> Reply {
     match reply.result.map(|outcome| codec::decode_outcome(&outcome)) {
         Ok(Ok(outcome)) => body(outcome),
@@ -262,8 +271,9 @@ mod tests {
         Attr { parent, ..Attr::blank(NodeRef { ino, kind, home: GROUP }) }
     }
 
-    /// What a client hears of a file that entry 5 of a step to 9 has created: (noted, as of, directories told) and the
-    /// keys noted for it. `changed` are the keys that later entries have changed too.
+    /// The reply to a create that is entry 5 of a batch that ends at 9: (`is_noted`, its index, the number of
+    /// directories in it), and the number of subscribed keys. `changed` are the keys that later entries have changed
+    /// too.
     fn told(
         outcome: &Outcome,
         is_subscribed: bool,
@@ -313,7 +323,7 @@ mod tests {
         let (own, end) = (LogIndex(5), LogIndex(9));
         assert_eq!(told(&created, true, &[], &[]), ((true, end, 1), 4));
         assert_eq!(told(&created, false, &[], &[]), ((false, own, 1), 0));
-        // Of the directory nothing is said; the file is known all the same.
+        // The directory's attributes are left out, but the file is still cacheable.
         assert_eq!(told(&created, true, &[root], &[]), ((true, end, 0), 3));
         assert_eq!(told(&created, true, &[], &[root]), ((true, end, 0), 3));
         for key in [name, home, file] {

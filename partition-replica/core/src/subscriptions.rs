@@ -1,4 +1,14 @@
 //! Cache invalidation: a session that has read a key is sent an event when the key changes.
+//!
+//! A session's *stream* is the sequence of these events, in log order. Each event also carries the applied index,
+//! because a client may use its cache only while the stream has reached the index that the client has seen. An event to
+//! every subscriber for every batch of entries would cost too much. So invalidations are sent at once, but how soon a
+//! subscriber learns of mere progress depends on its activity:
+//!
+//! - An *active* subscriber has made a request since the last *progress round*, a timer that follows published batches.
+//!   It gets an event for every batch.
+//! - An *idle* subscriber gets one event per progress round.
+//! - A *dormant* subscriber has been idle for many rounds, and is left out of most of them.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -23,7 +33,7 @@ pub struct Subscriptions<C> {
     subscribers: BTreeMap<SessionId, Subscriber<C>>,
     /// The subscribers that have made a request since the last progress round. They get an event for every batch.
     active: BTreeSet<SessionId>,
-    /// Those that need the next batch's event even if it is empty.
+    /// The subscribers that need the next batch's event even if it is empty.
     awaiting: BTreeSet<SessionId>,
     /// The number of published batches.
     batches: u64,
@@ -80,7 +90,8 @@ struct Subscriber<C> {
     told: u64,
     /// Progress rounds since its last request.
     idle_rounds: u64,
-    /// Orphans not sent yet; their release is not urgent.
+    /// Removed inodes that the session holds and must release. They go with the next event, as their release is not
+    /// urgent.
     orphans: Vec<InodeId>,
 }
 
@@ -113,8 +124,8 @@ pub const PROGRESS_PAUSE_MS: u64 = 20;
 /// After this many progress rounds without a request, a subscriber is left out of most rounds. Otherwise hundreds of
 /// idle mounts would take more packets than a busy one. Its next request brings it up to date.
 const DORMANT_ROUNDS: u64 = 50;
-/// A dormant subscriber takes part in one of so many rounds. It answers with a holding, so this must stay well below
-/// [`crate::orphans::HOLDING_PATIENCE_MS`].
+/// A dormant subscriber takes part in one of this many rounds. It answers with a holding, its report of open inodes,
+/// for which removals wait. So this must stay well below [`crate::orphans::HOLDING_PATIENCE_MS`].
 const DORMANT_INTERVAL_ROUNDS: u64 = 150;
 
 impl<C: Connection> Subscriptions<C> {
@@ -255,6 +266,8 @@ impl<C: Connection> Subscriptions<C> {
         if self.subscribers.is_empty() {
             return;
         }
+
+        // Sort the batch's news by session. An invalidation ends the subscription to its key.
         let mut invalidated: BTreeMap<SessionId, Vec<Key>> = BTreeMap::new();
         for &key in changed {
             for session in self.readers.take(key) {
@@ -270,6 +283,7 @@ impl<C: Connection> Subscriptions<C> {
                 subscriber.orphans.push(*ino);
             }
         }
+
         self.batches += 1;
         let mut concerned = std::mem::take(&mut self.awaiting);
         concerned.extend(self.active.iter().chain(invalidated.keys()).chain(own.keys()));
@@ -289,6 +303,7 @@ impl<C: Connection> Subscriptions<C> {
             event.same_content.sort_unstable();
 
             for CacheableOutcome { executed, keys, .. } in own.remove(session).unwrap_or_default() {
+                // Without room to subscribe its keys, the outcome could not be invalidated, so it is not sent.
                 if self.readers.count + keys.len() > self.keys_max {
                     continue;
                 }
@@ -357,6 +372,7 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
+    /// Drops a session's keys without an event. The caller invalidates them, or ends or restarts the stream.
     fn forget(&mut self, session: SessionId) {
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return };
         #[expect(clippy::iter_over_hash_type, reason = "the result does not depend on the order of removal")]
@@ -439,11 +455,11 @@ mod tests {
         };
         assert_eq!(progress(&mut subscriptions, 1), []);
         assert_eq!(publish(&mut subscriptions, 2, &[]), []);
-        // What changes something for it comes at once, and is all that it must know.
+        // An invalidation is sent at once, and brings the subscriber up to date.
         assert_eq!(publish(&mut subscriptions, 3, &[Key(7)]), [(1, 3, vec![Key(7)], false)]);
         assert_eq!(progress(&mut subscriptions, 3), [(2, 3, vec![], false)]);
         assert_eq!(progress(&mut subscriptions, 3), []);
-        // Who asks hears everything before the answer, and from then on at once.
+        // A subscriber that reads catches up before the answer, and then gets every batch's event.
         publish(&mut subscriptions, 4, &[]);
         let mut told = Told::new();
         subscriptions.note(SessionId(2), &TWO, &[Key(8)], LogIndex(4), &mut teller(&mut told));
@@ -550,7 +566,7 @@ mod tests {
         assert_eq!(note(&mut subscriptions, 2, TWO, &[Key(1)]), []);
         let told: Told = (0..10).flat_map(|key| note(&mut subscriptions, 1, ONE, &[Key(key)])).collect();
         assert_eq!(told, [(1, 5, vec![], true)]);
-        // The key whose answer comes behind the event is noted still.
+        // The key whose reply follows the eviction's event stays subscribed.
         let told = publish(&mut subscriptions, 6, &[Key(9), Key(0)]);
         assert_eq!(told, [(1, 6, vec![Key(9)], false), (2, 6, vec![], false)]);
     }

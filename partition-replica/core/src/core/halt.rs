@@ -26,9 +26,9 @@ impl<T: Ticket> ReplicaCore<T> {
         self.executing
     }
 
-    /// Continues with an ordering core that was `recovered` from disk after a failure on the entry `index`. The former
-    /// one has applied part of a batch that was never stored, and may have drawn conclusions from it, so it is dropped
-    /// with its outputs. The entries before `index` are executed again.
+    /// Continues with an ordering core that was `recovered` from disk after a failure on the entry `index`. The old
+    /// core has applied part of a batch that was never stored, and may have drawn conclusions from it, so the old core
+    /// is dropped with its outputs. The entries before `index` are executed again.
     pub fn halt(&mut self, now: Time, mut recovered: Core, index: LogIndex) {
         self.dismiss_clients();
         recovered.halt_before(index);
@@ -65,7 +65,7 @@ impl<T: Ticket> ReplicaCore<T> {
         is_full
     }
 
-    /// Quarantines the replica if it has executed an entry that its group has skipped.
+    /// Quarantines the replica if it has executed an entry that its group has skipped. True if it did so.
     pub(super) fn has_missed_skip(&mut self, now: Time) -> bool {
         let Some(index) = self.ordering.missed_skip() else { return false };
         self.enter_quarantine(now, format!("the replica has executed entry {}, which its group has skipped", index.0));

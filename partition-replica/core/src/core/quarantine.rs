@@ -1,4 +1,8 @@
-//! Finds out that a replica's state is not its group's, takes it out of service, and asks for a state transfer.
+//! Finds out that a replica's state differs from its group's, takes the replica out of service, and repairs it.
+//!
+//! Members exchange *digests*, hashes of all their rows, at fixed log indexes. A replica whose digest a quorum of
+//! voters contradicts is *quarantined*: it neither serves clients nor votes, and asks for a *copy*, a state transfer
+//! from the primary. Installing the copy ends the quarantine.
 
 use metadata::wire::operate::Refusal;
 use metadata::wire::protocol::Reply;
@@ -29,6 +33,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let is_voter = |replica| self.ordering.membership().voters().any(|voter| voter.replica == replica);
         if from.0 == self.config.group && is_voter(from.1) {
             self.digests.hear(from.1, index, digest);
+            // Called for its effect: it quarantines the replica if this digest completes a quorum against it.
             self.is_diverged(now);
         }
     }
@@ -68,6 +73,7 @@ impl<T: Ticket> ReplicaCore<T> {
                 self.enter_quarantine(now, "an operator found corrupt rows in the replica".into());
                 Ok(())
             }
+            // This replica is the primary. It starts a hand-over, and the last arm makes the operator try again.
             Some(_) if self.ordering.hand_over(now).is_none() => {
                 Err(Refusal::Failed("the replica is the primary, and no other member can take over".into()))
             }
