@@ -1,4 +1,8 @@
 //! What a backup reads from a primary, and the stores in which a restore works. The caller moves the bytes.
+//!
+//! A *checkpoint* is all rows of a group as of one log index, passed in *parts* of bounded size. Both its export and
+//! its import verify the rows against the digest that is stored among them. A *moment* is a logical time that names one
+//! consistent state of all groups. A group has *closed* a moment once nothing can execute at it any more.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +19,7 @@ use multicast::{Core, Moment, OrderState};
 use crate::error::{Error, Result};
 use crate::storage::state::{GroupState, ReadView, StagedState, StateDb};
 
-/// A part of a checkpoint ends once it takes so much memory.
+/// A part of a checkpoint ends once it takes this much memory.
 const PART_BYTES: usize = 1 << 20;
 /// What a row takes beside its key and value, which are often shorter.
 const ROW_OVERHEAD_BYTES: usize = 96;
@@ -34,17 +38,19 @@ pub struct LogPosition {
     pub applied: LogIndex,
     /// The latest moment that the state has closed.
     pub closed: Moment,
-    /// No executed command has a later one.
+    /// The state's current moment: no executed command has a later one.
     pub moment: Moment,
     /// A command of several groups is under way.
     pub has_unfinished: bool,
-    /// The digest of its namespace.
+    /// The digest of the state's namespace.
     pub digest: u128,
     /// See [`multicast::Membership::times_forced`].
     pub times_forced: u64,
     /// The group's voters.
     pub voters: Vec<ReplicaId>,
+    /// The ballot of the entry at `applied`.
     pub(crate) ballot: Ballot,
+    /// The entries that the group has skipped instead of executing them.
     pub(crate) skipped: BTreeSet<LogIndex>,
 }
 
@@ -65,7 +71,7 @@ impl LogPosition {
     }
 }
 
-/// Passes all rows to `sink`, and fails in the end if they contradict their digest.
+/// Passes the rows whose key `is_wanted` to `sink`, and fails in the end if they contradict their digest.
 pub(crate) fn export(
     view: &ReadView<'_>,
     is_wanted: fn(&[u8]) -> bool,
@@ -150,7 +156,7 @@ pub struct Scratch {
     is_cancelled: Arc<AtomicBool>,
 }
 
-/// One of them.
+/// The temporary state of one group in a `Scratch`.
 #[derive(Clone)]
 pub struct ScratchState {
     group: GroupId,
@@ -159,9 +165,10 @@ pub struct ScratchState {
 }
 
 impl Scratch {
-    /// Creates the store in an empty directory. Its scans fail once the flag is set, which ends any long work on it.
+    /// Creates the store in an empty directory. Its scans fail once `is_cancelled` is set, which ends any long work on
+    /// it.
     pub fn create(folder: &Path, is_cancelled: Arc<AtomicBool>) -> Result<Scratch> {
-        // One group is worked on at a time, and gets most of the row cache.
+        // The row cache is divided as for two groups: one group is worked on at a time, and gets a large share.
         StateDb::open(folder, &[], 2, SCRATCH_MEMORY_BYTES).map(|db| Scratch { db, is_cancelled })
     }
 
@@ -178,12 +185,12 @@ impl ScratchState {
         Import::begin(self.group, &self.state)
     }
 
-    /// Replaces the state by a complete checkpoint, and returns that one's order.
+    /// Replaces the state by a complete checkpoint, and returns the checkpoint's ordering state.
     pub fn install(&self, import: Import) -> Result<OrderState> {
         import.finish(&self.state, &[])
     }
 
-    /// Makes a checkpoint of the namespace, with the rows of a new order.
+    /// Makes a checkpoint from the namespace's rows, with the rows of `order` in place of the stored ordering state.
     pub fn export(&self, mut order: OrderState, sink: Sink<'_>) -> std::result::Result<(), String> {
         let view = self.state.read_view().map_err(|error| error.to_string())?;
         export(&view, |key| key[0] < FOREIGN_KIND_MIN, sink)?;

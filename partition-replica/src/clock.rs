@@ -9,7 +9,9 @@ use net::since_boot;
 /// other members' clocks do.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
+    /// The time since the machine's boot when this clock started.
     start: Duration,
+    /// The wall clock at that instant, in nanoseconds since the Unix epoch.
     start_ns: u64,
 }
 

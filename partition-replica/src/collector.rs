@@ -47,12 +47,14 @@ pub(crate) struct Collector {
     client: Arc<Client>,
     replies: Receiver<Reply>,
     session: SessionId,
+    /// The sequence number of the last command in `session`.
     sequence: u64,
     /// The origin of the times in `schedules`.
     started: Instant,
     schedules: BTreeMap<GroupId, GarbageSchedule>,
-    /// Per group, when the blobs that a bucket refused to delete are retried, and the bucket's reason.
+    /// Per group, the time at which the blobs that a bucket refused to delete are retried, and the bucket's reason.
     refused: BTreeMap<GroupId, (Instant, String)>,
+    /// The number of blobs logged as gone since the start.
     collected: u64,
 }
 
@@ -98,6 +100,7 @@ impl Collector {
                     problem = Some(format!("group {id}: {why}"));
                 }
             }
+
             let waiting = self.schedules.values().map(|schedule| schedule.waiting() as u64).sum();
             let status = CollectorStatus { waiting, collected: self.collected, strays: self.deleter.strays(), problem };
             *shared.collector.lock() = Some(status);
@@ -122,13 +125,16 @@ impl Collector {
         Some(listing)
     }
 
+    /// One round for one group: lists its garbage, and deletes the due blobs at the configured rate.
     fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
         let listing = self.list(id, group).ok_or("cannot read the garbage list")?;
         let now = self.started.elapsed();
         let lag = if listing.is_empty() { Duration::ZERO } else { self.lag(group)? };
         let Due { blobs: due, grace } = self.schedule(id).due(listing, now, lag);
+
         let mut refused = None;
-        // A wave is a second's work, and so grows with the backlog up to the limit.
+        // A wave is the batches that are deleted in parallel: a second's work at the configured rate, within
+        // `BATCHES_AT_ONCE_MAX`.
         let rate = self.times.blobs_per_second.max(1);
         let batches = (rate as usize).div_ceil(BATCH_BLOBS_MAX).min(BATCHES_AT_ONCE_MAX);
         for wave in due.chunks(batches * BATCH_BLOBS_MAX) {
@@ -139,6 +145,8 @@ impl Collector {
                 break;
             }
         }
+
+        // `run` keeps reporting the refusal until the blobs are due again.
         let Some(why) = refused else { return Ok(()) };
         self.refused.insert(id, (Instant::now() + RETRY + grace, why.clone()));
         Err(why)
@@ -155,7 +163,9 @@ impl Collector {
         Ok(Duration::from_millis(regions.into_values().max().unwrap_or(0)))
     }
 
-    /// Returns `Ok(Some(reason))` if a reachable bucket kept some blobs; later batches can still proceed.
+    /// Deletes a wave's batches in parallel, and logs the blobs that are gone. Returns `Ok(Some(reason))` if a
+    /// reachable bucket kept some blobs; later batches can still proceed. A transient failure is an error, and ends the
+    /// round.
     fn collect_wave(&mut self, id: GroupId, group: &ReplicaHandle, wave: &[BlobId]) -> Result<Option<String>, String> {
         let deleter = &*self.deleter;
         let outcomes: Vec<Deleted> = std::thread::scope(|scope| {
@@ -169,6 +179,7 @@ impl Collector {
             };
             threads.into_iter().map(end).collect()
         });
+
         let now = self.started.elapsed();
         for (batch, deleted) in wave.chunks(BATCH_BLOBS_MAX).zip(&outcomes) {
             self.schedule(id).attempted(batch, deleted, now);

@@ -94,6 +94,9 @@ pub struct GroupInfo {
 
 impl GroupInfo {
     /// The incarnation of the configured replica on `disk`; `None` if it could be mistaken for another replica.
+    ///
+    /// A founding voter has the incarnation `GENESIS`. If the group names its founder's disk, only the replica on that
+    /// disk may take that incarnation.
     pub(crate) fn incarnation_on(&self, disk: Incarnation) -> Option<Incarnation> {
         match self.founded.and_then(|founded| founded.disk) {
             Some(founded) if founded == disk => Some(Incarnation::GENESIS),
@@ -128,11 +131,11 @@ pub struct Limits {
     /// Requests in flight per client, updates and others counted apart. At the bound an update is answered
     /// `Unavailable`; any other request pauses reading from the client's channel.
     pub client_requests_max: usize,
-    /// Bytes of one client's requests under way; as above.
+    /// Bytes of one client's requests under way. The bound acts like `client_requests_max`.
     pub client_request_bytes_max: usize,
     /// Frames queued to one client; at the bound it is disconnected.
     pub client_queue_frames_max: usize,
-    /// Bytes queued to one client; as above.
+    /// Bytes queued to one client; at the bound it is disconnected.
     pub client_queue_bytes_max: usize,
     /// Subscribed keys per group; at the bound the session with the most keys has all of them invalidated.
     pub interest_keys_max: usize,

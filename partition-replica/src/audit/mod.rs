@@ -33,15 +33,16 @@ pub struct AuditConfig {
     pub has_reads: bool,
 }
 
-/// Does nothing without a configuration.
+/// A node's audit trail. It does nothing without a configuration.
 #[derive(Debug)]
 pub struct Audit(Option<(AuditConfig, Mutex<Trail>)>);
 
 #[derive(Debug)]
 struct Trail {
     file: Arc<File>,
+    /// No line was appended since the last sync.
     is_synced: bool,
-    /// The lines that were not written since the last that was, and why.
+    /// The number of lines lost since the last successful write, and the error. The next write begins with a notice.
     gap: Option<(usize, String)>,
 }
 
@@ -60,6 +61,8 @@ fn cut_torn_line(file: &File) -> io::Result<()> {
     let len = file.metadata()?.len();
     let mut tail = vec![0; len.min(LINE_BYTES_MAX) as usize];
     file.read_exact_at(&mut tail, len.saturating_sub(LINE_BYTES_MAX))?;
+
+    // Look at what follows the last newline, and cut it only if it can be a torn line: the file may be another one.
     match tail.rsplit(|byte| *byte == b'\n').next().unwrap_or_default() {
         [] => Ok(()),
         torn @ [b'{' | 0, ..] => file.set_len(len - torn.len() as u64),
@@ -78,7 +81,7 @@ fn line(mut event: Value) -> Vec<u8> {
 }
 
 impl Trail {
-    /// A failure does not stop the node: other replicas have the same updates.
+    /// Appends whole lines. A failure does not stop the node: other replicas have the same updates.
     fn append(&mut self, lines: &[u8]) {
         let gap = self.gap.take();
         let notice = gap.as_ref().map(|(lost, why)| line(json!({ "event": "gap", "lines": lost, "why": why })));
@@ -118,7 +121,8 @@ impl Audit {
         self.0.is_some()
     }
 
-    /// Notes a read that is about to be answered.
+    /// Notes a read that is about to be answered: always if it is forbidden, and with `has_reads` if it delivers
+    /// contents or a listing.
     pub fn note_read(&self, client: &Client, group: GroupId, op: &ReadOp, reply: &Reply) {
         let past = op.past();
         let op = past.as_ref().map_or(op, |(_, op)| op);
@@ -134,6 +138,7 @@ impl Audit {
                 })
             });
         }
+
         let has_reads = self.0.as_ref().is_some_and(|(config, _)| config.has_reads);
         if !has_reads || !matches!(reply, Reply::Read { result: Ok(_), .. }) {
             return;
@@ -148,12 +153,13 @@ impl Audit {
         );
     }
 
+    /// Notes that the updates up to `index` may be missing here, because a state transfer has skipped them.
     pub fn note_transfer(&self, group: GroupId, index: LogIndex) {
         let why = "the replica got a state transfer; other replicas have the updates up to this index";
         self.note(|| json!({ "event": "gap", "group": group.0, "index": index.0, "why": why }));
     }
 
-    /// `before` is the state without the batch.
+    /// Notes the updates of a batch. `before` is the state without the batch.
     pub fn note_batch(&self, group: GroupId, batch: &AppliedBatch, before: &impl Store) {
         let Some((_, trail)) = &self.0 else { return };
         let lines = updates::lines(&now(), group, batch, before);
@@ -167,10 +173,11 @@ impl Audit {
         let Some((config, trail)) = &self.0 else { return };
         let (file, id) = (trail.lock().file.clone(), |found: fs::Metadata| (found.dev(), found.ino()));
         let mut result = Ok(());
+        // The file was rotated if the path no longer leads to it. `file` stays the old one, which is synced below.
         if fs::metadata(&config.path).map(id).ok() != file.metadata().map(id).ok() {
             result = open(&config.path).map(|new| trail.lock().file = new);
         }
-        // Without the lock, so that the groups do not wait for the disk.
+        // Sync without the lock, so that the groups do not wait for the disk.
         if !std::mem::replace(&mut trail.lock().is_synced, true) {
             result = result.and(file.sync_data());
         }

@@ -44,7 +44,9 @@ struct Name<'a> {
     bytes: Option<&'a [u8]>,
 }
 
+/// The lines for the updates that a batch has executed. `before` is the state without the batch.
 pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &impl Store) -> Vec<u8> {
+    // The owners of sessions that this batch has opened are not in `before` yet.
     let mut identities: BTreeMap<_, _> =
         batch.opened().iter().map(|(session, identity)| (*session, Some(identity.clone()))).collect();
     let mut lines = Vec::new();
@@ -62,6 +64,8 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
             // A long write may have done a part.
             Err(OpError::Stale(_) | OpError::Moved { .. } | OpError::LockHeld { .. }) => "Retry".into(),
         };
+
+        // A journal batch is recorded as those of its operations that have executed.
         let ops = match (op, &result) {
             (FsOp::Batch(journal), Ok(Done::Batch(done))) => journal
                 .entries
@@ -74,12 +78,14 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
         let session = command.id.session;
         let identity =
             identities.entry(session).or_insert_with(|| Some(owner_of(before, session).ok()??.identity)).as_deref();
+
         for ((op, details), outline) in ops.iter().filter_map(|op| Some((describe(op)?, op.outline()))) {
             let names = outline.names.iter().map(|entry| Name {
                 directory: entry.parent.ino.0,
                 name: String::from_utf8_lossy(entry.name),
                 bytes: str::from_utf8(entry.name).is_err().then_some(entry.name),
             });
+            // An inode that is in the outcome but not in the operation is taken as newly created.
             let created = result
                 .iter()
                 .flat_map(Done::inodes)
@@ -110,7 +116,7 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
     lines
 }
 
-/// `None` for updates that change no file, name, right or setting.
+/// The operation's name in the trail, and its details. `None` for updates that change no file, name, right or setting.
 fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
     let attributes = |set: &SetAttr| {
         let mode = set.mode.map(|mode| format!("{mode:o}"));

@@ -1,5 +1,5 @@
-//! State transfers for a member that cannot catch up from the log. The primary sends all rows as of
-//! one log index over a dedicated connection; the receiver stages them beside its state and switches atomically.
+//! State transfers, or *copies*, for a member that cannot catch up from the log. The primary sends all rows as of one
+//! log index over a dedicated connection; the receiver stages them beside its state and switches atomically.
 //!
 //! The sender streams [`ToReceiver`] frames and gets one [`ToSender`] at the end. An interrupted copy is discarded, and
 //! the primary's core requests another. The connection's windows bound the data in flight. Each side runs on its own
@@ -36,7 +36,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A chunk is sent once it reaches this size.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Most concurrent inspections on a node.
+/// Most concurrent inspections on a node: the scans of a replica for `globalfs fsck`, which get threads as copies do.
 const INSPECTIONS_MAX: usize = 4;
 /// The longest frame: a full chunk plus the longest row.
 const FRAME_BYTES_MAX: usize = 4 << 20;
@@ -61,7 +61,7 @@ enum ToReceiver {
     Rows {
         /// CRC32C of `rows`.
         crc: u32,
-        /// Each: length of the key, length of the value (u32, little-endian), key, value.
+        /// Per row: length of the key, length of the value (u32, little-endian), key, value.
         rows: Bytes,
     },
     /// The last frame.
@@ -102,6 +102,7 @@ pub struct Copies {
 pub struct CopyProgress {
     group: GroupId,
     peer: ReplicaId,
+    /// True if this node is the sender.
     is_sent: bool,
     bytes: AtomicU64,
     rows: AtomicU64,
@@ -189,7 +190,7 @@ impl CopyProgress {
             is_sent: self.is_sent,
             bytes: self.bytes.load(Ordering::Relaxed),
             rows,
-            // The number of rows is an estimate.
+            // The expected number of rows is an estimate, so a running copy never shows 100.
             percent: rows.saturating_mul(100).checked_div(expected).unwrap_or(0).min(99),
         }
     }

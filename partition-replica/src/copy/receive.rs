@@ -1,4 +1,7 @@
 //! Receives, verifies and installs a state copy.
+//!
+//! The rows are *staged*: written beside the replica's state, which stays in use meanwhile. Only a complete and durable
+//! copy goes to the replica's thread, which switches to it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -86,12 +89,16 @@ async fn receive(
     }
     let transfer = TransferHeader::decode(&transfer).map_err(text)?;
     serde_json::from_slice::<FoundingRecord>(&founding_record).map_err(text)?;
+
     let guard = shared.copies.begin(group, from, false).ok_or("another state transfer is in progress")?;
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let index = transfer.entry.index;
+
+    // Ask the replica first, so that a copy which it would refuse is not received in vain.
     let (reply, answer) = oneshot::channel();
     ask(&replica.mailbox, Input::CopyOffered { index, reply }, answer).await?;
     tracing::info!(%group, peer = %from, index = index.0, "receiving a state transfer");
+
     let staged = replica.state.stage().map_err(text)?;
     let received = match receive_rows(connection, receiver, &staged, &guard).await {
         Ok(()) => complete(group, &replica.state, &staged, transfer, &founding_record),
@@ -110,6 +117,7 @@ async fn receive(
             return Err(why);
         }
     };
+
     let (reply, answer) = oneshot::channel();
     let prepared = Box::new(ReceivedCopy { staged, order });
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
@@ -126,6 +134,7 @@ async fn receive_rows(
     staged: &StagedState,
     guard: &CopyGuard,
 ) -> Result<(), String> {
+    // The number of rows so far, and the checksum over all chunks so far.
     let (mut count, mut all) = (0, 0);
     loop {
         match next(connection, receiver).await? {
@@ -137,9 +146,11 @@ async fn receive_rows(
                 all = crc32c::crc32c_append(all, &rows);
                 let len = rows.len();
                 let rows = unpack(rows).ok_or("a chunk of the state transfer is malformed")?;
+
                 if !staged.has_room().map_err(text)? {
                     return Err(NO_ROOM.into());
                 }
+                // Let the store flush and compact first: a large backlog would stall the writes of all groups.
                 let begun = Instant::now();
                 while staged.is_behind().map_err(text)? && begun.elapsed() < CATCH_UP_MAX {
                     tokio::time::sleep(CATCH_UP_PAUSE).await;
@@ -176,6 +187,7 @@ fn complete(
     Ok(order)
 }
 
+/// Sends an input to the replica's thread, and awaits its answer.
 async fn ask(
     mailbox: &Mailbox,
     input: Input,

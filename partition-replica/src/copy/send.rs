@@ -1,4 +1,7 @@
-//! Transfers the state to another member.
+//! Sends a copy of the state to another member.
+//!
+//! The rows must be those of exactly the log index in the copy's header. So the replica's thread waits until the
+//! sending thread has opened a *read view*, a snapshot of the rows, and applies further entries only then.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -95,7 +98,9 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     if state.record_damage(state.applied_index()).map_err(text)? != index {
         return Err("the stored state is not at the replica's applied index".into());
     }
+    // The read view is open and at the right index: let the replica's thread continue.
     drop(taken);
+
     let rows = state.rows_estimate();
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let connection = copy.endpoint.dial(&to.address, &to.name).await.map_err(text)?;
@@ -104,6 +109,7 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     let begin =
         ToReceiver::Begin { group, incarnation, transfer: header_bytes, founding_record: founding_record.into(), rows };
     send_frame(&connection, &sender, &begin).await?;
+
     // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&connection, &sender, all_rows, guard);
@@ -128,6 +134,7 @@ async fn send_rows(
     rows: CopiedRows<'_>,
     guard: &CopyGuard,
 ) -> Result<(), String> {
+    // `in_chunk` counts the rows in `chunk`, and `count` the rows sent. `all` is the checksum over all sent chunks.
     let (mut chunk, mut in_chunk, mut count, mut all) = (BytesMut::new(), 0, 0, 0);
     let mut digest = DigestCheck::default();
     let mut rows = rows.peekable();
@@ -143,6 +150,7 @@ async fn send_rows(
         if chunk.len() < CHUNK_BYTES && rows.peek().is_some() {
             continue;
         }
+
         let rows = chunk.split().freeze();
         all = crc32c::crc32c_append(all, &rows);
         let (crc, len) = (crc32c::crc32c(&rows), rows.len());
@@ -152,6 +160,7 @@ async fn send_rows(
         // Let a refusal or cancellation be noticed between chunks.
         tokio::task::yield_now().await;
     }
+
     // Never spread damage: two replicas that lack the same rows would outvote the intact one.
     if !digest.agrees() {
         // The group asks again at once, and each attempt reads the whole state.

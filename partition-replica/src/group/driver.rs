@@ -1,5 +1,9 @@
 //! The thread of one replica. It decides nothing: each turn it hands all inputs to the [`ReplicaCore`], persists and
 //! sends the core's outputs, applies committed entries to the store in batches, and notifies the clients.
+//!
+//! Reads bypass this thread and use the replica's *view*. The driver closes the view while the replica is not a member,
+//! is *quarantined* (its state differs from its group's), or is *halted* (it cannot execute an entry). In all three
+//! cases the flag `is_quarantined` of the view's header is set.
 
 mod halt;
 
@@ -38,7 +42,8 @@ use crate::storage::wal::{Wal, WalRecord};
 pub const ROUNDS_MAX: usize = 8;
 /// The longest sleep between turns.
 const TURN_MAX: Duration = Duration::from_secs(1);
-/// For so long a bucket may be away without the backup needing a new checkpoint.
+/// The log keeps the entries of this period for the backup, so that a bucket may be away this long without the backup
+/// needing a new checkpoint.
 const BACKUP_LOG_MS: u64 = 300_000;
 
 /// The resources of a replica's thread.
@@ -89,6 +94,7 @@ pub struct CopyTransport {
 /// A replica's thread.
 pub struct Driver {
     parts: DriverParts,
+    /// Messages to other replicas, which are sent together after each pass over the core's outputs.
     outbox: Outbox,
     /// The turn ended before everything was done.
     more: bool,
@@ -101,11 +107,13 @@ pub struct Driver {
     members_seen: Option<u64>,
     /// Dropped to signal the end of a hand-over, once this replica hears from another primary.
     leaving: Option<mpsc::Sender<()>>,
+    /// When recent indexes were applied, to express a lag in entries as a time.
     history: History,
     /// When a primary was last heard from, or this replica was one.
     heard: Time,
     /// The entry that this replica cannot execute.
     halt: Option<HaltStatus>,
+    /// Keeps the log writes of the current core apart from those of a core that a halt has replaced.
     tokens: Tokens,
 }
 
@@ -114,6 +122,7 @@ impl Driver {
     pub fn new(mut parts: DriverParts) -> Driver {
         parts.generations.record(parts.group, parts.core.ordering().order().generation());
         parts.core.correct_clock(parts.clock.now(), parts.router.clock_correction_ns());
+        // A recovered view that is closed without a quarantine belongs to a replica that is not a member.
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
         let (mut history, heard) = (History::default(), parts.clock.now());
@@ -141,7 +150,7 @@ impl Driver {
             let timeout = self.timeout();
             self.parts.mailbox.take(&mut inputs, timeout, self.parts.core.ordering().unhurried());
             match self.turn(&mut inputs) {
-                // The log has ended, and reports its own failure if it had one.
+                // The write-ahead log has stopped, and reports its own failure if it had one.
                 Err(Error::Stopping) => break,
                 turned => turned?,
             }
@@ -159,8 +168,9 @@ impl Driver {
     }
 
     fn turn(&mut self, inputs: &mut Vec<Input>) -> Result<()> {
-        // Readers and copies may have found damage.
+        // Stop if a reader or a state transfer has found damage on another thread.
         self.parts.state.check()?;
+
         let now = self.parts.clock.now();
         for input in inputs.drain(..) {
             self.take_input(now, input)?;
@@ -169,6 +179,7 @@ impl Driver {
             self.heard = now;
         }
         self.parts.core.handle_turn(now, &self.parts.state).map_err(damaged)?;
+
         // Applying produces outputs, and handling outputs may let more entries be applied.
         self.more = true;
         for _ in 0..ROUNDS_MAX {
@@ -317,13 +328,15 @@ impl Driver {
                 Output::LogEvent(note) => {
                     self.log_note(&note);
                     self.follow_members(&note);
-                    // The successor may need the end of this log until it is primary.
+                    // A hand-over ends only when the successor is known to be primary: until then it may need the end
+                    // of this log.
                     if matches!(note, LogEvent::Ordering(Event::BecameFollower { primary: Some(_) })) {
                         self.leaving = None;
                     }
                 }
             }
         }
+
         if any {
             self.parts.router.flush(&mut self.outbox);
         }
@@ -359,7 +372,7 @@ impl Driver {
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
-        // Before replies and rows: a crash then repeats lines, but loses none.
+        // The audit trail is written before replies and rows: a crash then repeats lines, but loses none.
         audit.note_batch(*group, &step, state);
         for ino in step.emptied() {
             tracing::error!(
@@ -369,6 +382,7 @@ impl Driver {
                 ino.0
             );
         }
+
         self.history.note(clock.now(), applied);
         generations.record(*group, core.ordering().order().generation());
         view.advance(|header, subscriptions| {
@@ -427,6 +441,7 @@ impl Driver {
             }
             return Ok(Err(refused));
         }
+
         view.replace(|header| {
             generations.record(*group, order.generation());
             state.replace_by(&staged)?;
@@ -436,6 +451,8 @@ impl Driver {
         })?;
         tracing::info!(%group, index = index.0, "a state transfer has replaced the state");
         self.parts.audit.note_transfer(self.parts.group, index);
+
+        // Installing has opened the view. `sync_membership` closes it again if the new state lacks this replica.
         (self.is_outsider, self.members_seen) = (false, None);
         self.sync_membership();
         Ok(Ok(()))
@@ -452,6 +469,7 @@ impl Driver {
         self.members_seen = Some(members.version);
         router.learn_members(*group, *group, members);
         let (replica, incarnation) = *me;
+
         // The state may lag behind a removal that peers have reported.
         let is_outsider = !is_member(order, info, replica, incarnation) || core.ordering().is_expelled();
         let stays_closed = core.quarantine().is_some() || core.halted().is_some();
@@ -562,20 +580,27 @@ impl Driver {
         }
     }
 
+    /// Lets the core expire requests and sessions, and trims the log to what the members, the store and the backup
+    /// need.
     fn housekeep(&mut self, now: Time, is_log_scarce: bool, backup_entries: u64) {
         // The wait for other nodes' clocks may have ended.
         self.parts.core.correct_clock(now, self.parts.router.clock_correction_ns());
         self.parts.core.set_regions(self.parts.copies.nodes.regions());
         self.parts.core.handle_housekeeping(now, &self.parts.leases.lock());
+
+        // `keep` is the first index that stays in the log.
         let keep = self.parts.core.log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
-        // Any replica may be the next primary, which continues the backup from its own log.
+        // Any replica may be the next primary, which continues the backup from its own log. So the entries of the last
+        // `BACKUP_LOG_MS` stay too, up to `backup_entries` of them.
         let recent = self.history.applied_before(now, BACKUP_LOG_MS).0;
         let applied = self.parts.core.ordering().order().applied().0;
         let keep = keep.min(LogIndex(recent.max(applied.saturating_sub(backup_entries))));
+
         let trimmed = self.parts.wal.state(self.parts.group).trimmed.0;
         if keep.0 <= trimmed.0 + 1 {
             return;
         }
+
         let through = LogIndex(keep.0 - 1);
         let Some(ballot) = self.parts.wal.ballot(self.parts.group, through) else { return };
         let record = WalRecord::Trim { group: self.parts.group, through, ballot };
@@ -602,6 +627,7 @@ impl Driver {
         status.digests = core.digests().iter().map(|(&index, digest)| (index, format!("{digest:032x}"))).collect();
         (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.stats();
         status.executed = core.executed();
+
         status.quarantine = core.quarantine().map(str::to_owned);
         if core.quarantine().is_some() {
             status.role = ReplicaRole::Quarantined;
@@ -609,6 +635,7 @@ impl Driver {
             (status.role, status.quarantine, status.halt) =
                 (ReplicaRole::Halted, Some(halt.to_string()), Some(halt.clone()));
         }
+
         let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
         status.removals_left = metadata::rows::left_for_later(&self.parts.state).unwrap_or_default();
@@ -624,6 +651,7 @@ fn damaged(error: metadata::Error) -> Error {
     Error::of_store(&error)
 }
 
+/// Translates the core's writes into records of the write-ahead log, and appends them to `records`.
 pub(crate) fn log_records(group: GroupId, writes: Writes, records: &mut Vec<WalRecord>) {
     if let Some((promised, committed)) = writes.committed {
         records.push(WalRecord::HardState { group, promised, committed });

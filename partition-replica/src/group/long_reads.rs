@@ -1,5 +1,6 @@
-//! Long reads, which touch many rows. They run on a read view in separate threads, so that they block neither the
-//! network thread nor the replica's.
+//! Long reads, which touch many rows. They run in separate threads on a *read view*, a snapshot of the replica's rows,
+//! so that they block neither the network thread nor the replica's. A read is first tried inline on a
+//! `RowLimitedStore`, and becomes a long read if it exceeds the limit.
 //!
 //! Changes during the read are tracked. If none affects the answer's keys, the answer is current and its keys are
 //! subscribed. Otherwise it carries the read view's index, and the client does not cache it, having already received an
@@ -28,6 +29,7 @@ pub const ROWS_AT_ONCE: usize = 256;
 const READERS_MAX: usize = 2;
 /// Orphan rows read per page.
 const ORPHAN_ROWS: usize = 1024;
+
 /// A store that fails once its budget of rows is spent.
 pub struct RowLimitedStore<'s> {
     state: &'s GroupState,
@@ -67,6 +69,7 @@ impl Store for RowLimitedStore<'_> {
     }
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, metadata::Error> {
+        // One row beyond the budget is enough to see that the scan exceeds it.
         let rows = self.state.scan(prefix, start, limit.min(self.left.get() + 1))?;
         self.take(rows.len())?;
         Ok(rows)
@@ -77,12 +80,14 @@ impl Store for RowLimitedStore<'_> {
 pub struct LongReads {
     queue: Mutex<Queue>,
     waiting_max: usize,
+    /// For each running read, the keys that have changed since it began.
     watches: Mutex<Vec<Arc<Mutex<Watch>>>>,
 }
 
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
+    /// The number of running reader threads.
     readers: usize,
 }
 
@@ -241,6 +246,9 @@ impl View {
             self.park_again(read, &header);
             return None;
         }
+
+        // The header's lock keeps the state from advancing, so the read view, the header and the watch start at one
+        // index.
         let read_view = match self.state().read_view() {
             Ok(read_view) => read_view,
             Err(error) => {
@@ -261,6 +269,7 @@ impl View {
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
         let LongRead { read, read_view, header: before, watch } = long;
         drop(read_view);
+        // The lock is held until the reply is queued, so no change falls between the watch and the subscription.
         let now = self.lock_header();
         self.long_reads.forget(&watch);
         let result = match result {

@@ -1,4 +1,10 @@
 //! The input queue of a replica's thread or task. It is drained as a whole, so one wake-up serves all queued inputs.
+//!
+//! Wake-ups and log flushes are expensive, so two kinds of input may wait:
+//!
+//! - An input that enables no progress, such as an acknowledgement of entries that a quorum has already, does not wake
+//!   the consumer. The consumer names these inputs when it goes to sleep (`unhurried`).
+//! - An update waits up to `BATCH_DELAY` for others if recent batches were larger, so that they share one flush.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,7 +81,7 @@ pub enum Input {
     /// The node is about to stop, so another voter should become primary. The sender is dropped once that has happened
     /// or is impossible.
     HandOver(std::sync::mpsc::Sender<()>),
-    /// An operator changes the group's members.
+    /// An operator changes the group's members. With `from_version`, only if the membership still has that version.
     Change { change: MemberChange, from_version: Option<u64>, ticket: Ticket },
     /// An operator makes this replica its group's only voter.
     Force {
@@ -116,6 +122,7 @@ impl Input {
         if let Input::Message { bytes, .. } = self { *bytes } else { 0 }
     }
 
+    /// True for a client's or an operator's request, which counts against `requests_max`.
     fn is_request(&self) -> bool {
         matches!(
             self,
@@ -190,8 +197,11 @@ struct Queue {
     /// All inputs except updates.
     inputs: Vec<Input>,
     updates: UpdateBatch,
+    /// The number of queued requests, updates included.
     requests: usize,
+    /// The bytes of the queued messages from other replicas.
     message_bytes: usize,
+    /// `None` while the consumer is awake, or about to be woken.
     sleeping: Option<SleepState>,
     closed: bool,
 }
@@ -224,6 +234,7 @@ impl UpdateBatch {
     /// When the batch should be taken; `None` if it is empty.
     fn due(&self) -> Option<Instant> {
         let since = self.since?;
+        // The updates are few if they are less than three quarters of the recent batch size.
         let (count, is_few) = (self.inputs.len(), 16 * self.inputs.len() < 3 * self.expected);
         Some(if is_few && count < WAITING_MAX { since + BATCH_DELAY } else { since })
     }
@@ -247,6 +258,7 @@ impl Queue {
             if are_updates_due {
                 self.updates.take(inputs);
             }
+            // Updates that are not due stay queued, and still count.
             self.requests = self.updates.inputs.len();
             self.message_bytes = 0;
             self.sleeping = None;
@@ -298,6 +310,7 @@ impl Mailbox {
         if queue.closed {
             return false;
         }
+
         if input.is_request() {
             if queue.requests >= self.requests_max {
                 drop(queue);
@@ -306,13 +319,16 @@ impl Mailbox {
             }
             queue.requests += 1;
         }
+
         let bytes = input.message_bytes();
         if bytes > 0 {
+            // The first message is always accepted, even if it exceeds the bound by itself.
             if queue.message_bytes + bytes > self.message_bytes_max && queue.message_bytes > 0 {
                 return false;
             }
             queue.message_bytes += bytes;
         }
+
         let sleeping = queue.sleeping;
         let wake = if matches!(input, Input::Submit { .. }) {
             queue.updates.push(input);
@@ -502,7 +518,7 @@ mod tests {
         assert_eq!(taken(1), (1, true));
         assert_eq!(taken(8).0, 8);
         assert_eq!(mailbox.queue.lock().updates.expected, 32);
-        // Others are not waited for when most are there, nor for long when they come no more.
+        // An update does not wait if most of the expected ones are there, or once recent batches have been small.
         (0..6).for_each(|_| mailbox.push(submission()));
         assert!(mailbox.queue.lock().updates.due().is_some_and(|due| due <= Instant::now()));
         mailbox.take(&mut Vec::new(), Duration::ZERO, UNHURRIED);
@@ -516,13 +532,13 @@ mod tests {
         let mailbox = Mailbox::new(GroupId(1), 2, 1 << 20);
         mailbox.queue.lock().updates.expected = 40;
         mailbox.push(submission());
-        // The delay of a batch is shorter than any stall.
+        // Date the update in the future, so that it does not become due if this test is suspended.
         mailbox.queue.lock().updates.since = Some(Instant::now() + HANG);
         mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
         let mut inputs = Vec::new();
         mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
         assert!(matches!(inputs[..], [Input::Housekeep { .. }]));
-        // It is still counted: the second one after it is refused.
+        // The waiting update still counts against the bound of two, so the second of these is refused.
         (0..2).for_each(|_| mailbox.push(submission()));
         mailbox.queue.lock().updates.since = Some(Instant::now());
         inputs.clear();

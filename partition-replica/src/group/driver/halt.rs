@@ -1,4 +1,8 @@
 //! Confines a failure to execute an entry to its replica, and describes that entry for operators.
+//!
+//! Instead of stopping the node with all its groups, the replica *halts* before the entry: it serves no clients, but
+//! still votes and follows the log. Its core has applied part of a batch that was never stored, so the driver recovers
+//! a new core from the stored state and the log.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,7 +22,7 @@ use crate::status::HaltStatus;
 /// The result of executing committed entries.
 #[expect(clippy::large_enum_variant, reason = "it is returned, never stored")]
 pub(super) enum Execution {
-    /// There were none.
+    /// No entry was ready to be executed.
     Idle,
     Batch(AppliedBatch),
     /// The namespace has returned an error, or has panicked, on this entry.
@@ -44,17 +48,20 @@ impl Driver {
     pub(super) fn halt(&mut self, index: LogIndex, problem: String) -> Result<()> {
         let DriverParts { group, core, state, view, wal, router, clock, .. } = &mut self.parts;
         view.close();
-        // Recovery reads what is durable, and must find every record that was submitted.
+        // Recovery reads what is durable, and must find every record that was submitted. An empty write completes after
+        // all earlier ones.
         let (done, is_durable) = mpsc::channel();
         wal.submit(Vec::new(), Box::new(move || _ = done.send(())));
         is_durable.recv().map_err(|_| Error::Stopping)?;
+
         let recovered = recovery::open_core(core.ordering().config().clone(), state, wal, clock.now())?;
         core.halt(clock.now(), recovered, index);
         core.correct_clock(clock.now(), router.clock_correction_ns());
         self.tokens.restart();
+
         let group = *group;
         self.halt = Some(HaltStatus { index: index.0, problem, ..HaltStatus::default() });
-        // The entries before it belong to the same batch, so they take one more.
+        // Execute the entries before the failed one again. They were in the same batch, so one batch is enough.
         self.apply()?;
         if let Some(halt) = self.halt.as_mut().filter(|halt| halt.index == index.0) {
             // The fault may lie in decoding the operation.
@@ -82,16 +89,18 @@ impl Driver {
 pub(super) struct Tokens {
     /// The last number of the earlier cores.
     base: u64,
+    /// The last number that was given out.
     last: u64,
 }
 
 impl Tokens {
+    /// The number under which the current core's write `token` is submitted.
     pub(super) fn number(&mut self, token: u64) -> u64 {
         self.last = self.base + token;
         self.last
     }
 
-    /// `None` for a write of an earlier core.
+    /// The current core's token for a write's number; `None` for a write of an earlier core.
     pub(super) fn token(&self, number: u64) -> Option<u64> {
         (number > self.base).then(|| number - self.base)
     }
@@ -106,7 +115,7 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
-/// Adds what the core's next entry does.
+/// Adds to `halt` what the core's next entry, the failed one, does.
 fn describe(core: &Core, halt: &mut HaltStatus) {
     let Some(record) = core.next_record() else { return };
     halt.operation = variant_name(record);
