@@ -54,10 +54,11 @@ pub struct Destination {
 pub struct Command {
     /// The command executes once under this id, wherever and however often it arrives.
     pub id: CommandId,
-    /// The client needs no replies of its session below this sequence any more: groups may forget them, and refuse
-    /// commands below it that they have not executed.
+    /// The client needs no more replies of its session below this sequence. Groups may forget those replies, and refuse
+    /// any command below this sequence that they have not executed.
     pub acknowledged_below: u64,
-    /// The client's clock at submission. A reader of the command's effect must be able to read these causes.
+    /// The client's clock at submission, which names the command's causes. A reader that sees the command's effect must
+    /// also see those causes.
     pub clock: VectorClock,
     /// At least one, sorted by group, each group once.
     pub destinations: Vec<Destination>,
@@ -80,8 +81,9 @@ impl Command {
         self.destinations.iter().map(|destination| destination.group)
     }
 
-    /// The binding of the id: a hash of destinations, footprints and payload. The same id with another binding is a
-    /// client's mistake and is never executed. Clock and acknowledgement may differ between attempts.
+    /// The *binding*, which ties the id to one command: a hash of destinations, footprints and payload. The same id
+    /// with another binding is a client's mistake and is never executed. The clock and `acknowledged_below` are left
+    /// out, because they may differ between attempts.
     #[must_use]
     pub fn binding(&self) -> u64 {
         const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -96,7 +98,7 @@ impl Command {
         hash ^ (hash >> 31)
     }
 
-    /// True if more than one group must agree on it.
+    /// True if the command has more than one destination.
     #[must_use]
     pub fn is_multi_group(&self) -> bool {
         self.destinations.len() > 1

@@ -22,15 +22,15 @@ pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The name of each node's region.
 pub type Regions = BTreeMap<ReplicaId, String>;
 
-/// What is lost if a group loses its part of a command that other groups have executed. It decides for how long the
-/// command waits for that part to reach a second region.
+/// What is lost if a group loses its part of a command that other groups have executed. The stake decides whether the
+/// command waits for that part to reach a *far member*, a member in a second region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stake {
-    /// Nothing that is older than the command, so it does not wait.
+    /// Nothing that is older than the command is lost, so the command does not wait.
     Nothing,
-    /// The groups' agreement, until a repair. It waits unless the far members are silent.
+    /// The groups disagree until a repair. The command waits unless the far members are silent.
     Agreement,
-    /// Something that the group takes over from another. It always waits.
+    /// Data that the group takes over from another group are lost. The command always waits.
     Takeover,
 }
 
@@ -89,8 +89,8 @@ pub struct Timing {
     pub resend_ms_max: u64,
     /// A group whose primary has left questions unanswered for this long gets no new commands from here. Default 5000.
     pub silence_ms: u64,
-    /// A primary that is not the first in the group's list hands over to the first one once that has been up to date
-    /// for this long. Zero: never. Default 10000.
+    /// A primary hands over to a voter that precedes it in the group's list once that voter has been up to date for
+    /// this long. Zero: never. Default 10000.
     pub return_ms: u64,
     /// Ids that every destination has finished are forgotten by a log record at most this often. Default 200.
     pub forget_ms: u64,
@@ -107,10 +107,11 @@ pub struct Timing {
     /// Minimum interval between appends to a spare voter (one beyond the quorum) under load. A longer interval costs
     /// less, but lets the voter lag more. Default 5.
     pub spare_ms: u64,
-    /// The same for a learner that has several appends under way, as a far one has under load. Default 20.
+    /// Minimum interval between appends to a learner that has several of them unacknowledged, as a distant learner has
+    /// under load. Default 20.
     pub learner_ms: u64,
-    /// The same for any other learner during a long series of commits. It does not apply for `eager_ms` after a read
-    /// has waited there. Default 10.
+    /// Minimum interval between appends to any other learner during a long series of commits. It does not apply for
+    /// `eager_ms` after a read has waited on that learner. Default 10.
     pub pace_ms: u64,
 }
 
@@ -118,7 +119,7 @@ pub struct Timing {
 /// append_window_bytes × followers`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Payload and footprint of one command. Default 1 MiB.
+    /// Bytes of payload and footprint in one command. Default 1 MiB.
     pub command_bytes_max: usize,
     /// Commands accepted here and not executed yet; more are declined as overload. Default 16384.
     pub in_flight_max: usize,
@@ -126,12 +127,12 @@ pub struct Limits {
     pub in_flight_bytes_max: usize,
     /// Unfinished commands that concern one other group; more are declined as overload. Default 4096.
     pub unfinished_per_group_max: usize,
-    /// Entries in one append, catch-up or log read. Default 1 MiB (one entry may exceed it).
+    /// Bytes of entries in one append, catch-up or log read. Default 1 MiB (one entry may exceed it).
     pub append_batch_bytes: usize,
-    /// Appends that one follower has not acknowledged. Default 8 MiB.
+    /// Bytes of appends that one follower has not acknowledged. Default 8 MiB.
     pub append_window_bytes: usize,
-    /// Applied entries kept in memory as long as some member lacks them; older ones are read back from disk. Default 32
-    /// MiB.
+    /// Bytes of entries in memory. Applied entries stay there while some member lacks them; beyond this limit the
+    /// oldest are dropped, and read back from disk when needed. Default 32 MiB.
     pub log_tail_bytes: usize,
     /// Open sessions of the group. Default 65536.
     pub sessions_max: usize,
@@ -148,7 +149,7 @@ pub struct Limits {
 }
 
 impl Timing {
-    /// A command that has waited so long for another group has *stalled*: that group has left a repeated request
+    /// A command that has waited this long for another group has *stalled*: that group has left a repeated request
     /// unanswered.
     #[must_use]
     pub fn stall_ms(&self) -> u64 {

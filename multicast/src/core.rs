@@ -1,4 +1,10 @@
-//! One replica of one group as a value: log, order and sequencer together.
+//! One replica of one group, as a state machine without I/O. It combines three layers:
+//!
+//! - The *log* replicates entries within the group, by Multi-Paxos.
+//! - The *order* is the replicated state that results from applying them: sessions, prepared commands and locks.
+//! - The *sequencer* exists only on the primary. It orders commands with the other groups, and decides what to append.
+//!
+//! The *driver* is the caller that performs the I/O. The *machine* is the state machine that executes the commands.
 //!
 //! # The driver's duties
 //! 1. Give every call the time, see [`Time`]. After a restart it must not be earlier than before.
@@ -68,8 +74,9 @@ pub struct Core {
     /// Present while this replica is primary and has applied all entries of earlier ballots.
     pub(crate) sequencer: Option<Sequencer>,
     subscribers: Subscribers,
-    /// The members of the other groups, as far as known.
+    /// The memberships of the other groups, as far as known.
     directory: BTreeMap<GroupId, Membership>,
+    /// When a primary next repeats a forced membership to the other groups; see `force_membership`.
     announce_force_at: Time,
     pub(crate) outputs: VecDeque<Output>,
     #[cfg(feature = "explore")]
@@ -106,18 +113,23 @@ impl Core {
     /// memberships.
     pub fn handle_message(&mut self, now: Time, from: (GroupId, ReplicaId), message: Message) {
         self.see_time(now);
+
         if from.0 == self.config.group {
             self.log.handle_message(self.now, from.1, message);
             self.follow_role();
+            // An acknowledgement may show that an entry has reached a second region, which withheld facts wait for.
             self.with_sequencer(Sequencer::release_facts);
             return;
         }
+
+        // These two messages are how groups get to know each other, so they are accepted from unknown senders too.
         if let Message::Members(members) = message {
             return self.hear_members(from, members);
         }
         if let Message::AskMembers { version } = message {
             return self.answer_members(from, version);
         }
+
         let Some(known) = self.directory.get(&from.0) else {
             // Safe to drop: the sender resends, and is accepted once its group's members are known.
             return self.outputs.push_back(Output::Event(Event::UnknownGroup { group: from.0 }));
@@ -127,6 +139,8 @@ impl Core {
             let message = Message::AskMembers { version: known.version };
             return self.outputs.push_back(Output::Send { to: from, message });
         }
+
+        // Any replica answers this question; the remaining messages are for the sequencer.
         if let Message::HowFar { question } = message {
             self.subscribers.subscribe(self.now, from, self.log.committed());
             return self.outputs.push_back(Output::Send { to: from, message: self.reached(question) });
@@ -135,6 +149,7 @@ impl Core {
         if self.sequencer.is_some() {
             self.with_sequencer(|sequencer, cx| sequencer.handle_message(cx, from, message));
         } else if is_command && self.log.primary_ballot().is_none() {
+            // The hint may name a replica that has joined since the founding, which the sender may not know.
             if self.log.known_members().version > 0 {
                 self.send_members(from);
             }
@@ -205,7 +220,8 @@ impl Core {
         self.outputs.push_back(Output::Send { to, message });
     }
 
-    /// Sends the membership to all other groups, even the founding one: they may never have heard of this group.
+    /// Sends the membership to all other groups, even if it is still the founding membership: they may never have heard
+    /// of this group.
     fn broadcast_members(&mut self) {
         let others = self.directory.iter().flat_map(|(&group, members)| {
             let replicas = members.members.iter().map(|member| member.replica);
@@ -230,12 +246,12 @@ impl Core {
         changed
     }
 
-    /// Raises the group's level, and returns the index from which it holds. The caller must ensure that every member's
-    /// program knows `level`; one that does not can read no further. Logs nothing if the group is at that level or
-    /// above.
+    /// Raises the group's feature level, and returns the index from which it holds. The caller must ensure that every
+    /// member's program knows `level`, because a program that does not can read the log no further. Logs nothing if the
+    /// group is at that level or above.
     ///
     /// # Errors
-    /// If nothing was logged: only a primary that takes commands can.
+    /// Unless this replica is a primary that takes commands. Nothing was logged then.
     pub fn raise_level(&mut self, now: Time, level: Level) -> Result<LogIndex, ChangeRefused> {
         self.see_time(now);
         if !self.is_ready() {
@@ -254,9 +270,10 @@ impl Core {
     /// Members in `keep` may follow it, and voters among them become voters again once they have caught up.
     ///
     /// **Unsafe.** Acknowledged entries that did not reach this replica are lost, even if other groups have learned of
-    /// them: commands of several groups may be executed in one and never in the other. The replica with the most
-    /// advanced log loses least. Old voters that are not in `keep` must never run again; if they do, any replica that
-    /// knows the new membership stops them, but two of them may have found each other before.
+    /// them: a command of several groups may be executed in one group and never in another. The replica with the most
+    /// advanced log loses least. Old voters that are not in `keep` must never run again. If they do, any replica that
+    /// knows the new membership stops them, but until they reach such a replica they may form a quorum among
+    /// themselves.
     ///
     /// # Errors
     /// If `replica` and `incarnation`, which the operator names, are not this one's, if a primary is heard of, or if
@@ -477,14 +494,14 @@ impl Core {
         }
     }
 
-    /// Everything up to this token is durable.
+    /// Reports that the writes of all `Persist` outputs up to this token are durable.
     pub fn handle_persisted(&mut self, now: Time, token: u64) {
         self.see_time(now);
         self.log.handle_persisted(self.now, token);
         self.follow_role();
     }
 
-    /// The entries that [`Output::ReadLog`] asked for.
+    /// Passes in the entries that [`Output::ReadLog`] asked for.
     pub fn handle_log_read(&mut self, now: Time, entries: Vec<Entry>) {
         self.see_time(now);
         self.log.handle_log_read(self.now, entries);
@@ -562,6 +579,7 @@ impl Core {
         self.outputs.pop_front()
     }
 
+    /// A report of how far this replica's log has got, in answer to the `HowFar` with the number `question`.
     fn reached(&self, question: u64) -> Message {
         Message::Reached {
             question,
@@ -584,6 +602,7 @@ impl Core {
     /// or [`Core::poll_timeout`] is due. Valid until the next input.
     #[must_use]
     pub fn unhurried(&self) -> DeferrableInputs {
+        // An acknowledgement that no commit needs may still release a fact that waits for a second region.
         match self.sequencer.as_ref().is_some_and(Sequencer::withholds_facts) {
             true => DeferrableInputs::default(),
             false => self.log.unhurried(),
@@ -604,12 +623,16 @@ impl Core {
             self.order.note_skipped(index);
         }
         let applied = self.order.apply(index, &record, machine);
+
+        // Only the machine knows whether a command needs contributions, and the sequencer has no access to it.
         if let Change::Locked(command) = &applied.change
             && !machine.needs_contributions(command)
         {
             self.with_sequencer(|sequencer, _| sequencer.needs_order_alone(command.id));
         }
         self.with_sequencer(|sequencer, cx| sequencer.handle_applied(cx, &applied));
+
+        // A replica far from its primary may pass the contribution on within its region; see `sequencer/spread.rs`.
         if let (Change::Committed(id), None) = (&applied.change, &self.sequencer) {
             self.outputs.extend(relay(&self.config, &self.directory, &self.order, *id));
         }
@@ -620,6 +643,7 @@ impl Core {
         Some(applied)
     }
 
+    /// Advances the core's time, which never goes back.
     fn see_time(&mut self, now: Time) {
         self.now = self.now.max(now);
         self.log.see_time(self.now);
@@ -644,6 +668,8 @@ impl Core {
     fn follow_role(&mut self) {
         match self.log.primary_ballot() {
             Some((ballot, start)) => {
+                // The sequencer is rebuilt from the applied state, which must include all entries of earlier ballots.
+                // Its timestamps need a time that a quorum's clocks confirm.
                 let may_begin = self.sequencer.is_none() && self.order.applied() >= start;
                 if may_begin && self.log.trusted_time(self.now).is_some() {
                     let mut cx = CallContext {
@@ -670,6 +696,7 @@ impl Core {
         }
     }
 
+    /// The reason for declining a request while there is no sequencer.
     fn not_ready(&self) -> Decline {
         match self.log.primary_ballot() {
             Some(_) => Decline::NotReady,

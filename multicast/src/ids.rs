@@ -14,8 +14,8 @@ pub struct GroupId(pub u16);
 impl GroupId {
     /// The group that holds the root directory.
     pub const GLOBAL: GroupId = GroupId(0);
-    /// No group has this number. In a vector clock its component is the [`Moment`], which clients of older releases
-    /// thus pass on.
+    /// No group has this number. A vector clock stores its [`Moment`] under it, so that clients of older releases,
+    /// which know no moments, pass the moment on like any other component.
     pub const RESERVED: GroupId = GroupId(u16::MAX);
 }
 
@@ -35,8 +35,8 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Identifies the disk that holds a replica. A replica whose disk was lost comes back with another one, and so is
-/// another member. One that forgot its promises must not pass for the one that gave them.
+/// Identifies the disk that holds a replica. A replica whose disk was lost comes back with another incarnation, and so
+/// is another member: it has forgotten its promises, and must not be mistaken for the member that gave them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -110,12 +110,14 @@ pub struct Generation {
 }
 
 impl Generation {
-    /// The first index at which this log may differ from that of generation `other`; `None` unless that is older.
+    /// The first index at which this log may differ from the log of the generation numbered `other`; `None` unless that
+    /// generation is older.
     #[must_use]
     pub fn fork_from(self, other: u64) -> Option<LogIndex> {
         match self.number.saturating_sub(other) {
             0 => None,
             1 => Some(self.first),
+            // The first indexes of the generations in between are unknown, so any entry may differ.
             _ => Some(LogIndex::ZERO),
         }
     }
@@ -154,7 +156,7 @@ impl fmt::Display for CommandId {
 /// command, so a few components are stored inline.
 type Components<V> = ByGroup<V, 3>;
 
-/// "Has seen": group → log index. A missing group stands for index zero.
+/// What a client or a state has seen: a log index for each group. A missing group stands for index zero.
 ///
 /// For each group the clock also tracks *effects*: the newest multi-group command that the group has committed and
 /// whose effect was seen in another group. A reader with this clock must not read past that command's keys there.
@@ -292,7 +294,7 @@ impl VectorClock {
         }
     }
 
-    /// The indexes that this clock claims: those seen, then those of effects.
+    /// All log indexes that this clock claims to have seen: the components, then the effects.
     pub(crate) fn claims(&self) -> impl Iterator<Item = (GroupId, LogIndex)> + '_ {
         self.iter().chain(self.iter_effects())
     }
@@ -313,6 +315,7 @@ impl VectorClock {
     }
 }
 
+/// Raises the group's component to at least `index`. True if the component grew.
 fn raise(components: &mut Components<LogIndex>, group: GroupId, index: LogIndex) -> bool {
     match components.get_mut(group) {
         Some(component) => {

@@ -1,4 +1,8 @@
 //! The interface of the state machine that a group replicates.
+//!
+//! A command of one group is simply executed. For a command of several groups, each destination first computes its
+//! *contribution*: its verdict, and any data that the others need. All destinations then execute the command with the
+//! same contributions, so they reach the same decision.
 
 use bytes::Bytes;
 
@@ -8,8 +12,8 @@ use crate::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
 use crate::moment::Moment;
 use crate::order::locks::Locks;
 
-/// The most bytes of one contribution. A longer one is replaced by an empty one, on every replica: a machine must read
-/// an empty contribution where it expects something as a "no".
+/// The most bytes of one contribution. Every replica replaces a longer contribution by an empty one, so a machine must
+/// treat an empty contribution as a refusal wherever it expects content.
 pub const CONTRIBUTION_BYTES_MAX: usize = 1 << 20;
 
 /// Each destination's contribution to a multi-group command. Two fit inline.
@@ -69,17 +73,21 @@ pub trait Machine {
         Bytes::new()
     }
 
-    /// A contribution with which this group takes nothing over that a repair could not bring back. By default: a veto.
+    /// The contribution while no member in another region answers. With it this group must take over nothing that a
+    /// repair could not bring back if the region were lost. By default: a veto.
     fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
         self.veto(context, command)
     }
 
-    /// Whether a command of several groups must know what its destinations contribute. If not, each of them executes it
-    /// as soon as its place in the order is certain, with no contributions: this saves a log record and an exchange.
-    /// Conflicting commands still execute in the same order everywhere, but that is all, as with any atomic multicast:
-    /// a client that has the reply of one destination, or of a command that came after it there, may still overtake it
-    /// in another (Pacheco, Dotti and Pedone, LADC 2022). Depends on nothing but the command's id, destinations and
-    /// payload, and must be the same in every destination, for ever. By default: yes.
+    /// Whether a command of several groups must know what its destinations contribute. By default: yes.
+    ///
+    /// If not, each destination executes the command as soon as its place in the order is certain, which saves a log
+    /// record and an exchange. Conflicting commands still execute in the same order everywhere. But as with any atomic
+    /// multicast, that order need not respect real time: a client that has one destination's reply to the command, or
+    /// to a later one, may still overtake the command in another destination (Pacheco, Dotti and Pedone, LADC 2022).
+    ///
+    /// The answer may depend only on the command's id, destinations and payload, and must be the same in every
+    /// destination, for ever.
     fn needs_contributions(&self, _command: &Command) -> bool {
         true
     }
@@ -92,7 +100,7 @@ pub trait Machine {
     /// A session was opened in this group.
     fn session_opened(&mut self, context: &Context, session: SessionId);
 
-    /// The entry that has opened or renewed a session also says whose it is.
+    /// The entry that has opened or renewed a session also names its owner.
     fn session_owned(&mut self, _session: SessionId, _owner: &Bytes) {}
 
     /// A session was closed or has expired in this group: its resources are released.

@@ -1,4 +1,7 @@
-//! Group membership. It is part of the log: it holds from the moment that its record is appended.
+//! The members of a group, and the rules for changing them.
+//!
+//! A membership is a record of the group's log, and holds from the moment that it is appended, committed or not. A
+//! *forced* membership is one that an operator has imposed without consensus, on a group that has lost its quorum.
 
 use std::sync::Arc;
 
@@ -94,7 +97,8 @@ pub enum MemberChange {
         /// The new disk.
         incarnation: Incarnation,
     },
-    /// Makes a voter or a joining member a learner. Needs [`MOVES_LEVEL`](crate::levels::MOVES_LEVEL), as does the next.
+    /// Makes a voter or a joining member a learner. Needs [`MOVES_LEVEL`](crate::levels::MOVES_LEVEL), as does
+    /// `Prefer`.
     Demote {
         /// The member to demote.
         replica: ReplicaId,
@@ -150,7 +154,7 @@ pub enum ChangeRefused {
     /// The change would leave the group without voters.
     #[error("the replica is the group's last voter")]
     LastVoter,
-    /// More than [`VOTERS_MAX`], those that are to become voters counted, or [`MEMBERS_MAX`].
+    /// The group would exceed [`VOTERS_MAX`], counting joining members as voters, or [`MEMBERS_MAX`].
     #[error(
         "the group would have more than {} voters (including pending ones) or more than {} members: remove one first",
         VOTERS_MAX,
@@ -292,6 +296,7 @@ impl Membership {
                 next.members.sort_by_key(|member| member.replica != replica);
             }
         }
+
         // A joining member beyond the limit of voters could never be promoted.
         let is_one_too_many = next.voters_to_be() > VOTERS_MAX.max(self.voters_to_be());
         match next.is_valid() && !is_one_too_many {
@@ -307,8 +312,8 @@ impl Membership {
         self.voters_to_be() >= VOTERS_MAX
     }
 
-    /// The membership that an operator forces upon what is left of a group: one voter, and those of `keep` that are
-    /// members now, who join again.
+    /// The membership that an operator forces upon what is left of a group. `survivor` is its only voter. The present
+    /// members in `keep` stay, and the voters among them become joining members.
     #[must_use]
     pub fn forced(&self, survivor: Member, keep: &[ReplicaId]) -> Membership {
         let rejoin = self.members.iter().filter(|member| member.replica != survivor.replica);
@@ -400,7 +405,7 @@ impl Memberships {
     }
 }
 
-/// Given where each voter is: a place without which they have no majority, if there is one.
+/// Given each voter's place, such as its region: a place whose loss would leave no majority, if there is one.
 pub fn vital<T: PartialEq>(places: &[T]) -> Option<&T> {
     places.iter().find(|lost| 2 * places.iter().filter(|place| place != lost).count() <= places.len())
 }

@@ -102,7 +102,7 @@ pub enum Message {
     Fetch {
         /// The candidate's ballot.
         ballot: Ballot,
-        /// The last index that the candidate has of it.
+        /// The candidate has the receiver's log up to this index.
         after: LogIndex,
     },
     /// Answers `Fetch`.
@@ -247,9 +247,9 @@ pub struct Facts {
     pub id: CommandId,
     /// The command's [`Command::binding`]. Facts about another binding are not facts about this command.
     pub binding: u64,
-    /// Prepared, with this proposal.
+    /// The sender's proposed timestamp, once it has prepared the command.
     pub timestamp: Option<Timestamp>,
-    /// Committed, with this contribution.
+    /// The sender's contribution, once it has committed the command.
     pub contribution: Option<Contribution>,
     /// The sender will never prepare the command: it refused it, or has logged another destination's refusal.
     pub refused: Option<Rejection>,
@@ -282,8 +282,8 @@ struct BorrowedEntry<'a> {
     record: &'a [u8],
 }
 
-/// Decodes an append whose entries share `bytes`, as they are dropped together. The buffer must be theirs alone: they
-/// live long, and must not pin other received data.
+/// Decodes an append without copying its records: they share `bytes`, since they are dropped together. `bytes` must be
+/// an allocation of its own, because entries live long and must not pin other received data.
 fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
     let append: TaggedAppend<'_> = decode_versioned("message", MESSAGE_VERSION, MESSAGE_BYTES_MAX, bytes)?;
     let TaggedAppend { ballot, previous, entries, committed, everywhere, .. } = append;
@@ -293,7 +293,8 @@ fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
 }
 
 impl Message {
-    /// True for log entries, and for the appends that must not overtake them. All other messages may.
+    /// True for messages with log entries, and for the empty appends that must not overtake those. All other messages
+    /// may overtake them.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         match self {

@@ -2,6 +2,8 @@
 //!
 //! A command's moment is the same in all its destinations, and at least that of each of its causes. Moments travel in
 //! [vector clocks](crate::ids::VectorClock), so causality through clients counts too.
+//!
+//! A group begins a new moment with each *beat*, a log record that its primary appends periodically.
 
 use std::fmt;
 
@@ -11,9 +13,9 @@ use crate::time::Time;
 
 /// The low bits of a moment, which count within a second.
 const COUNTER_BITS: u32 = 16;
-/// A client's moment counts up to here: beyond the year 30,000, and far below an overflow.
+/// A group accepts any moment from a client up to this value: beyond the year 30,000, and far below an overflow.
 const CARRIED_MAX: u64 = 1 << 56;
-/// Beyond that, it counts up to this much above the group's.
+/// Beyond `CARRIED_MAX`, a group accepts a client's moment up to this much above its own.
 const CARRIED_LEAD_MAX: u64 = 1 << 20;
 
 /// A Unix second shifted left by 16 bits, plus a counter. After a wrong clock it may be far ahead of the time, so no age
@@ -39,7 +41,7 @@ impl Moment {
         self.0 >> COUNTER_BITS
     }
 
-    /// The moment that is so many seconds later.
+    /// The moment that is this many seconds later.
     #[must_use]
     pub fn after_seconds(self, seconds: u64) -> Moment {
         Moment(self.0.saturating_add(seconds.saturating_mul(1 << COUNTER_BITS)))
@@ -57,7 +59,7 @@ impl Moment {
         Moment(self.0.saturating_sub(1))
     }
 
-    /// As much of a client's moment as a group at `own` accepts, so that no client can exhaust the numbers.
+    /// Caps a client's moment at what a group whose moment is `own` accepts, so that no client can exhaust the numbers.
     pub(crate) fn carried_to(self, own: Moment) -> Moment {
         Moment(self.0.min(CARRIED_MAX.max(own.0.saturating_add(CARRIED_LEAD_MAX))))
     }

@@ -1,5 +1,7 @@
 //! A node's clock compared with those of all other nodes. The voters of a group check each other, but a group with one
 //! voter has nobody to check it, and would pass a wrong time on to every group that shares a command with it.
+//!
+//! So a node whose clock is more than `SKEW_MS_MAX` from the median of all clocks uses the median instead.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +52,7 @@ impl NodeClocks {
     #[must_use]
     pub fn correction_ns(&self, now: Time, other_nodes: usize) -> Option<i64> {
         let agrees = |ahead: &i64| ahead.unsigned_abs() <= SKEW_MS_MAX * 1_000_000;
+        // Two other clocks can outvote a wrong one, and a single clock that agrees confirms the local one.
         let is_checked = self.ahead.len() >= other_nodes.min(2) || self.ahead.values().any(agrees);
         let correction = Some(self.median_ahead_ns()).filter(|median| !agrees(median)).unwrap_or(0);
         (is_checked || now.ms_since(self.started) >= PATIENCE_MS).then_some(correction)

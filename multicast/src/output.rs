@@ -14,8 +14,8 @@ use crate::record::{Entry, Refusal, Rejection};
 /// An action for the driver. Actions must be performed in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Make the writes durable, in token order, then call [`crate::Core::handle_persisted`]. Nothing that depends on it
-    /// is given out before.
+    /// Make the writes durable, in token order, then call [`crate::Core::handle_persisted`]. Until then the core holds
+    /// back every output that depends on them.
     Persist {
         /// Grows by one each time. Confirming a token confirms all earlier ones.
         token: u64,
@@ -201,8 +201,8 @@ pub enum Event {
         /// A membership version that excludes this replica.
         version: u64,
     },
-    /// No member in another region answers, so the group takes nothing over. Other commands of
-    /// several groups go on, and the loss of this region could leave them half done.
+    /// No member in another region answers, so the group takes over no data from other groups: it would have the only
+    /// copy. Other commands of several groups go on, and the loss of this region could leave them half done.
     FarMembersSilent,
 }
 

@@ -1,4 +1,6 @@
 //! The records of a group's log. Applying the records in order is the only way that replicated state changes.
+//!
+//! `order/mod.rs` applies them, and describes the sequence of records that a command of several groups goes through.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -24,7 +26,8 @@ pub const RECORD_BYTES_MAX: usize = 16 << 20;
 /// A place in a log together with the ballot of the entry there: equal positions mean equal logs up to there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// The ballot in which the entry was made. First, so that the order of positions is "how advanced a log is".
+    /// The ballot in which the entry was made. This field comes first, so that the greater position is the end of the
+    /// more advanced log.
     pub ballot: Ballot,
     /// The slot.
     pub index: LogIndex,
@@ -63,7 +66,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 32;
 pub enum Refusal {
     /// The session is not open in the group.
     UnknownSession,
-    /// The client said that it needs no replies below a higher sequence any more.
+    /// The command's sequence is below those for which its client still needs replies.
     StaleSequence,
     /// The client leaves too many replies of the session unacknowledged.
     BeyondWindow,
@@ -145,7 +148,7 @@ pub enum Record {
         /// The refusing group and its reason.
         rejection: Rejection,
     },
-    /// No destination needs anything of these any more: drops contributions and refusals.
+    /// No destination needs anything more about these commands: drops their contributions and refusals.
     Forget {
         /// The commands.
         ids: Vec<CommandId>,
@@ -207,8 +210,9 @@ pub enum Record {
         /// For [`Machine::session_owned`](crate::Machine::session_owned).
         owner: Bytes,
     },
-    /// As [`Record::Commit`], for a command that would stall or wait for a stalled one. The contribution is
-    /// [`Machine::veto`](crate::Machine::veto). From level 7.
+    /// As [`Record::Commit`], for a command that would *stall* (wait for a silent group or region) or wait for a
+    /// stalled command. The contribution is [`Machine::veto`](crate::Machine::veto), so the command changes nothing and
+    /// its client retries. From level 7.
     Yield {
         /// The command.
         id: CommandId,
@@ -261,7 +265,7 @@ impl Record {
     }
 }
 
-/// A buffer that begins with a version byte and need not grow up to `len` bytes: growing by doubling is expensive.
+/// A buffer that begins with a version byte and has room for `len` more bytes: growing by doubling is expensive.
 pub(crate) fn room_for(version: u8, len: usize) -> Vec<u8> {
     let mut room = Vec::with_capacity(1 + len);
     room.push(version);

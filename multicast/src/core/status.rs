@@ -7,9 +7,9 @@ use crate::time::Time;
 /// A replica's state for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// Its number.
+    /// The replica's number.
     pub replica: ReplicaId,
     /// The incarnation of the replica's disk.
     pub incarnation: Incarnation,
@@ -40,7 +40,7 @@ pub struct Status {
     /// Set while this voter lags so far behind that the entries it needs were dropped: the oldest entry that the
     /// primary has.
     pub too_far_behind: Option<LogIndex>,
-    /// Groups that leave questions unanswered, since when (primary only).
+    /// The groups that leave requests unanswered, each with the time since which it does (primary only).
     pub silent_groups: Vec<(GroupId, Time)>,
 }
 
@@ -53,9 +53,9 @@ pub struct FollowerStatus {
     pub incarnation: Incarnation,
     /// The member's role.
     pub role: MemberRole,
-    /// Its log equals the primary's up to here, on disk.
+    /// The member's log on disk equals the primary's up to this index.
     pub matched: LogIndex,
-    /// When it last answered.
+    /// When the member last answered.
     pub heard: Time,
     /// The member lacks entries that were dropped, and needs a state transfer.
     pub beyond_help: bool,

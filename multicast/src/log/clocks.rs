@@ -1,4 +1,8 @@
-//! The time as a quorum sees it: one wrong clock must not drag the group's time.
+//! Bounds the time that a primary puts into records by the clocks of a quorum.
+//!
+//! Timestamps never go back, so a single clock that runs far ahead would drag the group's time with it for good. The
+//! voters therefore send their time to the primary, which uses no time beyond what a whole quorum of clocks has
+//! reached, plus a tolerated skew. A clock's *lead* is how far it is ahead of the local clock.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +24,8 @@ pub(crate) struct Clocks {
     ahead: BTreeMap<ReplicaId, i128>,
     /// The largest lead that a whole quorum of clocks reaches. `None` while too few clocks are known.
     quorum_ahead: Option<i128>,
-    /// What the cluster's nodes say must be added to the local clock, in nanoseconds. `None` while they have not said.
+    /// The nanoseconds to add to the local clock, from its comparison with the other nodes in `node_clocks.rs`. `None`
+    /// until that comparison has a result.
     correction: Option<i128>,
 }
 
@@ -49,11 +54,13 @@ impl Clocks {
         self.find_quorum();
     }
 
-    /// The corrected local clock's lead. An unchecked clock counts only where other voters check it.
+    /// The lead of the corrected local clock. While there is no correction, the local clock counts only if the group
+    /// has other voters to check it.
     fn own_ahead(&self) -> Option<i128> {
         self.correction.or((!self.voters.is_empty()).then_some(0))
     }
 
+    /// Recomputes `quorum_ahead`.
     fn find_quorum(&mut self) {
         let mut ahead: Vec<i128> = self.voters.iter().filter_map(|voter| self.ahead.get(voter)).copied().collect();
         ahead.extend(self.own_ahead());

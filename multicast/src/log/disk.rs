@@ -1,4 +1,8 @@
 //! Ordered batches of log writes, and the actions that wait for them to be durable.
+//!
+//! The core does no I/O. It hands the writes of each turn to its driver as one batch with a *token*, a serial number,
+//! and the driver later reports up to which token the batches are durable. An action of type `W`, such as sending a
+//! promise or an acknowledgement, is held back until the writes before it are durable.
 
 use std::collections::VecDeque;
 
@@ -9,11 +13,13 @@ use crate::record::Entry;
 /// Collects the writes of one driver turn, and tracks which are durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk<W> {
+    /// The writes that have not been handed to the driver yet.
     pending: Writes,
     /// The token of the last batch given out; the pending one gets the next.
     issued: u64,
+    /// The highest token that the driver has reported as durable.
     persisted: u64,
-    /// The end of the log in each batch that is under way.
+    /// The token and the last log index of each batch that is issued and not yet durable.
     under_way: VecDeque<(u64, LogIndex)>,
     /// The last index that is on the local disk.
     durable: LogIndex,
@@ -57,6 +63,8 @@ impl<W> Disk<W> {
         self.pending.rewrite.retain(|entry| entry.index < index);
         let from = self.pending.truncate_from.map_or(index, |from| from.min(index));
         self.pending.truncate_from = Some(from);
+
+        // The dropped indexes will get other entries, which no batch issued so far makes durable.
         let last = LogIndex(index.0 - 1);
         self.durable = self.durable.min(last);
         for (_, end) in &mut self.under_way {
@@ -64,7 +72,7 @@ impl<W> Disk<W> {
         }
     }
 
-    /// The log begins anew with this entry.
+    /// Discards the whole log, and restarts it with this entry.
     pub(crate) fn begin_at(&mut self, entry: Entry) {
         self.pending.append.clear();
         self.pending.rewrite.clear();
@@ -85,6 +93,7 @@ impl<W> Disk<W> {
         if self.pending.truncate_from.is_some() || self.pending.begin_at.is_some() || !self.pending.rewrite.is_empty() {
             return false;
         }
+        // This batch writes the new entries anyway.
         let new = self.pending.append.first().map(|entry| entry.index);
         kept.retain(|entry| new.is_none_or(|new| entry.index < new));
         self.pending.promised = Some(promised);

@@ -1,12 +1,13 @@
 //! How a voter becomes primary.
 //!
-//! 1. A voter that hears no primary probes: it asks whether the others miss it too. This promises nothing, so a voter
-//!    that was cut off or restarted does not depose a primary that works.
-//! 2. With a quorum willing it chooses a ballot above all it knows, makes its own promise durable and campaigns.
+//! 1. A voter that hears no primary *probes* (a pre-vote): it asks whether the others miss the primary too. This
+//!    promises nothing, so a voter that was cut off or restarted does not depose a primary that works.
+//! 2. With a quorum willing, the voter chooses a ballot above all that it knows, makes its own promise durable, and
+//!    *campaigns*: it asks the others for their promises.
 //! 3. Voters promise, durably, and report where their logs end. The most advanced log of the quorum holds every
-//!    committed entry; a candidate with a lesser one fetches it from its owner, who has promised and so does not change
-//!    it.
-//! 4. Then it is primary, and starts the ballot with a `Noop`.
+//!    committed entry. A candidate whose log is behind *fetches* that log from its owner, who has promised and so does
+//!    not change it.
+//! 4. The candidate is then primary, and starts the ballot with a `Noop`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +20,21 @@ use crate::output::{Event, Output};
 use crate::record::{Entry, Position, Record};
 use crate::time::Time;
 
+/// The state of a voter during step 1.
 #[derive(Clone, Debug)]
 pub(super) struct Probing {
     ballot: Ballot,
+    /// The replicas that would follow this voter, itself included.
     willing: BTreeSet<(ReplicaId, Incarnation)>,
     /// When to ask again: at the start of a cluster the others may not be there yet.
     pub(super) retry_due: Time,
 }
 
+/// The state of a voter during steps 2 and 3.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     ballot: Ballot,
-    /// All promises received; only those of voters in the membership count.
+    /// All promises received, each with the end of its sender's log. Only those of voters in the membership count.
     promises: BTreeMap<ReplicaId, (Incarnation, Position)>,
     fetching: Option<FetchProgress>,
     /// When to repeat unanswered requests.
@@ -62,8 +66,9 @@ impl Replicator {
     }
 
     /// Asks whether this replica is still a member, when it may not lead and hears no primary: removals are only
-    /// reported on request. Uses the committed membership, since no other replica may have the rest of the log. All
-    /// those members may have been removed earlier, so the successors that they name are asked too.
+    /// reported on request. The probe names the committed membership, since no other replica may have the rest of this
+    /// log. The voters that this replica knows may all have been removed before it, so the members of any later
+    /// membership that it has heard of are asked too.
     pub(super) fn ask_whether_member(&mut self) {
         self.expect_primary();
         let members = self.committed_membership();
@@ -71,7 +76,8 @@ impl Replicator {
             let (ballot, version, incarnation) = (self.next_ballot(), members.version, self.incarnation);
             let later = self.heard_of.iter().flat_map(|later| &later.members).map(|member| member.replica);
             let later: Vec<ReplicaId> = later.filter(|id| *id != self.me && members.member(*id).is_none()).collect();
-            // After a forced membership, only its survivor may know of it, and that may be no voter of the latest.
+            // After a forced membership, the survivor (the owner of the forced ballot) may be the only replica that
+            // knows of it, and may not be among those asked so far.
             let is_asked = |id: &ReplicaId| later.contains(id) || self.other_voters().contains(id);
             let survivor = self.promised.owner.filter(|id| self.is_older_than_forced(self.promised) && !is_asked(id));
             let probe = Message::Probe { ballot, incarnation, version };
@@ -100,6 +106,8 @@ impl Replicator {
         self.send_to_others(&Message::Probe { ballot, incarnation, version });
     }
 
+    /// Answers a probe. A sender that is no longer a voter gets the membership instead of a vote. `version` is that of
+    /// the sender's membership.
     pub(super) fn handle_probe(&mut self, from: ReplicaId, ballot: Ballot, incarnation: Incarnation, version: u64) {
         // A removed replica ignores campaigns, so it must pass on the membership that removed it.
         let members = self.known_members();
@@ -112,6 +120,7 @@ impl Replicator {
             let members = Membership::clone(members);
             return self.send(from, Message::Members(members));
         }
+
         let primary_works = match &self.role {
             Role::Primary(_) => true,
             // If the primary itself asks, it has restarted.
@@ -126,6 +135,7 @@ impl Replicator {
         self.send(from, Message::ProbeAnswer { ballot, willing: !primary_works, promised, incarnation });
     }
 
+    /// Counts a positive answer to this voter's probe.
     pub(super) fn handle_willing(&mut self, from: ReplicaId, ballot: Ballot, incarnation: Incarnation) {
         if let Role::Probing(probing) = &mut self.role
             && probing.ballot == ballot
@@ -135,6 +145,7 @@ impl Replicator {
         }
     }
 
+    /// Starts a campaign if a quorum has answered the probe positively.
     fn campaign_if_wanted(&mut self) {
         let Role::Probing(probing) = &self.role else { return };
         let membership = self.membership();
@@ -151,6 +162,8 @@ impl Replicator {
         self.expect_primary();
         let retry_due = self.now.after_ms(self.timing.heartbeat_ms);
         self.role = Role::Candidate(Candidate { ballot, promises: BTreeMap::new(), fetching: None, retry_due });
+
+        // The promise must be durable first, so that this voter cannot use the same ballot again after a restart.
         for voter in self.other_voters() {
             self.send_when_durable(voter, Message::Campaign { ballot });
         }
@@ -175,12 +188,15 @@ impl Replicator {
             let promised = self.promised;
             return self.send_when_durable(from, Message::Outbid { promised });
         }
+
         if ballot > self.promised {
             self.promised = ballot;
             self.disk.promise(ballot);
             self.clock_sent = None;
             self.become_follower(None);
         }
+
+        // A new primary takes no commands until it knows the clocks of a quorum.
         self.send_clock(from);
         let (last, incarnation) = (self.entries.last(), self.incarnation);
         self.send_when_durable(from, Message::Promise { ballot, last, incarnation });
@@ -216,6 +232,7 @@ impl Replicator {
         if !self.may_lead() {
             return self.abandon_campaign();
         }
+
         let membership = self.memberships.latest();
         let promised = |voter: &Member| {
             let (incarnation, position) = candidate.promises.get(&voter.replica)?;
@@ -225,12 +242,15 @@ impl Replicator {
         if promises.len() < membership.quorum_size() {
             return;
         }
+
         let (ballot, own) = (candidate.ballot, self.entries.last());
         let best = promises.into_iter().filter(|(position, _)| *position > own).max();
         #[cfg(feature = "explore")]
         let best = best.filter(|_| self.planted != Some(crate::planted::Planted::OwnLogWins));
         let Some((until, from)) = best else { return self.start_ballot(ballot, self.first_record()) };
-        // Logs that have an entry in common agree up to it.
+
+        // Resume an earlier campaign's fetch of the same log, if the last entry fetched is still here: logs that have
+        // an entry in common agree up to it. Otherwise only the committed entries are known to agree.
         let is_valid = |(end, reached): &(Position, Position)| {
             *end == until && self.entries.position(reached.index) == Some(*reached)
         };
@@ -249,6 +269,7 @@ impl Replicator {
         }
     }
 
+    /// Sends the candidate to which this voter has promised a batch of the entries after `after`, from memory or disk.
     pub(super) fn handle_fetch(&mut self, from: ReplicaId, ballot: Ballot, after: LogIndex) {
         if ballot != self.promised || ballot.owner != Some(from) {
             return;
@@ -264,14 +285,17 @@ impl Replicator {
         }
     }
 
+    /// Takes a batch of the log that this candidate is fetching, and then asks for the next batch or tries to lead.
     pub(super) fn handle_fetched(&mut self, from: ReplicaId, ballot: Ballot, after: LogIndex, entries: Vec<Entry>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let Some(fetching) = candidate.fetching else { return };
         if candidate.ballot != ballot || fetching.from != from || after < fetching.after {
             return;
         }
+
         let first = entries.first().map(|entry| entry.position());
-        // Where the owner has skipped something, the logs must be seen to agree.
+        // The sender starts later than asked if it has dropped entries. The local log must then already have the first
+        // entry of the batch, which proves that the logs agree up to there.
         let agrees = first.is_some_and(|first| {
             let follows = first.index.0.checked_sub(1) == Some(after.0);
             let is_known = first.index <= self.committed || self.entries.position(first.index) == Some(first);
@@ -283,6 +307,7 @@ impl Replicator {
             }
             return self.abandon_campaign();
         }
+
         let Some(reached) = self.take_entries(from, after, entries) else { return };
         if reached >= fetching.until.index {
             // The candidate may lead only with exactly the log that the promise described.
@@ -291,9 +316,11 @@ impl Replicator {
             }
             let Role::Candidate(candidate) = &mut self.role else { return };
             candidate.fetching = None;
+            // The fetched log may name other voters, whose promises are needed too.
             self.ask_silent_voters();
             return self.lead_if_promised();
         }
+
         self.fetched = self.entries.position(reached).map(|reached| (fetching.until, reached));
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.fetching = Some(FetchProgress { after: reached, ..fetching });
@@ -314,6 +341,7 @@ impl Replicator {
             self.ignore(from, "entries with a gap, or above the promised ballot");
             return None;
         }
+
         let reached = LogIndex(after.0 + entries.len() as u64);
         let is_new = |entry: &Entry| {
             let known = self.entries.position(entry.index);
@@ -325,6 +353,8 @@ impl Replicator {
             self.ignore(from, "entries that cannot be decoded");
             return None;
         };
+
+        // Truncate only at an entry that differs: a repeated or delayed message must not remove later entries.
         let Some(first) = new.first().map(|slot| slot.entry.index) else { return Some(reached) };
         if first <= self.entries.last().index {
             self.truncate_from(first);
@@ -353,6 +383,7 @@ impl Replicator {
         self.ask_silent_voters();
     }
 
+    /// Sends `Campaign` to the voters that have not promised, provided that the candidate's own promise is durable.
     fn ask_silent_voters(&mut self) {
         let Role::Candidate(candidate) = &self.role else { return };
         if !candidate.promises.contains_key(&self.me) {
@@ -389,12 +420,14 @@ impl Replicator {
         }
     }
 
+    /// Notes a ballot that a peer has reported, so that the next campaign exceeds it.
     pub(super) fn see_round(&mut self, ballot: Ballot) {
         if ballot.round > ROUND_MAX {
             return;
         }
         self.round_seen = self.round_seen.max(ballot.round);
-        // The promise keeps this replica from leading, also after a restart.
+        // The group was forced, and this log lacks the forced membership. Promising the ballot keeps this replica from
+        // leading, also after a restart; see `may_lead`.
         if ballot > self.promised && self.is_older_than_forced(ballot) {
             self.promise_at_least(ballot);
             self.become_follower(None);

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::ids::{Ballot, LogIndex};
 use crate::record::{Entry, Position, Record};
 
-/// A dense run of entries up to the end of the log.
+/// Consecutive entries up to the end of the log.
 #[derive(Clone, Debug)]
 pub(crate) struct Entries {
     entries: VecDeque<Entry>,
@@ -109,7 +109,7 @@ impl Entries {
         self.records.pop_front()
     }
 
-    /// Everything up to `index` is applied.
+    /// Drops the decoded records up to `index`, which a state transfer has made applied.
     pub(crate) fn skip_applied(&mut self, index: LogIndex) {
         let skipped = index.0.saturating_sub(self.applied().0).min(self.records.len() as u64);
         self.records.drain(..skipped as usize);
@@ -119,7 +119,7 @@ impl Entries {
         LogIndex(self.last().index.0 - self.records.len() as u64)
     }
 
-    /// The position at `index`, if it is in memory or the beginning of all logs.
+    /// The position at `index`, if that entry is in memory or `index` is zero.
     pub(crate) fn position(&self, index: LogIndex) -> Option<Position> {
         if index == LogIndex::ZERO {
             return Some(Position::default());
@@ -174,8 +174,9 @@ impl Entries {
         before_bytes - self.len_bytes
     }
 
-    /// Drops the oldest entries below `index` while `bytes_max` is exceeded, and those below `everywhere`, which no
-    /// member will request: memory that is reused soon is much cheaper than fresh memory.
+    /// Drops entries below `index`, oldest first: while `bytes_max` is exceeded, and also those below `everywhere`,
+    /// which every member has. Freeing those early pays, because memory that is reused soon is much cheaper than fresh
+    /// memory.
     pub(crate) fn trim(&mut self, index: LogIndex, everywhere: LogIndex, bytes_max: usize) {
         while let Some(oldest) = self.entries.front() {
             let is_wanted = self.len_bytes <= bytes_max && oldest.index >= everywhere;

@@ -1,4 +1,7 @@
 //! The follower's side of replication: handling appends.
+//!
+//! A follower takes entries only from a ballot at least as high as its promise, and only if its log has the entry that
+//! precedes them. Otherwise it tells the primary where to retry. It acknowledges entries once they are on its disk.
 
 use super::{ROUND_MAX, Replicator, Role};
 use crate::ids::{Ballot, LogIndex, ReplicaId};
@@ -7,6 +10,8 @@ use crate::output::{Event, Output};
 use crate::record::{Entry, Position};
 
 impl Replicator {
+    /// Handles entries or a heartbeat. `previous` is the position before the first entry; a quorum has the log up to
+    /// `committed`, and every member up to `everywhere`.
     pub(super) fn handle_append(
         &mut self,
         from: ReplicaId,
@@ -31,12 +36,14 @@ impl Replicator {
             self.disk.promise(ballot);
             self.clock_sent = None;
         }
+
         let positions = std::iter::once(previous).chain(entries.iter().map(Entry::position));
         if let Some(index) = self.contradiction(positions) {
-            // The promise above has ended any ballot of its own.
+            // If this replica was primary or candidate, the promise above has ended its ballot.
             self.step_down(self.now);
             return self.note_contradiction(ballot, index);
         }
+
         if !matches!(self.role, Role::Follower) || self.primary != Some(from) {
             self.become_follower(Some(from));
         }
@@ -44,6 +51,7 @@ impl Replicator {
         self.withdraw_skip_request();
         self.expect_primary();
         self.send_clock(from);
+
         if !self.matches(previous) {
             let last = self.entries.last().index;
             // Entries from the ballot of the mismatch probably mismatch too; committed entries cannot.
@@ -55,13 +63,16 @@ impl Replicator {
             let refusal = Message::AppendRefused { ballot, previous, retry_after, incarnation };
             return self.send_when_durable(from, refusal);
         }
+
         let has_no_entries = entries.is_empty();
         let Some(matched) = self.take_entries(from, previous.index, entries) else { return };
         if self.too_far_behind.is_some_and(|first| matched >= first) {
             self.too_far_behind = None;
         }
+        // Beyond `matched`, this log may still hold entries that differ from the primary's.
         self.committed = self.committed.max(committed.min(matched));
         self.everywhere = self.everywhere.max(everywhere.min(self.committed));
+
         if has_no_entries && self.has_acknowledged_lately(ballot, matched) {
             return;
         }
@@ -70,8 +81,9 @@ impl Replicator {
         self.send_when_durable(from, Message::Appended { ballot, matched, incarnation });
     }
 
-    /// Updates of the commit index need no answer. Heartbeats do: the answer shows that this voter is alive, and stands
-    /// in for one that was lost.
+    /// True if the same acknowledgement was sent less than half a heartbeat interval ago. This saves answers to mere
+    /// updates of the commit index. Heartbeats are still answered, which shows that this voter is alive and makes up
+    /// for a lost acknowledgement.
     fn has_acknowledged_lately(&self, ballot: Ballot, matched: LogIndex) -> bool {
         self.acknowledged.is_some_and(|(acked_ballot, acked, at)| {
             (acked_ballot, acked) == (ballot, matched) && self.now.ms_since(at) < self.timing.heartbeat_ms / 2
@@ -85,6 +97,7 @@ impl Replicator {
         }
     }
 
+    /// Notes that this replica needs a state transfer, because another has dropped its entries below `first`.
     pub(super) fn become_too_far_behind(&mut self, first: LogIndex) {
         if self.too_far_behind.replace(first).is_none() {
             let event = Event::FollowerNeedsTransfer { replica: self.me, from: self.entries.last().index.next() };
@@ -115,8 +128,8 @@ impl Replicator {
         }
     }
 
-    /// True if this log has the primary's entry there: then all before it agree too. Committed entries are the same in
-    /// all logs, also those that have left this memory.
+    /// True if this log has the primary's entry at `previous`, in which case all earlier entries agree too. Committed
+    /// entries are the same in all logs, so they match even if they are no longer in memory.
     fn matches(&self, previous: Position) -> bool {
         previous.index <= self.committed || self.entries.position(previous.index) == Some(previous)
     }

@@ -1,8 +1,8 @@
 //! Halting before an entry that the machine cannot execute, and skipping that entry by consensus.
 //!
-//! A halted replica's log is sound, so it goes on voting and acknowledging: a voter that can execute the entry may need
-//! it for a quorum. It does not lead, except to commit a [`Record::Skip`]. That record lies behind the entry that it
-//! names, so every replica looks ahead in its log before it applies anything.
+//! A halted replica's log is sound, so the replica goes on voting and acknowledging: a voter that can execute the entry
+//! may need it for a quorum. It does not lead, except to commit a [`Record::Skip`] at an operator's request. That
+//! record comes later in the log than the entry that it names, so every replica looks ahead before it applies anything.
 
 use super::{Replicator, Role};
 use crate::core::SkipRefused;
@@ -25,6 +25,7 @@ pub(super) struct Halt {
 impl Replicator {
     pub(crate) fn halt_before(&mut self, index: LogIndex) {
         self.halt = Some(Halt { index, requested_until: None });
+        // The entry was being applied, so it is committed, even if the commit index on disk is older.
         self.committed = self.committed.max(index.min(self.disk.durable()));
     }
 
@@ -42,6 +43,7 @@ impl Replicator {
         self.skipped().any(|skipped| skipped == index)
     }
 
+    /// True if the log holds a `Skip` of the entry, committed or not.
     fn has_skip_record(&self, index: LogIndex) -> bool {
         self.entries.skips().iter().any(|skip| skip.target == index)
     }
@@ -52,7 +54,7 @@ impl Replicator {
         (self.halted() == Some(index) || self.has_skip_record(index)) && !self.is_skipped(index)
     }
 
-    /// True if this replica could do nothing as primary.
+    /// True if this replica could do nothing as primary: it is halted, and has no skip to append or to commit.
     pub(super) fn is_stuck(&self) -> bool {
         self.halted().is_some_and(|index| !self.is_skip_requested() && !self.has_skip_record(index))
     }
@@ -84,7 +86,8 @@ impl Replicator {
         Ok(())
     }
 
-    /// Another primary may execute the entry and acknowledge it, so a later election must not skip it.
+    /// Ends the request to skip. This is necessary when another primary is heard: that one may execute the entry and
+    /// acknowledge it, so a later election must not skip it.
     pub(super) fn withdraw_skip_request(&mut self) {
         if let Some(halt) = &mut self.halt {
             halt.requested_until = None;

@@ -1,4 +1,8 @@
 //! Adjusts the log when a state transfer replaces the local state.
+//!
+//! A state transfer copies another replica's state as of one entry, which its header (`copied`) carries. If the local
+//! log has that entry, the log is kept; otherwise it restarts with that entry. The state is replaced on disk before the
+//! log, so a replica that crashes in between finishes the job at its next start.
 
 use std::sync::Arc;
 
@@ -28,8 +32,8 @@ impl Replicator {
         self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
-    /// Promises a ballot, such as a state transfer's: a replica that knows what was committed in it must not help a
-    /// lower ballot decide otherwise.
+    /// Raises the promise to `ballot`. A replica that installs what was committed in a ballot must not help a lower
+    /// ballot to decide otherwise.
     pub(super) fn promise_at_least(&mut self, ballot: Ballot) {
         if ballot > self.promised {
             self.promised = ballot;
@@ -50,14 +54,16 @@ impl Replicator {
         if self.entries.position(index) != Some(copied.entry.position()) {
             Record::decode(&copied.entry.record)?;
             self.entries = Entries::begin_at(copied.entry.clone());
-            // Later committed entries went with the log; after a forced membership the group may have other entries
-            // there.
+            // The commit index may go back: later committed entries were discarded with the log, and after a forced
+            // membership the group may have other entries there.
             (self.committed, self.everywhere) = (index, self.everywhere.min(index));
             self.finish_install(copied);
+            // A read from disk that is under way returns entries of the discarded log.
             if let Some(reading) = &mut self.reading {
                 reading.through = LogIndex::ZERO;
             }
         }
+
         if !matches!(self.role, Role::Follower) {
             self.become_follower(None);
         }

@@ -1,8 +1,12 @@
 //! Membership changes: one voter at a time, by a record that counts as soon as it is in a log.
 //!
-//! Any quorum before a change shares a voter with any quorum after it. For that, the change before must be committed,
-//! and the primary must have committed something in its own ballot: else a membership of an earlier ballot may be alive
-//! somewhere of which this log knows nothing, two changes away.
+//! Any quorum before such a change shares a voter with any quorum after it. That is safe only while no two memberships
+//! in use are two changes apart. So a primary waits until the previous change is committed, and until it has committed
+//! an entry of its own ballot. Without the latter, another log could still hold an earlier primary's uncommitted
+//! change.
+//!
+//! A group that has lost its quorum can be *forced*: an operator makes one replica, the *survivor*, its only voter,
+//! without consensus. This file also has the primary's hand-over, and starts and ends its state transfers.
 
 use std::sync::Arc;
 
@@ -27,8 +31,10 @@ const FORCED_ROUNDS: u64 = 1 << 40;
 /// The progress of a state transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
+    /// No transfer has been started yet.
     Possible,
     UnderWay,
+    /// A transfer has ended, and the next may not start before this time.
     NotBefore(Time),
 }
 
@@ -59,9 +65,11 @@ impl Replicator {
             && !self.is_older_than_forced(self.promised)
     }
 
-    /// True if this ballot follows a forced membership that this log lacks. The voters that were given up may still be
-    /// a quorum among themselves, and with a higher ballot they would undo all that the survivor has done since.
+    /// True if this ballot follows a forced membership that this log lacks. Such a replica must not lead: the voters
+    /// that were given up may still be a quorum among themselves, and with a higher ballot they would undo all that the
+    /// survivor has done since.
     pub(super) fn is_older_than_forced(&self, ballot: Ballot) -> bool {
+        // Each force adds `FORCED_ROUNDS` to the round, so the quotient counts the forces.
         self.entries.last().ballot.round / FORCED_ROUNDS < ballot.round / FORCED_ROUNDS
     }
 
@@ -73,10 +81,14 @@ impl Replicator {
     pub(super) fn follow_membership(&mut self) {
         let membership = Arc::clone(self.memberships.latest());
         self.clocks.follow(&membership, self.me);
+
+        // A replica that was removed may have been added again.
         let is_back = |by: &Membership| membership.version > by.version && membership.has(self.me, self.incarnation);
         if self.expelled.as_ref().is_some_and(is_back) {
             self.expelled = None;
         }
+
+        // On a primary, the members that stay keep their replication progress.
         let (me, now, committed) = (self.me, self.now, self.committed);
         let end = self.entries.last().index.next();
         let Role::Primary(primary) = &mut self.role else { return };
@@ -93,13 +105,17 @@ impl Replicator {
             };
             primary.followers.push(follower);
         }
+
         let own = usize::from(membership.is_voter(me, self.incarnation));
         primary.choose_spares(membership.quorum_size().saturating_sub(own));
     }
 
-    /// Handles a committed membership reported by another replica.
+    /// Handles a committed membership reported by another replica. If it shows that this replica was removed, the
+    /// replica becomes *expelled*, and stops leading and voting. Otherwise a newer membership only tells it whom else
+    /// to ask.
     pub(crate) fn handle_members(&mut self, members: &Membership) {
-        // An uncommitted membership in the local log may have been superseded by another with the same version.
+        // Only a higher version in the local log refutes the report. An uncommitted membership of the same version may
+        // have been superseded by the reported one.
         let is_refuted =
             self.membership().version > members.version && self.membership().has(self.me, self.incarnation);
         let is_news = members.version > self.committed_membership().version
@@ -113,6 +129,7 @@ impl Replicator {
             }
             return;
         }
+
         self.expelled = Some(members.clone());
         self.outputs.push_back(Output::Event(Event::Expelled { version: members.version }));
         if !matches!(self.role, Role::Follower) {
@@ -132,6 +149,7 @@ impl Replicator {
         if self.memberships.is_changing(self.committed) {
             return Err(ChangeRefused::UnderWay);
         }
+
         let next = self.membership().changed(change)?;
         if let MemberChange::Promote { replica } = change {
             self.check_promotion(replica)?;
@@ -141,6 +159,7 @@ impl Replicator {
         if is_other {
             self.check_quorum_of(&next)?;
         }
+
         let appended = self.append(Record::Config { membership: Arc::new(next) });
         // If the primary removes itself, the remaining quorum may already have entries that are not yet committed.
         self.advance_committed();
@@ -152,6 +171,7 @@ impl Replicator {
         primary.followers.iter().find(|follower| follower.member.replica == replica)
     }
 
+    /// Fails unless the learner has answered recently and is nearly up to date.
     fn check_promotion(&self, replica: ReplicaId) -> Result<(), ChangeRefused> {
         let follower = self.follower(replica).ok_or(ChangeRefused::NotAMember(replica))?;
         if self.now.ms_since(follower.heard) >= 3 * self.timing.heartbeat_ms {
@@ -163,8 +183,8 @@ impl Replicator {
         if is_lagging { Err(ChangeRefused::Lagging { behind }) } else { Ok(()) }
     }
 
-    /// Fails unless a quorum of that membership answers. It counts from the moment it is logged, so without a quorum the
-    /// group could not even undo the change.
+    /// Fails unless a quorum of `membership` answers. A membership counts from the moment it is logged, so without a
+    /// quorum the group could not even undo the change.
     fn check_quorum_of(&self, membership: &Membership) -> Result<(), ChangeRefused> {
         let has_quorum = |counts: &dyn Fn(&Follower) -> bool| {
             let is_counted = |voter: &&Member| {
@@ -218,8 +238,8 @@ impl Replicator {
         self.become_follower(None);
     }
 
-    /// Lets the most advanced voter take over at once. Until it does, or a while has passed, this primary takes nothing
-    /// new.
+    /// Asks the most advanced live voter to take over at once, and returns it. Until it does, or an election timeout
+    /// has passed, this primary declines new commands.
     pub(crate) fn hand_over(&mut self, now: Time) -> Option<ReplicaId> {
         self.now = now;
         let timeout_ms = self.timing.election_timeout_ms;
@@ -229,6 +249,7 @@ impl Replicator {
             voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms && follower.other_disk.is_none());
         // Ties go to the voter that the operator prefers.
         let target = heard.rev().max_by_key(|follower| follower.matched)?.member.replica;
+
         primary.handing_over = Some((target, now.after_ms(timeout_ms)));
         let ballot = primary.ballot;
         self.send_appends();
@@ -251,11 +272,13 @@ impl Replicator {
         let membership = self.membership();
         let own = membership.member(self.me).filter(|member| member.incarnation == self.incarnation);
         let own = *own.ok_or(ForceRefused::NotAMember)?;
+
         let forced = membership.forced(own, keep);
         let round = self.promised.round.max(self.round_seen).saturating_add(FORCED_ROUNDS);
         if round > ROUND_MAX || forced.version <= membership.version {
             return Err(ForceRefused::Exhausted);
         }
+
         let ballot = Ballot { round, owner: Some(self.me) };
         self.expelled = None;
         self.promised = ballot;
@@ -278,6 +301,7 @@ impl Replicator {
         if !std::mem::replace(&mut follower.beyond_help, true) {
             self.outputs.push_back(Output::Event(Event::FollowerNeedsTransfer { replica, from }));
         }
+
         let may_send = match follower.transfer {
             Transfer::Possible => true,
             Transfer::UnderWay => false,
@@ -301,8 +325,10 @@ impl Replicator {
         if follower.transfer != Transfer::UnderWay {
             return;
         }
+
         follower.transfer = Transfer::NotBefore(now.after_ms(pause_ms));
         follower.awaits = follower.awaits.filter(|_| installed.is_some());
+        // Replication resumes after the installed entry, if this log still has it.
         if let Some(index) = installed.filter(|&index| index >= first && index <= last && index > follower.matched) {
             follower.search_at(index.next());
         }

@@ -1,9 +1,13 @@
 //! One group's replicated log: Multi-Paxos with a primary per ballot.
 //!
-//! The promise and the log are one durable thing: a voter answers for them only once they are on disk. A candidate
-//! adopts the most advanced log of a quorum of promises, starts its ballot with an entry of its own, and brings the
-//! followers' logs in line with its own by matching (ballot, index). An entry is committed when it is on a quorum's
-//! disks and an entry of the current ballot at or after it is too.
+//! A voter's *promise* is the highest ballot that it has accepted; it rejects lower ones. Promise and log are stored
+//! together, and a voter reports either only once it is on disk. A candidate adopts the most advanced log of a quorum
+//! of promises, starts its ballot with an entry of its own, and brings the followers' logs in line with its own by
+//! matching (ballot, index). An entry is committed when it is on a quorum's disks and an entry of the current ballot at
+//! or after it is too.
+//!
+//! This file has the state that all roles share, and dispatches the inputs. The roles are in `election.rs`,
+//! `primary.rs` and `follower.rs`.
 
 mod clocks;
 mod disk;
@@ -49,15 +53,15 @@ pub(crate) const ROUND_MAX: u64 = u64::MAX / 2;
 /// Factor by which the log may exceed its limits while a member receives a state transfer.
 const TRANSFER_LOG_FACTOR: u64 = 4;
 
-/// Entries that a follower keeps for slightly lagging members when it drops its log for lack of space. Few enough to be
-/// rewritten.
+/// Entries that a follower keeps for slightly lagging members when it drops its log for lack of space. They are few
+/// enough for `rewrite_kept` to copy.
 const FOLLOWER_TAIL_ENTRIES: u64 = 512;
 
 /// Bytes of one buffer for encoded records, and the remaining capacity below which a new one is allocated.
 const RECORD_ROOM: usize = 16 << 10;
 const RECORD_ROOM_MIN: usize = 512;
 
-/// A voter's log and its role in replicating it.
+/// A replica's log and its role in replicating it.
 #[derive(Clone, Debug)]
 pub(crate) struct Replicator {
     group: GroupId,
@@ -70,8 +74,8 @@ pub(crate) struct Replicator {
     expelled: Option<Membership>,
     /// A membership, reported by others, that is newer than the log's. Used to choose whom to ask, never for quorums.
     heard_of: Option<Membership>,
-    /// The end of the log that a campaign has fetched in part, and the last entry that it took. A fetch may take longer
-    /// than a campaign lasts, so the next one goes on from there.
+    /// The progress of a candidate's partial fetch of another voter's log: the end of that log, and the last entry
+    /// taken. A fetch may take longer than a campaign lasts, so the next campaign resumes from there.
     fetched: Option<(Position, Position)>,
     auto_replace: bool,
     founding_level: Level,
@@ -88,6 +92,7 @@ pub(crate) struct Replicator {
     /// The buffer into which a primary encodes records. They share it because they are created and dropped together.
     room: BytesMut,
     disk: Disk<DeferredAction>,
+    /// The oldest entry that can still be read back from disk; at least 1.
     first_on_disk: LogIndex,
     size: LogSize,
     committed: LogIndex,
@@ -112,8 +117,9 @@ pub(crate) struct Replicator {
     reader_reported: Option<(ReplicaId, Time)>,
     /// The oldest entry still available, if the entries that this voter needs were dropped.
     too_far_behind: Option<LogIndex>,
-    /// The ballot whose log contradicts what is committed here.
+    /// The last ballot whose log was found to contradict the entries committed here, so that each is reported once.
     contradicted: Option<Ballot>,
+    /// Set if the machine has failed on an entry; see `halt.rs`.
     halt: Option<Halt>,
     outputs: VecDeque<Output>,
     #[cfg(feature = "explore")]
@@ -157,6 +163,7 @@ struct PendingRead {
 impl Replicator {
     pub(crate) fn new(now: Time, config: &Config, durable: Durable, order: &OrderState) -> Result<Self, Error> {
         let applied = order.applied();
+        // Set if a crash has interrupted the installation of a state transfer. The log then restarts at its entry.
         let copied = order.copied().filter(|copied| install::is_unfinished(copied, &durable, applied));
         let first_on_disk = durable.first.max(LogIndex(1));
         let mut size = LogSize::new(config.limits.log_bytes_max, config.limits.log_entries_max);
@@ -168,6 +175,7 @@ impl Replicator {
         let last = entries.last();
         let genesis = Arc::new(Membership::genesis(config.voters()));
         let membership = Arc::clone(order.membership().unwrap_or(&genesis));
+
         let mut replicator = Replicator {
             group: config.group,
             me: config.replica,
@@ -210,6 +218,7 @@ impl Replicator {
             #[cfg(feature = "explore")]
             planted: None,
         };
+
         replicator.find_memberships();
         if let Some(copied) = copied {
             replicator.finish_install(copied);
@@ -217,7 +226,8 @@ impl Replicator {
         if let Some(copied) = order.copied() {
             replicator.promise_at_least(copied.ballot);
         }
-        // The preferred voter begins at once, the others leave it time.
+
+        // The first voter of the list probes at once. The others wait the longer the later they are in it.
         let rank = replicator.membership().voters().position(|voter| voter.replica == config.replica);
         let rank = rank.unwrap_or(1) as u64;
         if rank > 0 {
@@ -394,6 +404,7 @@ impl Replicator {
         entries
     }
 
+    /// Asks the driver to read entries back from disk. Only one read may be outstanding.
     fn read_log(&mut self, read_for: ReadPurpose, from: LogIndex) {
         self.reading = Some(PendingRead { read_for, from, through: self.disk.durable() });
         self.outputs.push_back(Output::ReadLog { from, bytes_max: self.limits.append_batch_bytes });
@@ -445,11 +456,13 @@ impl Replicator {
         }
     }
 
+    /// Becomes a follower of `primary`, or of no known primary, and restarts the election timeout.
     fn become_follower(&mut self, primary: Option<ReplicaId>) {
         let was_primary = matches!(self.role, Role::Primary(_));
         let had_hint = matches!(self.role, Role::Follower);
         let news = primary.is_some() && (primary != self.primary || !had_hint);
         self.role = Role::Follower;
+        // Without a new primary, the last one seen is remembered, unless that was this replica.
         if primary.is_some() || self.primary == Some(self.me) {
             self.primary = primary;
         }
@@ -547,6 +560,7 @@ impl Replicator {
         self.entries.last()
     }
 
+    /// The last unapplied `Single`, `Prepare`, `Commit` or `Finish`.
     pub(crate) fn last_unapplied_command(&self) -> Option<Position> {
         let has_command = |record: &Record| {
             matches!(
@@ -558,7 +572,7 @@ impl Replicator {
         self.entries.position(index)
     }
 
-    /// The entry at that index, if it is in memory: the last one applied is.
+    /// The entry at that index, if it is in memory. The last applied entry always is.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<Entry> {
         self.entries.get(index).cloned()
     }
@@ -577,6 +591,7 @@ impl Replicator {
     pub(crate) fn truncatable_below(&self) -> LogIndex {
         let last = self.entries.last().index;
         let too_many = self.size.cut(last, 1);
+        // Keep the entries that follow a state transfer, unless the log exceeds even the relaxed limits.
         let not_awaited =
             self.awaited().map_or(too_many, |from| too_many.min(from).max(self.size.cut(last, TRANSFER_LOG_FACTOR)));
         self.everywhere.max(not_awaited).min(self.applied)

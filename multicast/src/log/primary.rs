@@ -1,4 +1,14 @@
 //! The primary's side of replication: pipelined appends, commits, detecting a lost quorum, and handover.
+//!
+//! The primary sends entries without waiting for earlier ones to be acknowledged, up to a window of bytes per follower.
+//! A follower is in one of these situations:
+//!
+//! - Normally it gets new entries at once, from memory, or from disk if it lags.
+//! - After it has refused an append, the primary is *searching* for the last entry that both logs share. It sends only
+//!   empty appends, and goes further back with each refusal.
+//! - A voter beyond the fastest quorum is *spare*. Each append costs a flush and no commit waits for a spare voter or a
+//!   learner, so their entries are *gathered*: held back briefly to form larger batches.
+//! - If the entries that it needs were dropped, it is *beyond help* from the log, and gets a state transfer.
 
 use std::collections::VecDeque;
 
@@ -16,16 +26,16 @@ use crate::output::{Event, Output};
 use crate::record::{Entry, Position, Record};
 use crate::time::Time;
 
-/// A follower with more than the window divided by this under way has a backlog: by default 32 KiB.
+/// A follower has a backlog if its unacknowledged bytes exceed the window divided by this: by default 32 KiB.
 const BACKLOG_SHARE: usize = 256;
-/// With so many appends under way, a learner is far away or overloaded. It gets larger and fewer ones, also if its
-/// readers wait.
+/// With this many appends unacknowledged, a learner is far away or overloaded. It gets fewer and larger appends, even
+/// if its readers wait.
 const LEARNER_APPENDS: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
     pub(super) ballot: Ballot,
-    /// The entry that started the ballot: nothing before it is committed before it is.
+    /// The entry that started the ballot. This primary commits no earlier entry until this one is on a quorum.
     pub(super) start: LogIndex,
     pub(super) followers: Vec<Follower>,
     pub(super) heartbeat_due: Time,
@@ -47,25 +57,26 @@ pub(super) struct Primary {
 #[derive(Clone, Debug)]
 pub(super) struct Follower {
     pub(super) member: Member,
-    /// Its log equals this one up to here, on its disk.
+    /// The follower's log on disk equals the primary's up to this index.
     pub(super) matched: LogIndex,
-    /// The next entry to send it.
+    /// The next entry to send.
     next: LogIndex,
-    /// The position before `next`, if it has left this memory and was read back from disk.
+    /// The position before `next`, for when that entry is no longer in memory. Valid only if its index fits.
     anchor: Position,
-    /// The point where its log diverges is unknown: only empty appends are sent.
+    /// The point where the follower's log diverges is unknown, so only empty appends are sent.
     searching: bool,
     /// Last index and bytes of each append that it has not acknowledged.
     unacknowledged: VecDeque<(LogIndex, usize)>,
     unacknowledged_bytes: usize,
+    /// The commit index in the last append.
     committed_sent: LogIndex,
     /// Commits do not wait for this voter at present, as enough others are as fast.
     is_spare: bool,
-    /// When it was last sent entries.
+    /// When the follower was last sent entries.
     served: Option<Time>,
     /// Its entries are held back until this time, to form a larger batch.
     gathering: Option<Time>,
-    /// Used while it is a learner.
+    /// The rate limit on appends, which applies only to a learner.
     pub(super) pace: Pace,
     /// The follower needs entries that were dropped, and this has been reported.
     pub(super) beyond_help: bool,
@@ -77,9 +88,9 @@ pub(super) struct Follower {
     pub(super) other_disk: Option<(Incarnation, Time)>,
     /// When it was last sent anything; `None`: send something at once.
     sent: Option<Time>,
-    /// When it last answered. A voter that has not answered yet is given the time since this primary's election.
+    /// When the follower last answered. A voter that has not answered yet counts as heard at this primary's election.
     pub(super) heard: Time,
-    /// It has answered in this ballot.
+    /// The follower has answered in this ballot.
     pub(super) has_answered: bool,
 }
 
@@ -124,6 +135,7 @@ impl Follower {
         (self.transfer, self.awaits) = (Transfer::UnderWay, Some(from));
     }
 
+    /// Records that the follower has the log up to `matched`, and frees that part of its window.
     fn acknowledge(&mut self, matched: LogIndex) {
         self.matched = self.matched.max(matched);
         self.awaits = self.awaits.filter(|&from| self.matched < from);
@@ -157,6 +169,7 @@ impl Follower {
         self.gathering = until.filter(|&until| self.next <= last && until > now);
     }
 
+    /// Forgets all appends in flight, and continues at `next`.
     fn restart_at(&mut self, next: LogIndex) {
         self.next = next;
         self.unacknowledged.clear();
@@ -181,6 +194,7 @@ impl Primary {
             self.commit_unsent_since = None;
             return true;
         }
+
         let since = *self.commit_unsent_since.get_or_insert(now);
         let oldest_sent =
             self.followers.iter().filter(|follower| waits(follower)).map(|follower| follower.committed_sent).min();
@@ -203,6 +217,8 @@ impl Primary {
     /// switches regardless of its size, so spare voters get fewer and larger batches.
     pub(super) fn choose_spares(&mut self, needed: usize) {
         let voters = self.followers.iter().filter(|follower| follower.member.is_voter());
+        // Voters that are not spare keep their places. `wanted` counts the places that spare voters must fill, and
+        // `left` all places that are still open.
         let mut wanted = needed.saturating_sub(voters.filter(|follower| !follower.is_spare).count());
         let mut left = needed;
         for follower in &mut self.followers {
@@ -213,7 +229,7 @@ impl Primary {
         }
     }
 
-    /// Swaps a spare follower whose answer caused a commit with the slowest non-spare one.
+    /// Called when a spare follower's answer has caused a commit: it swaps places with the slowest non-spare voter.
     fn prefer(&mut self, faster: ReplicaId) {
         let prompt = |follower: &&mut Follower| follower.member.is_voter() && !follower.is_spare;
         let slowest = self.followers.iter_mut().filter(prompt).min_by_key(|follower| follower.matched);
@@ -237,6 +253,7 @@ struct AppendHeader {
 }
 
 impl AppendHeader {
+    /// Builds an `Append` for the follower, and records it as sent.
     fn append(self, follower: &mut Follower, previous: Position, entries: Vec<Entry>) -> Message {
         if let Some(last) = entries.last() {
             let bytes = entries.iter().map(Entry::len_bytes).sum();
@@ -287,6 +304,7 @@ impl Replicator {
         follower.next = follower.next.max(follower.matched.next());
         let is_matched = follower.matched >= first;
         follower.beyond_help &= !is_matched;
+
         let (is_spare, committed) = (follower.is_spare, self.committed);
         self.advance_committed();
         if let Role::Primary(primary) = &mut self.role
@@ -297,6 +315,7 @@ impl Replicator {
         }
     }
 
+    /// Handles a follower that lacks the entry at `previous`: searches further back, or starts a state transfer.
     pub(super) fn handle_append_refused(
         &mut self,
         from: (ReplicaId, Incarnation),
@@ -311,11 +330,17 @@ impl Replicator {
         if is_old {
             return;
         }
+
+        // The search cannot go back beyond the oldest entry on disk. If nothing was dropped, it can go back to index
+        // zero, where all logs match.
         let dropped = if first > LogIndex(1) { first } else { LogIndex::ZERO };
         if previous <= dropped {
             self.send(from.0, Message::TooFarBehind { ballot, first: dropped });
             return self.offer_transfer(from.0, retry_after.next());
         }
+
+        // The follower's hint is clamped: the search must move back, but not below what is known to match or was
+        // dropped.
         let retry_after = retry_after.min(last).min(LogIndex(previous.0 - 1)).max(follower.matched).max(dropped);
         follower.search_at(retry_after.next());
     }
@@ -354,13 +379,17 @@ impl Replicator {
             everywhere: self.everywhere,
             now: self.now,
         };
+
+        // Decide whose entries are gathered. None are during a hand-over, or while a command waits for them.
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
             follower.gather(last, self.now, &self.timing, self.level);
             follower.gathering =
                 follower.gathering.filter(|_| !is_handing_over && follower.next > primary.urgent_through);
         }
+
         let should_send_commit = primary.should_send_commit(self.committed, last, self.now);
+        // Where to read from disk, for the first follower that needs entries which are no longer in memory.
         let mut read_from: Option<LogIndex> = None;
         for follower in &mut primary.followers {
             let to = (self.group, follower.member.replica);
@@ -370,6 +399,8 @@ impl Replicator {
             // heartbeats.
             let last = if follower.member.is_voter() { last } else { self.committed };
             let is_member = follower.other_disk.is_none();
+
+            // An append needs the position of the entry before `next`, so that entry must be known or still on disk.
             let is_unknown = follower.previous(&self.entries).is_none();
             let is_dropped = if follower.searching {
                 follower.next <= first && is_unknown
@@ -381,6 +412,7 @@ impl Replicator {
                 // follower either has it or learns that it is too far behind.
                 follower.search_at(first.next());
             }
+
             while !follower.searching
                 && is_member
                 && follower.gathering.is_none()
@@ -403,10 +435,13 @@ impl Replicator {
             if sent {
                 follower.pace.note_append(self.now, &self.timing);
             }
+
+            // An empty append serves as heartbeat, as a step of the search, or to deliver the commit index.
             let is_behind = follower.gathering.is_none() && follower.committed_sent < header.committed;
             let is_news = !follower.searching && is_member && is_behind;
             if !sent && (follower.sent.is_none() || (is_news && should_send_commit)) {
-                // Every log agrees on the beginning, which serves as heartbeat for those far behind.
+                // If the preceding position is unknown, the append names index zero, which every log matches. It then
+                // serves only as a heartbeat.
                 let previous = follower.previous(&self.entries);
                 if previous.is_none() && follower.searching {
                     read_from = read_from.or(Some(LogIndex(follower.next.0 - 1)));
@@ -415,13 +450,15 @@ impl Replicator {
                 self.outputs.push_back(Output::Send { to, message });
             }
         }
+
         let may_read = self.reading.is_none() && !primary.read_failed;
         if let Some(from) = read_from.filter(|&from| may_read && from >= self.first_on_disk) {
             self.read_log(ReadPurpose::Followers(header.ballot), from);
         }
     }
 
-    /// Entries came back from disk, beginning with the one before what some follower needs.
+    /// Sends entries that were read back from disk to the followers that need them. If the read has failed, and `read`
+    /// is empty, those followers get a state transfer.
     pub(super) fn send_read_entries(&mut self, ballot: Ballot, read: &[Entry]) {
         let Role::Primary(primary) = &mut self.role else { return };
         if primary.ballot != ballot {
@@ -450,11 +487,13 @@ impl Replicator {
                 need_transfer.push((follower.member.replica, follower.next));
                 continue;
             }
+
             let before = LogIndex(follower.next.0 - 1);
             let found = read.iter().find(|entry| entry.index == before).map(Entry::position);
             let Some(previous) = known.or(found) else { continue };
             follower.anchor = previous;
             if follower.searching {
+                // The next `send_appends` probes with the position just found.
                 follower.sent = None;
             } else if let Some(at) = read.iter().position(|entry| entry.index == follower.next) {
                 let mut entries = read[at..].to_vec();
@@ -495,6 +534,7 @@ impl Replicator {
         matched.len().checked_sub(membership.quorum_size()).map(|at| matched[at])
     }
 
+    /// Runs once per heartbeat interval: checks the quorum and the local disk, and makes heartbeats due.
     pub(super) fn primary_timeout(&mut self) {
         let now = self.now;
         let Role::Primary(primary) = &mut self.role else { return };
@@ -503,6 +543,7 @@ impl Replicator {
         }
         primary.heartbeat_due = now.after_ms(self.timing.heartbeat_ms);
         primary.read_failed = false;
+
         let timeout_ms = self.timing.election_timeout_ms;
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
         let heard = voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms).count();
@@ -512,6 +553,7 @@ impl Replicator {
             // Cut off from the quorum: clients should look elsewhere.
             return self.become_follower(None);
         }
+
         // If the local disk stalls, the others can execute committed entries and this replica cannot.
         let durable = self.disk.durable();
         if self.committed <= durable || primary.flushed.0 != durable {
@@ -520,12 +562,14 @@ impl Replicator {
             self.hand_over(now);
             return self.become_follower(None);
         }
+
         let heartbeat_ms = self.timing.heartbeat_ms;
         for follower in &mut primary.followers {
             if follower.sent.is_some_and(|sent| now.ms_since(sent) + 1 >= heartbeat_ms) {
                 follower.sent = None;
             }
-            // Other heartbeats follow the entries, which may take long on a thin line. This one is valid in any order.
+            // An ordinary heartbeat queues behind the entries, which may take long on a slow link. This one names index
+            // zero, so it is valid in any order and may overtake them.
             if follower.unacknowledged_bytes > self.limits.append_window_bytes / BACKLOG_SHARE {
                 let (ballot, previous, entries) = (primary.ballot, Position::default(), Vec::new());
                 let message = Message::Append {
@@ -538,16 +582,19 @@ impl Replicator {
                 self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
             }
         }
+
         self.hand_over_if_due();
         self.maintain_membership();
     }
 
-    /// The operator wants the primary on the first voter of the list that can lead: an election may choose the farthest.
+    /// Asks a voter that precedes this one in the list to take over, once it has been up to date for `return_ms`. The
+    /// list is the operator's order of preference, whereas an election may choose the most distant voter.
     fn hand_over_if_due(&mut self) {
         let last = self.entries.last().index;
         let (now, return_ms, heartbeat_ms) = (self.now, self.timing.return_ms, self.timing.heartbeat_ms);
         let (me, membership) = (self.me, self.memberships.latest());
         let Role::Primary(primary) = &mut self.role else { return };
+
         let is_up_to_date = |follower: &Follower| {
             now.ms_since(follower.heard) < 3 * heartbeat_ms && follower.matched.0 + HAND_OVER_LAG_MAX >= last.0
         };
@@ -558,9 +605,11 @@ impl Replicator {
             primary.preferred_since = None;
             return;
         };
+
         primary.preferred_since.take_if(|(known, _)| *known != preferred);
         let (_, since) = *primary.preferred_since.get_or_insert((preferred, now));
         if now.ms_since(since) >= return_ms {
+            // Restart the wait, so that the request is repeated only after another `return_ms`.
             primary.preferred_since = Some((preferred, now));
             let ballot = primary.ballot;
             self.send(preferred, Message::TakeOver { ballot });
@@ -578,8 +627,13 @@ impl Replicator {
     pub(crate) fn unhurried(&self) -> DeferrableInputs {
         let Role::Primary(primary) = &self.role else { return DeferrableInputs::default() };
         let last = self.entries.last().index;
+        // The completion of a local write can wait if it would commit nothing, let nothing be applied, and release no
+        // deferred action.
         let would_commit = self.on_quorum(primary, last).is_some_and(|index| index > self.committed);
         let persisted = !would_commit && self.committed <= self.disk.durable() && self.disk.holds_nothing_back();
+
+        // Acknowledgements of committed entries can wait if every follower is a voter to which nothing is to be sent
+        // now.
         let is_quiet = |follower: &Follower| {
             let goes_on = !follower.searching && !follower.beyond_help && follower.other_disk.is_none();
             goes_on && follower.member.is_voter() && (follower.next > last || follower.gathering.is_some())
@@ -596,8 +650,8 @@ impl Replicator {
         }
     }
 
-    /// The longest log among the chosen followers, and when one that is not waiting for a state transfer last answered.
-    /// `None` if none is chosen.
+    /// Among the chosen followers: the highest `matched`, and the time of the latest answer from any that is not
+    /// waiting for a state transfer. `None` if no follower is chosen.
     pub(crate) fn best_of(&self, is_chosen: impl Fn(ReplicaId) -> bool) -> Option<(LogIndex, Time)> {
         let Role::Primary(primary) = &self.role else { return None };
         let chosen = primary.followers.iter().filter(|follower| is_chosen(follower.member.replica));

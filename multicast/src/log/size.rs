@@ -12,10 +12,11 @@ const MARKS: u64 = 64;
 pub(crate) struct LogSize {
     bytes_max: u64,
     entries_max: u64,
-    /// The last index of each range, and its bytes.
+    /// A *mark* ends a range of entries: the last index of each range, and its bytes.
     marks: VecDeque<(LogIndex, u64)>,
     /// Bytes after the last mark.
     open: u64,
+    /// The total of all ranges and `open`.
     bytes: u64,
 }
 

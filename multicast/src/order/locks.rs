@@ -1,4 +1,7 @@
-//! Keys of prepared commands.
+//! The locks of prepared commands. A multi-group command locks its keys from its `Prepare` until it executes or aborts.
+//!
+//! These locks do not exclude each other, since the sequencer orders conflicting commands. They tell readers and the
+//! machine which keys are about to change.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +34,7 @@ impl Locks {
         locks.filter(|(_, (_, mode))| mode.changes()).map(|(_, &(id, _))| id)
     }
 
+    /// The first command that will change the key, among those prepared up to `client_index`.
     pub(crate) fn blocking(&self, key: Key, client_index: LogIndex) -> Option<CommandId> {
         self.changing_up_to(key, client_index).next()
     }
@@ -44,6 +48,7 @@ impl Locks {
         self.changing_up_to(key, LogIndex(u64::MAX)).any(|other| other != id)
     }
 
+    /// All locks that will change their key, by key, each with the index of its `Prepare`.
     pub(crate) fn changing(&self) -> impl Iterator<Item = (Key, LogIndex, CommandId, Mode)> + '_ {
         let changing = self.locks.iter().filter(|(_, (_, mode))| mode.changes());
         changing.map(|(&(key, index), &(id, mode))| (key, index, id, mode))

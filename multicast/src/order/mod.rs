@@ -1,4 +1,19 @@
 //! The replicated state of ordering: what every replica of a group knows after the same prefix of its log.
+//!
+//! A command of one group executes when its `Single` record is applied. A command of several groups takes four records
+//! in each of its destinations:
+//!
+//! 1. `Prepare` locks its keys and fixes this group's proposed timestamp. The command is now *prepared*.
+//! 2. `Commit` fixes the final timestamp, and computes the *contribution*: this group's verdict, with the data that the
+//!    other destinations need.
+//! 3. `Finish` brings the others' contributions, unlocks the keys and executes the command. It is now *settled*.
+//! 4. `Forget` drops the timestamp and contribution, once no other destination can ask for them.
+//!
+//! A destination that will never prepare the command logs `Refuse`, and the others log `Abort`.
+//!
+//! The primary appends records before earlier ones are applied, and clients retry. So each record is checked against
+//! this state when it is applied, and has no effect if it does not fit. A command is recognised by its id and its
+//! *binding*, a hash of its content.
 
 #[cfg(feature = "explore")]
 mod explore;
@@ -42,9 +57,11 @@ pub struct OrderState {
     group: GroupId,
     applied: LogIndex,
     clock: Timestamp,
-    /// Shared with the contributions made since it last changed.
+    /// What a reader of this state must also see of other groups, and the group's moment. The `Arc` is shared with the
+    /// contributions made since it last changed.
     depends_on: Arc<VectorClock>,
     sessions: BTreeMap<SessionId, Session>,
+    /// The tombstones of sessions that are not open.
     ended: BTreeMap<SessionId, EndedSession>,
     prepared: ByCommand<PreparedCommand>,
     settled: ByCommand<SettledCommand>,
@@ -96,7 +113,7 @@ pub struct Contributed {
     pub earliest: Moment,
 }
 
-/// What the destinations of a command have told each other.
+/// What the destinations of a command have told each other, and what follows from it for the execution.
 struct Agreed {
     contributions: Contributions,
     moment: Moment,
@@ -127,13 +144,13 @@ pub(crate) enum Verdict {
 pub(crate) enum CommandStatus {
     /// The command is new and may be executed here.
     New,
-    /// Its keys are locked.
+    /// The command is prepared, and its keys are locked.
     Prepared,
     /// Executed or refused, and other destinations may still ask.
     Settled,
-    /// Executed, and every destination knows.
+    /// Executed with this outcome, and no other destination needs anything more about it.
     Executed(Bytes),
-    /// Given up for good.
+    /// Refused or aborted for good, as the session's stored reply says.
     Rejected(Rejection),
     /// The command must not be executed here.
     Refused(Refusal),
@@ -163,8 +180,9 @@ impl OrderState {
         }
     }
 
-    /// The first state of a group whose machine begins with rows from elsewhere. It looks like a state transfer, so a
-    /// member without those rows gets one too: the log lacks a first entry from which it could catch up.
+    /// The first state of a group whose machine begins with rows from elsewhere, as after a restore. The state looks
+    /// like the result of a state transfer, and the log has no first entry. A member without those rows thus cannot
+    /// catch up from the log, and gets a state transfer too.
     #[must_use]
     pub fn restored(group: GroupId, level: Level, moment: Moment) -> Self {
         let entry = Entry { index: LogIndex(2), ballot: Ballot::default(), record: Record::Noop.encode() };
@@ -220,6 +238,7 @@ impl OrderState {
                 (Change::Nothing, None)
             }
             Record::Beat { time_ns } => {
+                // Every beat begins a new moment, even if the primary's time has stood still or gone back.
                 self.raise_moment(Moment::of_second(Time(*time_ns)).max(self.moment().next()));
                 machine.beat(&Context { time_ns: *time_ns, ..self.context(self.clock) });
                 (Change::Nothing, None)
@@ -302,6 +321,7 @@ impl OrderState {
         }
     }
 
+    /// Applies a `Commit`, a `Yield` or a `CommitAlone`; `record` says which.
     fn apply_commit(
         &mut self,
         id: CommandId,
@@ -316,6 +336,8 @@ impl OrderState {
         if needs_contributions {
             return (self.contribute(id, timestamp, record, machine), None);
         }
+
+        // A command that needs no contributions executes now, and has no `Finish`.
         let Some(prepared) = self.remove_prepared(id) else { return (Change::Skipped(id), None) };
         self.merge_dependencies(&prepared.command.clock);
         let nothing =
@@ -325,6 +347,7 @@ impl OrderState {
         self.execute_prepared(id, prepared, committed, agreed, machine)
     }
 
+    /// Computes and stores this group's contribution to a prepared command, which keeps its locks.
     fn contribute(
         &mut self,
         id: CommandId,
@@ -339,6 +362,7 @@ impl OrderState {
         });
         let context = Context { is_contended, ..self.context(timestamp) };
         let Some(prepared) = self.prepared.get(id) else { return Change::Skipped(id) };
+
         let mut value = match record {
             Record::CommitAlone { .. } => machine.contribute_alone(&context, &prepared.command),
             Record::Yield { .. } => machine.veto(&context, &prepared.command),
@@ -347,6 +371,7 @@ impl OrderState {
         if value.len() > CONTRIBUTION_BYTES_MAX {
             value = Bytes::new();
         }
+
         let contribution = Contribution { value, index: context.index, depends_on };
         if let Some(prepared) = self.prepared.get_mut(id) {
             prepared.committed = Some(CommitState { timestamp, contribution });
@@ -355,6 +380,7 @@ impl OrderState {
         Change::Committed(id)
     }
 
+    /// Executes a committed command, provided that `foreign` has the contributions of all other destinations.
     fn apply_finish(
         &mut self,
         id: CommandId,
@@ -370,23 +396,29 @@ impl OrderState {
             return (Change::Skipped(id), None);
         };
         let Some(committed) = prepared.committed.take() else { return (Change::Skipped(id), None) };
+
         let mut values = Contributions::with_room(foreign.len() + 1);
         values.insert(own, committed.contribution.value.clone());
         self.merge_dependencies(&prepared.command.clock);
         let others = || foreign.iter().filter(|(group, _)| *group != own);
-        // Not from the command's clock, which may differ between the destinations.
+        // All destinations must compute the same moment, so it comes from the contributions. The command's clock may
+        // differ between the destinations.
         let mut moment = committed.contribution.depends_on.moment();
         for (group, theirs) in others() {
             moment = moment.max(theirs.depends_on.moment());
             values.insert(group, theirs.value.clone());
             self.merge_dependencies(&theirs.depends_on);
         }
+
+        // A reader of this state sees the command's effect. In the other destinations it must therefore wait for the
+        // command, which it does if its clock's effects cover their `Commit`s.
         let mut elsewhere = Vec::with_capacity(foreign.len());
         let depends_on = Arc::make_mut(&mut self.depends_on);
         for (group, theirs) in others() {
             elsewhere.push(Elsewhere { group, index: theirs.index });
             depends_on.advance_effects(group, theirs.index, id.session);
         }
+
         self.raise_moment(moment);
         self.execute_prepared(id, prepared, committed, Agreed { contributions: values, moment, elsewhere }, machine)
     }
@@ -404,6 +436,8 @@ impl OrderState {
         let context = Context { moment, ..self.context_of(committed.timestamp, &command) };
         let outcome = machine.execute(&context, &command, &contributions);
         self.store_reply(id, binding, Ok(outcome.clone()), command.acknowledged_below);
+
+        // Destinations that have not finished may still ask for this group's timestamp and contribution.
         let verdict = Verdict::Executed { timestamp: proposal, contribution: committed.contribution };
         self.settled.insert(id, SettledCommand { binding, groups: command.groups().collect(), verdict });
         self.dirty.insert(RowKey::Settled(id));
@@ -418,8 +452,11 @@ impl OrderState {
         if settled_before {
             return Change::Skipped(id);
         }
-        // Other destinations abort because this group never sent a timestamp, so it must never send one.
+
+        // The other destinations abort because this group has sent no timestamp, so it must never send one. The stored
+        // reply or the raised floor keeps the command from being prepared, even after its `Forget`.
         if self.sessions.contains_key(&id.session) {
+            // A `Refuse` record acknowledges no replies, hence the zero.
             self.store_reply(id, binding, Err(Rejection { by: self.group, reason }), 0);
         } else {
             self.raise_ended_floor(id);
@@ -558,11 +595,13 @@ impl OrderState {
         }
     }
 
-    /// Makes sure that a command's moment is at least that of its causes.
+    /// Raises the group's moment to that in the command's clock, so that a command's moment is at least that of its
+    /// causes.
     fn carry_moment(&mut self, command: &Command) {
         self.raise_moment(command.clock.moment().carried_to(self.moment()));
     }
 
+    /// Adds what a command's client or another destination has seen to the dependencies of this state.
     fn merge_dependencies(&mut self, seen: &VectorClock) {
         if seen.claims().next().is_none() {
             return;
@@ -574,7 +613,8 @@ impl OrderState {
                 depends_on.advance(group, index);
             }
         }
-        // Its own effects are kept: only they record that a command still locked here was seen executed elsewhere.
+        // The effects of this group are merged too: only they record that a command which is still locked here was seen
+        // executed elsewhere.
         for (group, _) in seen.iter_effects() {
             depends_on.merge_effects(seen, group);
         }
@@ -702,7 +742,7 @@ impl OrderState {
         self.locks.changing().map(|(key, index, id, _)| (key, index, id))
     }
 
-    /// The same locks, each with its mode.
+    /// The locks that block readers: key, index of the `Prepare`, mode. By key.
     pub fn lock_modes(&self) -> impl Iterator<Item = (Key, LogIndex, Mode)> + '_ {
         self.locks.changing().map(|(key, index, _, mode)| (key, index, mode))
     }

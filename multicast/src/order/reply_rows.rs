@@ -1,5 +1,8 @@
 //! Packs stored replies into rows. Most replies are dropped soon, so with one row each they would dominate a busy
 //! group's writes. All replies stored between two drains share a row, which is deleted with the last of them.
+//!
+//! A *drain* is a call of `drain_changes`, which hands the changed rows to the store. A row of replies is named by the
+//! applied index at its drain. It is not rewritten when one of its replies is dropped, so loading filters those out.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use super::rows::{DirtyRows, RowKey};
 use super::sessions::StoredReply;
 use crate::ids::{CommandId, LogIndex};
 
-/// Beyond this many rows, the oldest row's remaining replies move to the newest: a few unacknowledged replies must not
+/// With this many rows, the oldest row's remaining replies move to the newest: a few unacknowledged replies must not
 /// pin all that was stored with them.
 const ROWS_MAX: usize = 1024;
 /// Slack, in replies, before `fresh` is pruned.
@@ -21,7 +24,7 @@ pub(super) struct ReplyRows {
     fresh: Vec<CommandId>,
     /// The length of `fresh` after it was last pruned.
     fresh_known: usize,
-    /// By the log index as of which they were drained.
+    /// The rows, by the applied index at which each was drained.
     rows: BTreeMap<LogIndex, ReplyRow>,
 }
 
@@ -29,7 +32,7 @@ pub(super) struct ReplyRows {
 struct ReplyRow {
     /// The replies that were written into the row.
     replies: Vec<CommandId>,
-    /// How many of them are still live and assigned to this row.
+    /// How many of `replies` are still live and assigned to this row.
     left: usize,
 }
 
@@ -62,7 +65,7 @@ impl OrderState {
         }
     }
 
-    /// Puts replies that are in no row yet into one.
+    /// Assigns the replies that are in no row yet to the row of the applied index. Called at each drain.
     pub(super) fn gather_replies(&mut self) {
         let mut moved = std::mem::take(&mut self.reply_rows.fresh);
         self.reply_rows.fresh_known = 0;
@@ -72,6 +75,8 @@ impl OrderState {
             let is_left = |id: &CommandId| self.reply(*id).is_some_and(|stored| stored.row == Some(row));
             moved.extend(oldest.replies.into_iter().filter(is_left));
         }
+
+        // Assign the row to each reply that still exists. A reply that is listed twice is kept once.
         let row = self.applied;
         moved.retain(|id| {
             let session = self.sessions.get_mut(&id.session);

@@ -1,4 +1,8 @@
 //! The replicated state as rows of a key-value store: only rows that changed are written.
+//!
+//! Each part of the ordering state is one row, whose key is a letter followed by the part's id, if it has one. Applying
+//! an entry marks the keys that it changes as *dirty*. A *drain* encodes the present value of each dirty key, or
+//! deletes the row if that part no longer exists. Stored replies are batched, many to a row; see `reply_rows.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +22,12 @@ pub const ROW_VERSION: u8 = 4;
 /// Names one row. Its order is that of the encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowKey {
-    /// `b`: the header of the state transfer that this state came with. Each replica's own, so no part of the digest.
+    /// `b`: the header of the state transfer that this state came with. It differs between replicas, so the digest
+    /// leaves it out.
     Copied,
     /// `c`: the members, if they have changed since the founding.
     Members,
-    /// `e` session: it has ended.
+    /// `e` and a session: the tombstone of an ended session.
     Ended(SessionId),
     /// `f`: the entry of the last forced membership.
     Forced,
@@ -30,13 +35,15 @@ pub(super) enum RowKey {
     Skipped,
     /// `m`: applied index, clock, dependencies.
     Meta,
-    /// `o` id: settled, other destinations may ask.
+    /// `o` and a command id: an executed or refused command, kept while other destinations may ask for this group's
+    /// timestamp, contribution or refusal.
     Settled(CommandId),
-    /// `p` id: prepared.
+    /// `p` and a command id: a multi-group command that holds its locks here.
     Prepared(CommandId),
-    /// `r` index: replies, by the index as of which they were written down.
+    /// `r` and a log index: the batch of replies that was drained at that applied index.
     Replies(LogIndex),
-    /// `s` session: where it began, its floor.
+    /// `s` and a session: the index at which the session was opened, and its *floor*, the sequence below which its
+    /// client needs no replies and nothing executes any more.
     Session(SessionId),
     /// `v`: the level, if it is above the first.
     Level,
@@ -82,6 +89,7 @@ impl DirtyRows {
         }
     }
 
+    /// Sorts the keys and removes duplicates.
     fn tidy(&mut self) {
         self.keys.sort_unstable();
         self.keys.dedup();
@@ -205,15 +213,19 @@ impl OrderState {
                 }
                 RowKey::Prepared(id) => {
                     let prepared: PreparedCommand = decode_value(&value)?;
+                    // The binding, a hash of the command, is cached in memory and not stored in the row.
                     let binding = prepared.command.binding();
                     state.prepared.insert(id, PreparedCommand { binding, ..prepared });
                 }
             }
         }
+
+        // Replies belong to sessions, so they are loaded once all sessions are known.
         for (row, replies) in replies {
             state.load_replies(row, replies)?;
         }
-        // In the order in which they were locked, as on a replica that never restarted.
+
+        // Locks have no rows. They are rebuilt in the order of the `Prepare`s, as on a replica that never restarted.
         let mut prepared: Vec<&PreparedCommand> = state.prepared.unsorted().map(|(_, prepared)| prepared).collect();
         prepared.sort_by_key(|prepared| prepared.index);
         for prepared in prepared {
@@ -223,13 +235,16 @@ impl OrderState {
         Ok(state)
     }
 
-    /// Loads a row's live replies. The row may also hold replies that were dropped since it was written.
+    /// Loads the live replies of the row that was drained at the index `row`. The row may also hold replies that were
+    /// dropped since it was written.
     fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, StoredReply)>) -> Result<(), Error> {
         if row > self.applied || replies.iter().any(|(_, stored)| stored.index > row) {
             return Err(Error::CorruptRow(format!("row {row} contains replies to later entries")));
         }
+
         let mut kept = Vec::new();
         for (id, stored) in replies {
+            // A reply is obsolete if it was acknowledged, or belongs to an earlier session with the same id.
             let wants = |session: &&mut Session| id.sequence >= session.floor && stored.index > session.opened;
             let Some(session) = self.sessions.get_mut(&id.session).filter(wants) else { continue };
             if session.replies.insert(id.sequence, StoredReply { row: Some(row), ..stored }).is_some() {
@@ -237,7 +252,9 @@ impl OrderState {
             }
             kept.push(id);
         }
+
         if kept.is_empty() {
+            // The row is not registered in memory, so the next drain deletes it.
             self.dirty.insert(RowKey::Replies(row));
         } else {
             self.keep_row(row, kept);
@@ -275,6 +292,7 @@ impl OrderState {
         rows.chain(replies).fold(0, |hash, bytes| xxh3_64_with_seed(&bytes, hash))
     }
 
+    /// The encoded value of a row; `None` if the row does not exist in this state.
     fn row(&self, key: RowKey) -> Option<Vec<u8>> {
         match key {
             RowKey::Copied => self.copied.as_deref().map(encode_value),
@@ -299,6 +317,7 @@ impl OrderState {
 }
 
 fn encode_value<T: Serialize>(value: &T) -> Vec<u8> {
+    // The number is only the initial capacity, in bytes.
     let mut row = crate::record::room_for(ROW_VERSION, 160);
     crate::record::encode_behind(value, &mut row);
     row

@@ -1,4 +1,8 @@
 //! Sessions, which make a command execute once, however often and wherever it arrives.
+//!
+//! A client numbers its commands with a *sequence* within its session. The group stores each reply, and answers a retry
+//! from there. Each command also says below which sequence the client needs no more replies. That raises the session's
+//! *floor*: replies below the floor are dropped, and commands below it are refused.
 
 use std::collections::BTreeMap;
 
@@ -27,12 +31,12 @@ pub(crate) struct Session {
 pub(crate) struct EndedSession {
     /// The index at which the session ended.
     pub(crate) index: LogIndex,
-    /// Above every sequence of which this group had heard.
+    /// The floor of the session if it is reopened: above every sequence of which this group had heard.
     pub(crate) floor: u64,
 }
 
-/// Ended sessions that a group remembers; at the bound the one that ended first goes. A client that comes back with an
-/// id so old breaks the rule that ids are drawn anew.
+/// How many ended sessions a group remembers; beyond that, the oldest is forgotten. Only a client that reuses a session
+/// id, which is against the rules, could notice.
 const ENDED_MAX: usize = 16_384;
 
 /// A settled command of a session.
@@ -43,7 +47,7 @@ pub(crate) struct StoredReply {
     /// The index at which the command was settled. The result reflects that state, however late it is requested again.
     pub(crate) index: LogIndex,
     pub(crate) result: Result<Bytes, Rejection>,
-    /// The row that holds it, if one does.
+    /// The row that holds the reply, once it has been drained; see `reply_rows.rs`.
     #[serde(skip)]
     pub(super) row: Option<LogIndex>,
 }
@@ -76,7 +80,7 @@ impl OrderState {
         }
     }
 
-    /// The floor with which a session begins.
+    /// The floor with which a session begins: that of its tombstone, which is removed, or else zero.
     pub(super) fn first_floor(&mut self, id: SessionId) -> u64 {
         let floor = self.ended.get(&id).map_or(0, |ended| ended.floor);
         self.forget_ended(id);
@@ -95,7 +99,8 @@ impl OrderState {
     }
 
     /// True if the command's session leaves too many replies unacknowledged, counting what the command acknowledges.
-    /// (Its sequences say nothing: they run over all groups, so each group sees them with gaps of any width.)
+    /// The window counts replies and not sequences, because those run over all groups, so that each group sees them
+    /// with gaps of any width.
     pub(crate) fn session_is_full(&self, command: &Command) -> bool {
         self.leaves_unacknowledged(command, SESSION_WINDOW)
     }
@@ -106,7 +111,8 @@ impl OrderState {
         session.replies.len() >= count && session.replies.range(floor..).count() >= count
     }
 
-    /// Keeps the reply if the session is open and may ask for it again, and drops those that it needs no more.
+    /// Stores the reply if the session is open and its client may ask for it again. Then drops the replies below
+    /// `acknowledged_below`.
     pub(super) fn store_reply(
         &mut self,
         id: CommandId,

@@ -1,4 +1,11 @@
 //! Per-key queues that order waiting commands.
+//!
+//! Two commands conflict if they touch the same key in modes that do not commute. Conflicting commands must execute in
+//! the order of their timestamps. Each waiting command therefore has a *place* in the queue of each of its keys, and
+//! may proceed when no conflicting command has an earlier place. Until its timestamp is final, a command is queued at
+//! the largest proposal known, so its place can only move later.
+//!
+//! When a command leaves or moves, those that it may have blocked are *woken*: the sequencer checks them again.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,7 +18,7 @@ use crate::ids::{CommandId, GroupId, Timestamp};
 /// A waiting command's sort key: the lower bound of its timestamp, then its id.
 pub(super) type OrderKey = (Timestamp, CommandId);
 
-/// With one key for everything this is classic atomic multicast.
+/// The footprint of every command under `Config::classic`: all commands conflict, as in classic atomic multicast.
 const EVERYTHING: &[(Key, Mode)] = &[(Key(0), Mode::Write)];
 
 /// The conflict index of unfinished commands: prepared multi-group ones, and held single-group ones. Costs nothing
@@ -24,6 +31,7 @@ pub(super) struct Conflicts {
     pub(super) allows_overtaking: bool,
     /// The commands that wait at each key, in order.
     by_key: HashMap<Key, Queue, BuildWordHasher>,
+    /// Each queued command, with the timestamp of its place.
     waiting: HashMap<CommandId, (Timestamp, Arc<Command>), BuildWordHasher>,
     #[cfg(feature = "explore")]
     pub(super) planted: Option<crate::planted::Planted>,
@@ -103,12 +111,15 @@ impl Queue {
     fn wake_heads(&self, mode: Mode, wake: &mut VecDeque<CommandId>) {
         let Some(((_, head), head_mode)) = self.firsts().min() else { return };
         if mode == Mode::Write && self.adds.first().is_some() {
-            // These may be allowed to overtake the additions.
+            // Readers may be allowed to overtake the additions (see `blocker` of `Conflicts`), so all of them are
+            // woken.
             wake.extend(self.reads.iter().map(|(_, id)| id));
         }
         if !head_mode.conflicts(mode) {
             return;
         }
+
+        // Commands of the head's mode commute, so all that precede the first conflicting waiter are woken together.
         let alike = match head_mode {
             Mode::Read => &self.reads,
             Mode::Add => &self.adds,
@@ -182,6 +193,7 @@ impl Conflicts {
             return None;
         }
         let place = (timestamp, command.id);
+        // If the machine allows it, a single-group command that only reads a key waits for writes, not for additions.
         let overtakes_additions = self.allows_overtaking && !command.is_multi_group();
         footprint(self.group, self.classic, command).iter().find_map(|&(key, mode)| {
             let queue = self.by_key.get(&key)?;

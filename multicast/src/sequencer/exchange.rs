@@ -1,8 +1,16 @@
 //! The exchange of facts between the primaries of different groups.
 //!
+//! The destinations of a multi-group command need *facts* from each other: each one's proposed timestamp, then its
+//! contribution (its verdict, with the data that the others need), or else its refusal. Finally each says that the
+//! command is *closed*: it needs nothing more about it, so the others may forget it. Facts name a command by its id and
+//! its *binding*, a hash of its content.
+//!
 //! A primary sends each fact to the other destinations once, when it is committed. After that, a primary that lacks a
 //! fact asks for it, with back-off, and gets all of the other group's facts about the command. So no acknowledgements
 //! are needed, lost messages only cost time, and a new primary needs nothing but its log.
+//!
+//! The exception is a *forced* group, which an operator has continued without its quorum. It may have *lost* committed
+//! facts; `forced.rs` explains how the others get past that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,19 +32,20 @@ use crate::record::{Contribution, Record, Refusal, Rejection};
 /// Most commands for which early timestamps are kept. Evicted timestamps are requested later.
 const EARLY_MAX: usize = 4096;
 
-/// Commands per `Closed` message. While fewer are unfinished, each gets its own message.
+/// Most commands per `Closed` message. While fewer than this many are unfinished, each gets its own message.
 const CLOSED_BATCH: usize = 64;
 
 /// Most pending answers in `closing`. Further questions are dropped, and their senders repeat them.
 const CLOSING_MAX: usize = 1024;
 
-/// A foreign primary's proposals are taken beyond the limit for clients by this factor, as other groups wait for them.
+/// Another primary's proposals are accepted up to this multiple of the load limit for clients, because other groups
+/// wait for them.
 const FOREIGN_LOAD_FACTOR: usize = 2;
 
 /// A group that has no room for a command is asked again after this long, then after twice as long, and so on.
 const BUSY_AFTER_MS: u64 = 20;
 
-/// Timestamps that came before their command.
+/// Other groups' timestamps for a command that has not arrived here yet.
 #[derive(Clone, Debug)]
 pub(super) struct EarlyTimestamps {
     pub(super) binding: u64,
@@ -55,6 +64,7 @@ impl Sequencer {
                 self.heard(cx, from);
                 self.handle_facts(cx, from, facts);
             }
+            // The sender is not its group's primary, so it must not become the target of requests.
             Message::Relayed(facts) => self.handle_facts(cx, from, Facts { ask: false, ..facts }),
             Message::Closed { commands } => {
                 if commands.len() > CLOSED_BATCH {
@@ -86,6 +96,7 @@ impl Sequencer {
         self.run(cx);
     }
 
+    /// Notes that `from` has acted as its group's primary, so that requests go there.
     fn heard(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId)) {
         self.note_contact(cx);
         let pause_ms = self.timing.heartbeat_ms;
@@ -96,12 +107,15 @@ impl Sequencer {
         }
     }
 
+    /// Handles another group's request to prepare a command. A new command is prepared or refused by a log record; for
+    /// a known one the sender gets the facts.
     fn handle_propose(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), command: &Arc<Command>) {
         let (id, binding) = (command.id, command.binding());
         let concerns_both = command.footprint(self.group).is_some() && command.footprint(from.0).is_some();
         if !concerns_both || !is_well_formed(command) {
             return ignore(cx, from, "proposal that is malformed or not for this group");
         }
+
         let unknown_group = command.groups().find(|&group| !self.knows(group));
         if let Some(multi) = self.multis.get(id) {
             if multi.binding == binding {
@@ -117,6 +131,7 @@ impl Sequencer {
         if self.singles.contains_key(&id) {
             return;
         }
+
         match cx.order.command_status(id, binding) {
             // Overloaded, or a destination is still unknown. The command holds locks at the sender, so ask for a retry
             // sooner than the regular resend.
@@ -136,23 +151,26 @@ impl Sequencer {
             }
             CommandStatus::New => self.prepare(cx, command),
             CommandStatus::Refused(Refusal::UnknownSession) => self.refuse(cx, command, Refusal::UnknownSession),
-            // These never change again, so they need no record.
+            // The remaining refusals hold for every longer log too, so they need no record.
             CommandStatus::Refused(reason) => {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             CommandStatus::Rejected(rejection) => answer_rejected(cx, from, id, binding, rejection),
+            // This group has executed the command and forgotten its facts. After a force the sender may need them
+            // again, and would wait for ever.
             CommandStatus::Executed(_) if self.may_have_lost(cx, from.0) => self.refuse_lost(cx, from, id, binding),
             CommandStatus::Executed(_) => cx.send(from, Message::Facts(closed(id, binding))),
             CommandStatus::Prepared | CommandStatus::Settled => self.answer(cx, from, id, binding),
         }
     }
 
+    /// True if the load leaves room for a command that another group proposes.
     fn takes_foreign(&self, command: &Command) -> bool {
         self.load.commands < self.limits.in_flight_max * FOREIGN_LOAD_FACTOR
             && self.load.bytes + len_bytes(command) <= self.limits.in_flight_bytes_max * FOREIGN_LOAD_FACTOR
     }
 
-    /// The other group is alive and has no room: it is asked again soon, then less soon.
+    /// Handles `Busy`: the other group is alive but has no room, so the proposal is repeated with a short back-off.
     fn handle_busy(&mut self, cx: &mut CallContext<'_>, id: CommandId, binding: u64) {
         let resend_ms = self.timing.resend_ms;
         let Some(multi) = self.multis.get_mut(id) else { return };
@@ -164,6 +182,7 @@ impl Sequencer {
         self.rearm(id, cx.now, after_ms);
     }
 
+    /// Records another destination's facts, wakes or aborts the command accordingly, and answers if asked.
     fn handle_facts(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), facts: Facts) {
         let (id, binding) = (facts.id, facts.binding);
         if facts.timestamp.is_some_and(|timestamp| timestamp > TIMESTAMP_MAX) {
@@ -172,6 +191,9 @@ impl Sequencer {
         if facts.contribution.as_ref().is_some_and(|contribution| !is_reasonable(contribution)) {
             return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
+
+        // `is_forced`: this group or the sender was forced. `is_lost`: the facts hold a refusal that may be due to a
+        // force, and so may come even after all timestamps were known.
         let is_forced = self.may_have_lost(cx, from.0);
         let is_lost = facts.refused.is_some_and(|rejection| is_forced || self.may_have_lost(cx, rejection.by));
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
@@ -184,24 +206,28 @@ impl Sequencer {
             }
             return;
         };
+
         remote.closed |= facts.closed;
-        // A group that has lost its `Prepare` may log another; see `forced.rs`.
+        // A group that has lost its `Prepare` may log another, and so *restamp* the command. That aborts the command
+        // here or, after its `Commit`, makes `ask_about` tell the others to abort it; see `forced.rs`.
         let is_other = remote.timestamp.zip(facts.timestamp).is_some_and(|(known, told)| known != told);
         let is_restamped = is_forced && is_other;
         if multi.stage == Stage::Committing && facts.timestamp > Some(multi.bound) {
             multi.restamped_by = Some(from.0);
         }
+
         let wants_contribution = matches!(multi.stage, Stage::Preparing | Stage::Ordered | Stage::Committing);
         if facts.contribution.is_some() && remote.contribution.is_none() && wants_contribution {
             remote.contribution = facts.contribution;
             self.awake.push_back(id);
         }
         if is_lost && multi.stage == Stage::Committing && remote.contribution.is_none() {
-            // It is too late to abort, but a machine reads an empty contribution as a "no".
+            // It is too late to abort, but a machine treats an empty contribution as a refusal.
             let nothing = Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
             remote.contribution = Some(nothing);
             self.awake.push_back(id);
         }
+
         if let Some(timestamp) = facts.timestamp {
             self.learn_timestamp(id, from.0, timestamp);
         }
@@ -227,6 +253,7 @@ impl Sequencer {
             }
             return;
         }
+
         let command_status = cx.order.command_status(id, binding);
         match command_status {
             CommandStatus::Rejected(rejection) if facts.ask => answer_rejected(cx, from, id, binding, rejection),
@@ -234,7 +261,8 @@ impl Sequencer {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             CommandStatus::Settled if facts.ask => self.answer(cx, from, id, binding),
-            // The asker has committed, so this group had prepared the command.
+            // The asker has committed, so this group had prepared the command, and a force has undone that. The answer
+            // is a refusal (`true`).
             _ if facts.ask && facts.contribution.is_some() && self.group_to_blame(cx, from.0).is_some() => {
                 self.answer_when_confirmed(cx, from, (id, binding), true);
             }
@@ -256,10 +284,13 @@ impl Sequencer {
             return cx.send(from, Message::Facts(closed(id, binding)));
         }
         // Either the command is long forgotten, or a newer primary, unknown to this one, has prepared it and needs the
-        // facts that the other group would forget. Committing an entry in this ballot rules out the latter.
+        // facts that the other group would forget. Committing an entry in this ballot rules out the latter. The answer
+        // is then that the command is closed (`false`).
         self.answer_when_confirmed(cx, from, (id, binding), false);
     }
 
+    /// Appends a `Tick`, and defers an answer until that entry is applied; see `close_confirmed`. The answer is a
+    /// refusal if `is_refusal`, and otherwise says that the command is closed.
     fn answer_when_confirmed(
         &mut self,
         cx: &mut CallContext<'_>,
@@ -290,6 +321,7 @@ impl Sequencer {
         }
     }
 
+    /// Keeps a timestamp that has arrived before its command, for use when the command is prepared.
     fn keep_early(&mut self, from: GroupId, facts: &Facts) {
         let Some(timestamp) = facts.timestamp else { return };
         let fresh = || EarlyTimestamps { binding: facts.binding, timestamps: BTreeMap::new() };
@@ -329,12 +361,17 @@ impl Sequencer {
         }
     }
 
+    /// Asks `group` for its facts about a command, and sends this group's facts along.
     fn ask_about(&mut self, cx: &mut CallContext<'_>, id: CommandId, group: GroupId) {
         let Some(multi) = self.multis.get(id) else { return };
         let mut facts = self.released_facts(cx, id, multi.binding);
+        // This group has committed and cannot abort. If the command was restamped, it asks the others to abort.
         if facts.contribution.is_some() && multi.stage == Stage::Committing {
             facts.refused = multi.restamped_by.filter(|&group| self.may_have_lost(cx, group)).map(lost_by);
         }
+
+        // The request for a timestamp is the proposal itself, because the other group may never have received the
+        // command.
         let propose = multi.stage == Stage::Preparing;
         let command = multi.command.clone();
         if let Some(command) = command.filter(|_| propose) {
@@ -436,6 +473,7 @@ pub(super) fn own_facts(order: &OrderState, id: CommandId, binding: u64) -> Fact
     }
 }
 
+/// Facts that only say that this group needs nothing more about the command.
 fn closed(id: CommandId, binding: u64) -> Facts {
     Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: true, ask: false }
 }
