@@ -69,7 +69,7 @@ pub enum OpError {
     Errno(Errno),
     /// EEXIST, with the existing entry.
     Exists(Dirent),
-    /// The client's view was out of date. It retries with these facts, under a new sequence.
+    /// The client's view was out of date. The client retries with these corrections, as a new command.
     Stale(Vec<Fact>),
     /// The inode lives elsewhere now.
     Moved {
@@ -140,7 +140,7 @@ pub enum Done {
     },
     /// Unlinked or removed: what is left of the inode (`nlink` 0: gone or an orphan).
     Removed {
-        /// The inode after.
+        /// The inode after the removal.
         attr: Box<Attr>,
         /// See [`Done::directories`].
         directories: Vec<Attr>,
@@ -154,11 +154,12 @@ pub enum Done {
         /// See [`Done::directories`].
         directories: Vec<Attr>,
     },
-    /// A step was done: entries were copied ahead, or a policy was applied to pieces of a file.
+    /// One step of a long operation was done: a directory's entries were copied ahead of its move, or a policy was
+    /// applied to pieces of a file.
     Staged {
         /// The last cookie copied, or the end of the last piece.
         upto: u64,
-        /// No further ones exist at present.
+        /// No further entries or pieces exist at present.
         end: bool,
     },
     /// Inode numbers were set aside.
@@ -186,10 +187,12 @@ pub enum Done {
 }
 
 impl Done {
-    /// The directories whose entries or parent the update changed; none if another update was about to change one of
-    /// them too. Those in the answering group are as of the reply's index. Those in other groups are as they will be
-    /// once the update executes there, unless they change after that group's contribution. The other fields may hold
-    /// older attributes of a renamed directory.
+    /// The attributes of the directories whose entries or parent the update changed. The list is empty if another
+    /// update was about to change one of these directories too.
+    ///
+    /// Directories in the answering group are as of the reply's index. Directories in other groups are as they will be
+    /// once the update executes there, unless they change after that group's contribution (its part of the verdict).
+    /// The other fields may hold older attributes of a renamed directory.
     #[must_use]
     pub fn directories(&self) -> &[Attr] {
         match self {

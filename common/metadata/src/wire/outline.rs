@@ -1,5 +1,5 @@
-//! The names and inodes of each update, defined in one place. They determine how groups execute it, what clients cache
-//! of it, and what must finish before it.
+//! Lists, in one place, the names and inodes that each update refers to. This *outline* determines how groups execute
+//! the update, what clients cache of it, and what must finish before it.
 
 use multicast::Stake;
 use multicast::ids::GroupId;
@@ -42,7 +42,8 @@ impl<'a> NamedEntry<'a> {
 }
 
 impl FsOp {
-    /// What the loss of one group's part of this update would cost.
+    /// What is lost if `group` loses its part of this update after the other groups have executed theirs. The answer
+    /// decides how long the update waits for that part to reach a second region.
     #[must_use]
     pub fn stake(&self, group: GroupId) -> Stake {
         match self {
@@ -58,7 +59,7 @@ impl FsOp {
         }
     }
 
-    /// True if a name or an inode may leave another group for this one.
+    /// True if a name or an inode may leave another group for `group`.
     fn moves_into(&self, group: GroupId) -> bool {
         match self {
             FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => *to == group,
@@ -162,7 +163,10 @@ impl FsOp {
         };
         let links = |node: &NodeRef| i32::from(node.kind == FileKind::Directory);
         let reparents = from_parent.ino != to_parent.ino;
+        // A subdirectory counts as a link of its parent, so a directory that changes parents takes one link along.
         let arrive = if reparents { links(source) } else { 0 };
+
+        // The change of the old entry and the links that its directory gains, then the same two for the new entry.
         let (left, leave, arrived, arrive) = match (mode, target) {
             (RenameMode::Exchange, target) => {
                 let gained = if reparents { arrive - target.as_ref().map_or(0, links) } else { 0 };
@@ -179,6 +183,8 @@ impl FsOp {
                 (EntryChange::Remove, -arrive, EntryChange::Insert, arrive)
             }
         };
+
+        // A replaced target does not survive the rename; an exchanged target does.
         let exchanged = target.filter(|_| *mode == RenameMode::Exchange);
         let outlive = [Some(*source), exchanged].into_iter().flatten();
         Outline {

@@ -1,6 +1,9 @@
 //! The protocol between clients and nodes, on one framed channel per client and node.
 //!
 //! The order of a node's messages matters: a [`ToClient::Event`] precedes every reply that depends on it.
+//!
+//! A connection's *dialect* is its protocol version: the newest that both ends know. A *stream* is the sequence of
+//! events in which a replica tells a subscribed client its progress and the keys that have changed.
 
 use bytes::Bytes;
 use multicast::Elsewhere;
@@ -31,7 +34,7 @@ pub const DIALECT_OF_TRAFFIC: u16 = 5;
 pub const DIALECT_OF_WRITERS: u16 = 6;
 /// From this dialect on a node knows [`Request::ReportReads`].
 pub const DIALECT_OF_READS: u16 = 7;
-/// From this dialect on a survey tells past versions of files from present ones.
+/// From this dialect on a survey distinguishes past versions of files from present ones.
 pub const DIALECT_OF_PAST_PIECES: u16 = 6;
 
 /// A session with more open inodes sends no [`Holding`], and releases each removed inode by an update.
@@ -124,7 +127,7 @@ pub enum Request {
     Key {
         /// The subvolume.
         label: Label,
-        /// `None` for the one with which new blobs are encrypted.
+        /// `None` for the key with which new blobs are encrypted.
         version: Option<KeyVersion>,
         /// For a tenant whose clone has blobs of that subvolume.
         voucher: Option<Voucher>,
@@ -138,7 +141,7 @@ pub enum Request {
         /// What that update adds.
         growth: Amount,
     },
-    /// The bytes of files that a client's programs have moved since its last report. Nodes do not see those.
+    /// The bytes of files that a client's programs have moved since its last report. Nodes do not see that traffic.
     Traffic {
         /// The client's session, which need not be registered.
         session: SessionId,
@@ -160,14 +163,16 @@ pub enum Request {
     ReportReads(Vec<(GroupId, u32)>),
 }
 
-/// A session's promise that, of the inodes removed up to certain indexes, it needs none but those that it lists.
+/// A session's promise: of the inodes that were removed up to the indexes in `through`, it needs only those in `open`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holding {
     /// The session.
     pub session: SessionId,
-    /// The positions of its streams, read before `open`: it had dropped the names removed until then from its caches.
+    /// The positions of the session's streams, taken before `open` was listed. The session had dropped from its caches
+    /// all names that were removed up to these positions.
     pub through: Vec<(GroupId, LogIndex)>,
-    /// Its open inodes in all groups, since it may not know that one has moved. At most [`HOLDING_INODES_MAX`].
+    /// The session's open inodes in all groups, since it may not know that an inode has moved. At most
+    /// [`HOLDING_INODES_MAX`].
     pub open: Vec<InodeId>,
 }
 
@@ -186,10 +191,10 @@ pub enum ToClient {
     /// The levels of the groups that have replicas here. Sent first on a connection, and again before each `Alive`.
     /// Only where the connection's dialect is 2 or higher.
     Levels(Vec<(GroupId, Level)>),
-    /// For a tenant, before the reply that names their blobs.
+    /// Vouchers for a tenant, sent before the reply that names the blobs which they cover.
     Vouchers(Vec<Voucher>),
-    /// The generations of this node's replicas, before anything else from them. Only where the connection's dialect is 8
-    /// or higher.
+    /// The generations of this node's replicas, before anything else from them. Only where the connection's dialect is
+    /// 8 or higher.
     Generations(Vec<(GroupId, Generation)>),
 }
 
@@ -322,7 +327,7 @@ pub enum Reply {
     Operated(Operated),
     /// To `Introduce`.
     Introduced {
-        /// That of the node's access document. Another node may have a newer one.
+        /// The version of the node's access document. Another node may have a newer version.
         version: u64,
         /// After a denial the channel ends.
         result: Result<Box<Welcome>, Denial>,

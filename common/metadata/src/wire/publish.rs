@@ -1,4 +1,8 @@
-//! Whole files under conditions, and names in their order: what the S3 gateway and bulk copies need.
+//! Two things that the S3 gateway and bulk copies need: giving a name to a complete file in one conditional step
+//! (`Publish`), and listing a directory in the order of its names.
+//!
+//! An xattr that describes a file's content, such as a checksum, is *stamped*: its value begins with the file's
+//! identity and data version. Any later write thus outdates the value, although the writer knows nothing of the xattr.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -47,8 +51,8 @@ pub struct Replaced {
 pub enum Published {
     /// A file from [`crate::wire::op::FsOp::CreateNameless`].
     Nameless(NodeRef),
-    /// A new file in the directory's group, which must also be that of the replaced one: whether a blob may be
-    /// referred to depends on rows outside the footprint, so several groups could not agree on it.
+    /// A new file in the directory's group. A replaced file must live in that group too: whether a blob may be referred
+    /// to depends on rows outside the update's footprint (its declared keys), so several groups could not agree on it.
     New(Box<NewContent>),
 }
 
@@ -95,13 +99,13 @@ impl Publish {
         self.nameless().into_iter().chain(self.replaced.map(|replaced| replaced.node))
     }
 
-    /// The file that gets its first name, unless it is new.
+    /// The existing nameless file that gets its first name, if the update publishes such a file.
     #[must_use]
     pub fn nameless(&self) -> Option<NodeRef> {
         if let Some(Published::Nameless(node)) = self.file { Some(node) } else { None }
     }
 
-    /// The file that is created.
+    /// The file that the update creates, if it creates one.
     #[must_use]
     pub fn new_content(&self) -> Option<&NewContent> {
         if let Some(Published::New(content)) = &self.file { Some(content) } else { None }
@@ -138,12 +142,13 @@ pub fn unstamp<'a>(file: &Attr, stored: &'a [u8]) -> Option<(Stamp, &'a [u8])> {
     Some((stamp, value))
 }
 
-/// With the time of birth, because another cluster, or a restored one, has the same inode numbers.
+/// Identifies a file by its inode number and time of birth. The number alone would not do, because another cluster, or
+/// a restored one, has the same inode numbers.
 fn identity(file: &Attr) -> String {
     format!("{:x}.{:x}", file.ino.0, file.btime.0)
 }
 
-/// A page of a directory that is read in the order of its names. The default is the first, as long as it can be.
+/// Asks for a page of a directory in the order of its names. The default asks for the first page, with no limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageRequest {
     /// Only names that begin with this.
@@ -162,7 +167,7 @@ impl Default for PageRequest {
     }
 }
 
-/// One entry of such a page.
+/// One entry of the page that a `PageRequest` asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SortedEntry {
     /// The name.

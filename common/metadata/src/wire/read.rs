@@ -1,4 +1,7 @@
 //! Reads: answered by one replica of one group from its own state.
+//!
+//! A *level* is a group's feature version; some reads need a minimum. A *moment* is a logical time that names one
+//! consistent state of all groups.
 
 use bytes::Bytes;
 use multicast::Moment;
@@ -84,7 +87,7 @@ pub enum ReadOp {
         ino: InodeId,
         /// The owner within the session.
         owner: u64,
-        /// flock(2)'s space.
+        /// Tests the locks of flock(2) instead of the byte-range locks.
         flock: bool,
         /// The range.
         range: LockRange,
@@ -158,7 +161,7 @@ pub enum ReadOp {
     Touched {
         /// The earlier moment, which is left out.
         from: Moment,
-        /// The later one.
+        /// The later moment, which is included.
         to: Moment,
         /// From the previous page; empty for the first.
         position: Bytes,
@@ -183,7 +186,7 @@ pub enum ReadOp {
         /// The version that the client has.
         known: u64,
     },
-    /// Since when the groups are idle, from the global group. Requires level 6.
+    /// The times since which the groups have been idle, from the global group. Requires level 6.
     Activity,
     /// A page of the registry, from the global group. Requires level 7, as does the next.
     Registry {
@@ -227,7 +230,8 @@ impl ReadOp {
         ReadOp::At { moment, op: codec::encode_versioned(self) }
     }
 
-    /// For a read of the past that has no keys to wait for: the moment that its group must have closed.
+    /// For a read of the past that has no keys to wait for: the moment that its group must have closed first. Nothing
+    /// can execute at a closed moment any more.
     #[must_use]
     pub fn closed_moment(&self) -> Option<Moment> {
         match self {
@@ -289,7 +293,7 @@ pub enum ReadAnswer {
     /// To `Ancestors`: (directory, its parent), from the one asked for upwards; ends with the root or with the first
     /// directory whose parent lives elsewhere.
     Ancestors(Vec<(Dirent, InodeId)>),
-    /// To `TestLock`: the first one in the way.
+    /// To `TestLock`: the first conflicting lock, as its session, process id, kind and range.
     Lock(Option<(SessionId, u32, LockKind, LockRange)>),
     /// To `Usage`.
     Usage {
@@ -407,7 +411,8 @@ impl ReadAnswer {
         }
     }
 
-    /// Drops attached attributes whose key is `hidden`: an unfinished update that the reader may know of changes them.
+    /// Drops the attached attributes for whose key `hidden` returns true. A key is hidden while an unfinished update,
+    /// which the reader may know of, changes it.
     pub fn detach(&mut self, hidden: impl Fn(Key) -> bool) {
         let hide = |dirent: &Dirent, attr: &mut Option<Box<Attr>>| {
             if attr.is_some() && hidden(key_inode(dirent.ino)) {

@@ -1,5 +1,5 @@
 //! The encoding of a row's value: one version byte, then postcard. With [history](crate::rows::history) on, the rows of
-//! inodes have a *stamp* in between: the moment of their writing.
+//! inodes have a *stamp* in between: the moment (a logical time) at which they were written.
 //!
 //! Encoded values travel too: a session's owner, an inode's policy and the rows of a leased inode.
 

@@ -19,10 +19,13 @@ pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 /// Largest content of a blob, in bytes.
 pub const BLOB_BYTES_MAX: u32 = 4 << 20;
 
-/// An encrypted blob consists of frames with so many bytes of content, and so many more.
+/// An encrypted blob consists of frames. These are the bytes of content in a full frame, and the bytes of overhead that
+/// each frame adds.
 pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
 
+/// The low bits of `BlobId::sequence` that hold the writer's counter.
 const BLOB_COUNTER_BITS: u32 = 40;
+/// The low bits of an inode number that hold the group's counter.
 const COUNTER_BITS: u32 = 48;
 
 /// A global, permanent inode number: the group where the inode was born and that group's counter.
@@ -134,17 +137,20 @@ pub struct Attr {
     pub xattrs: u32,
 }
 
-/// Flags in [`Attr::rdev`] of a non-device: `atime` or `mtime` is in the next era.
+/// Flag in [`Attr::rdev`] of a non-device, as are the next four: `atime` is in the next era, 2^64 ns later.
 const ACCESSED_NEXT: u32 = 1;
+/// `mtime` is in the next era.
 const MODIFIED_NEXT: u32 = 2;
-/// Likewise: the inode's own data policy has `sync`.
+/// The inode's own data policy has `sync`.
 const WAITS_FOR_COPIES: u32 = 4;
-/// Likewise: the directory is a subvolume's root; it cannot be removed.
+/// The directory is a subvolume's root.
 const SUBVOLUME_ROOT: u32 = 8;
+/// The directory cannot be removed. A subvolume's root has this flag until `FsOp::Unprotect` clears it.
 const PROTECTED: u32 = 16;
-/// A bit of a directory's [`Attr::data_version`] that no count reaches.
+/// Marks a directory's [`Attr::data_version`] as provisional. No real count of changes reaches this bit.
 const PROVISIONAL: u64 = 1 << 62;
-/// The label lies above the flags. Devices have it in [`Attr::data_version`], which they do not use otherwise.
+/// The label lies above the flags in `rdev`. Devices have it in [`Attr::data_version`], which they do not use
+/// otherwise.
 const LABEL_SHIFT: u32 = 8;
 
 impl Attr {
@@ -172,7 +178,7 @@ impl Attr {
         !self.is_device() && self.rdev & SUBVOLUME_ROOT != 0
     }
 
-    /// Only for a new inode.
+    /// Sets the label. Only for a new inode, which has none yet.
     pub(crate) fn labelled(self, label: Label) -> Attr {
         match self.is_device() {
             true => Attr { data_version: label.0.into(), ..self },
@@ -180,7 +186,7 @@ impl Attr {
         }
     }
 
-    /// Only for a new directory.
+    /// Makes a new directory the protected root of the subvolume `label`.
     pub(crate) fn into_subvolume_root(self, label: Label) -> Attr {
         Attr { rdev: SUBVOLUME_ROOT | PROTECTED, ..self }.labelled(label)
     }
@@ -189,7 +195,7 @@ impl Attr {
         !self.is_device() && self.rdev & PROTECTED != 0
     }
 
-    /// Only for directories.
+    /// Allows the directory to be removed. Must not be called for other kinds.
     pub(crate) fn unprotect(&mut self) {
         self.rdev &= !PROTECTED;
     }
@@ -208,8 +214,9 @@ impl Attr {
         self.data_version.midpoint(self.size).saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)
     }
 
-    /// Marks a directory's attributes, read at `index`, as lacking a stalled change of its entries that the reader may
-    /// have seen. They get a version of their own, so that no client takes a cached listing for current.
+    /// Marks a directory's attributes, read at `index`, as possibly incomplete: a change of its entries waits for a
+    /// silent group, and the reader may have seen that change elsewhere. The attributes get a version of their own, so
+    /// that no client considers a cached listing current.
     pub fn make_provisional(&mut self, index: multicast::ids::LogIndex) {
         if self.kind == FileKind::Directory {
             self.data_version = PROVISIONAL | index.0;
@@ -222,7 +229,7 @@ impl Attr {
         self.kind == FileKind::Directory && self.data_version & PROVISIONAL != 0
     }
 
-    /// Only for files and directories.
+    /// Sets the flag behind `waits_for_copies`. Only for files and directories.
     pub(crate) fn set_waits_for_copies(&mut self, waits: bool) {
         self.rdev = if waits { self.rdev | WAITS_FOR_COPIES } else { self.rdev & !WAITS_FOR_COPIES };
     }
@@ -301,7 +308,7 @@ pub struct BlobId {
     pub origin: u16,
     /// The session that wrote it.
     pub writer: u64,
-    /// The label of the file for which it was written, above that session's own counter.
+    /// In the high bits the label of the file for which the blob was written, in the low bits the session's counter.
     pub sequence: u64,
 }
 
@@ -312,7 +319,8 @@ impl BlobId {
         u64::from(label.0) << BLOB_COUNTER_BITS | counter
     }
 
-    /// Chooses the blob's key, and the tenants who may fetch it. Older releases write [`Label::NONE`] everywhere.
+    /// The label, which determines the blob's encryption key and the tenants who may fetch it. Older releases write
+    /// [`Label::NONE`] everywhere.
     #[must_use]
     pub fn label(self) -> Label {
         Label((self.sequence >> BLOB_COUNTER_BITS) as u32)
@@ -324,7 +332,7 @@ impl BlobId {
         self.sequence & ((1 << BLOB_COUNTER_BITS) - 1)
     }
 
-    /// The bytes of files in this blob, if its object has `stored_len`.
+    /// The length of the blob's content, without the overhead of encryption, if its object has `stored_len` bytes.
     #[must_use]
     pub fn content_len(self, stored_len: u32) -> u32 {
         let (content, overhead) = FRAME_BYTES;

@@ -52,6 +52,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::CreateWritten { parent, name, ino, changes, .. } => {
             directory(*parent)?;
             entry_name(name)?;
+            // The number must be from the directory's group, and not from the range of creates across groups.
             if ino.birth_group() != parent.home || Birth::of_inode(*ino).is_some() {
                 return Err(Errno::Malformed);
             }
@@ -174,7 +175,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
     }
 }
 
-/// The chains of ancestors that a rename has to name.
+/// The chains of ancestors that a rename has to name, so that its groups can check that it creates no loop.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chains<'a> {
     /// From the new name's directory upwards, if the source is a directory that gets another parent.
@@ -205,8 +206,10 @@ pub(crate) fn rename_chains(op: &FsOp) -> Option<Chains<'_>> {
     rest.is_empty().then_some(chains)
 }
 
-/// Splits off the chain from `dir` to the root, or to where `known` goes on to the root: that part of the chain, the
-/// part of `known`, and what is left.
+/// Splits off the start of `ancestors` that leads from `dir` up to the root, or up to a directory of the chain `known`.
+///
+/// Returns that start, the part of `known` that continues it to the root, and the unused rest of `ancestors`. `None` if
+/// `ancestors` does not begin with such a chain.
 fn chain<'a>(
     dir: InodeId,
     known: &'a [Ancestor],
@@ -271,6 +274,7 @@ fn publish(publish: &Publish) -> Result<(), Errno> {
     }
     let replaced = publish.replaced.map(|replaced| replaced.node);
     let Some(new) = publish.new_content() else {
+        // The update must change something: it cannot remove no file, or replace a file with itself.
         let is_idle = publish.nameless().map(|node| node.ino) == replaced.map(|node| node.ino);
         return if is_idle { Err(Errno::Malformed) } else { Ok(()) };
     };
@@ -304,7 +308,7 @@ fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> 
         && ranges.is_sorted_by(|one, next| end(one) <= next.offset)
         && (ranges.is_empty() || bytes == u64::from(blob.id.content_len(blob.len)))
         && blob.id.content_len(blob.len) <= BLOB_BYTES_MAX
-        // Two policies and the origin.
+        // The regions of the group's policy and of the file's, and the blob's origin.
         && places.len() <= 2 * REGIONS_MAX + 1
         && places.is_sorted_by(|one, next| one < next);
     if is_valid { Ok(()) } else { Err(Errno::Malformed) }

@@ -1,4 +1,5 @@
-//! The values of rows that also travel, in contributions and in answers to reads.
+//! The values of rows that also travel between processes: in answers to reads, and in the *contributions* that the
+//! groups of a multi-group update exchange.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,10 +11,11 @@ use crate::wire::types::{Attr, BlobRange, Dirent, FileKind, TimeNs};
 pub struct InodeRow {
     /// The attributes that clients see.
     pub attr: Attr,
-    /// When its mtime was last set, whatever the value: updates that only add to a directory may execute in another
-    /// order than their times, and the newest must win.
+    /// The time of the update that last set the mtime, whatever value it set. Updates that only add to a directory may
+    /// execute in another order than that of their times, and the newest must win.
     pub modified: TimeNs,
-    /// A directory's last cookie. Of a file: zero as long as it has never had a name.
+    /// Of a directory: the last cookie (position in listings) that it gave to an entry. Of a file: zero as long as it
+    /// has never had a name.
     pub cookie_last: u64,
     /// How many extent rows a file has.
     pub extents: u64,

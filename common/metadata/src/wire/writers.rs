@@ -1,5 +1,5 @@
-//! Who updates which directories. Clients count that, because a write names no directory, and nodes keep the counts
-//! for `globalfs place advise`.
+//! Counts which regions update which directories, for `globalfs place advise`. Clients do the counting, because a write
+//! names no directory. They report the counts to nodes, which keep them.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ const REGION_BYTES_MAX: usize = 63;
 /// A region's updates in and below a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Site {
-    /// The directory after its ancestors, which stand for it once it is removed. The root is left out, and for a tenant
-    /// all that is above its subvolume.
+    /// The directory's ancestors from the top down, then the directory itself. Once the directory is removed, its
+    /// ancestors stand for it. The root is left out, and for a tenant all that is above its subvolume.
     pub directories: Vec<InodeId>,
     /// The writers' region.
     pub region: String,
@@ -36,7 +36,7 @@ pub struct Site {
 pub struct Writers(BTreeMap<Site, u64>);
 
 impl Writers {
-    /// Adds to a row, unless that exceeds a limit.
+    /// Adds `updates` to the site's count. Ignores a site that is too deep, or whose region's name is too long.
     pub fn add(&mut self, site: Site, updates: u64) {
         if site.directories.len() <= LEVELS_MAX && site.region.len() <= REGION_BYTES_MAX {
             let count = self.0.entry(site).or_default();
@@ -54,7 +54,8 @@ impl Writers {
         self.0.iter().map(|(site, updates)| (site, *updates))
     }
 
-    /// Adds the smallest rows to those of their parents until at most `rows_max` are left. Drops those of the root last.
+    /// Merges the rows with the fewest updates into those of their parent directories, until at most `rows_max` are
+    /// left. Rows of the root have no parent: they are dropped, but only after all other rows are merged.
     pub fn shrink(&mut self, rows_max: usize) {
         while self.0.len() > rows_max {
             let mut smallest = Vec::from_iter(self.rows().map(|(site, updates)| (updates, site.clone())));

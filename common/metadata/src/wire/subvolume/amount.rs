@@ -1,4 +1,4 @@
-//! The two things that quotas count.
+//! Amounts and limits of the two things that quotas count: bytes and inodes.
 
 use std::iter::Sum;
 use std::ops::{Add, Neg, Sub};
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::types::Attr;
 
-/// Bytes and inodes. Arithmetic treats each by itself, and saturates. One preallocated file can fill 63 bits.
+/// Bytes and inodes. Arithmetic treats the two separately, and saturates. The counts have 128 bits because one
+/// preallocated file can fill 63.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {
     /// Allocated bytes.
@@ -22,7 +23,7 @@ impl Amount {
     /// An empty inode.
     pub const INODE: Amount = Amount::new(0, 1);
 
-    /// So many bytes and inodes.
+    /// This many bytes and inodes.
     #[must_use]
     pub const fn new(bytes: i128, inodes: i128) -> Amount {
         Amount { bytes, inodes }
@@ -33,19 +34,19 @@ impl Amount {
         Amount::new(attr.allocated.into(), 1)
     }
 
-    /// True if there is enough of each thing that is needed at all.
+    /// True if `self` is at least `need`, in bytes and in inodes. A negative count in `self` is taken as zero.
     #[must_use]
     pub fn covers(self, need: Amount) -> bool {
         (self.max(Amount::ZERO) - need).deficit() == Amount::ZERO
     }
 
-    /// Bytes and inodes, for display.
+    /// Bytes and inodes, clamped to the range of `u64`, for display.
     #[must_use]
     pub fn clamped(self) -> (u64, u64) {
         [self.bytes, self.inodes].map(|count| u64::try_from(count.max(0)).unwrap_or(u64::MAX)).into()
     }
 
-    /// How far it is below zero.
+    /// How far each count is below zero.
     #[must_use]
     pub fn deficit(self) -> Amount {
         (-self).max(Amount::ZERO)
@@ -97,9 +98,9 @@ impl Sum for Amount {
 /// The limits of a subvolume; `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// Of allocated bytes.
+    /// The limit on allocated bytes.
     pub bytes: Option<u64>,
-    /// Of inodes, including the root.
+    /// The limit on inodes, including the root.
     pub inodes: Option<u64>,
 }
 

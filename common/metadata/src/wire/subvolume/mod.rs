@@ -1,11 +1,14 @@
 //! Subvolumes: trees with totals and a quota of their own.
 //!
+//! A subvolume can span several groups, and each must enforce the one quota without asking the others on every write.
 //! An inode gets its directory's [`Label`] at birth, and keeps it. Each group has an [`Account`] per label, and refuses
-//! growth beyond its *share* of the quota. The [`Ledger`] in the global group issues the shares.
+//! growth beyond its *share* of the quota. The unused part of a share is *room*. The [`Ledger`] in the global group
+//! issues the shares.
 //!
 //! A share is raised in the ledger first, and lowered in the account first, so the shares never exceed the quota. Both
-//! sides count in [`Totals`] that only grow and merge by maximum. Any client may therefore carry them across
-//! ([`Rebalance`]), repeat that or stop half-way, and a side that has lost updates learns them from the other.
+//! sides count in [`Totals`] that only grow and merge by maximum. Any client may therefore copy the totals from one
+//! side to the other ([`Rebalance`]), and may repeat a step or stop half-way. A side that has lost updates learns them
+//! from the other side.
 
 mod amount;
 mod rebalance;
@@ -27,7 +30,7 @@ pub const ACCOUNTS_MAX: usize = 256;
 /// The most that a journal's uncommitted entries add to subvolumes. They cannot be refused, so a group with less room
 /// leases nothing.
 pub const JOURNAL_ROOM: Amount = Amount::new(64 << 20, 4096);
-/// Most bytes that one such entry adds.
+/// Most bytes that one entry of a journal adds to a subvolume.
 pub const ENTRY_GROWTH_MAX: i128 = 16 << 20;
 
 /// The number of a subvolume, which is never used again, and whether its blobs are encrypted.
@@ -71,12 +74,12 @@ impl fmt::Display for Label {
     }
 }
 
-/// All that has passed between a ledger and one account.
+/// The running sums of all quota that has passed between a ledger and one account. Both only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// To the account.
+    /// What the ledger has issued to the account.
     pub issued: Amount,
-    /// To the ledger.
+    /// What the account has returned to the ledger.
     pub returned: Amount,
 }
 
@@ -95,26 +98,28 @@ impl Totals {
 /// The part of a ledger that all accounts copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// The higher one wins. Zero in an account that has not heard from the ledger, and must assume limits.
+    /// Terms with a higher version replace older terms. Zero in an account that has not heard from the ledger, and must
+    /// assume limits.
     pub version: u64,
     /// The subvolume's limits.
     pub quota: Quota,
-    /// By how much the subvolume is over them. Meanwhile no group may reuse what it frees.
+    /// By how much the subvolume is over its limits. While it is, no group may reuse what it frees.
     pub excess: Amount,
 }
 
 /// What a subvolume has in one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// Its inodes and their allocated bytes, until they are deleted.
+    /// The subvolume's inodes in this group and their allocated bytes, until they are deleted.
     pub used: Amount,
-    /// Its root directory, if that lives here.
+    /// The subvolume's root directory, if it lives in this group.
     pub root: Option<InodeId>,
-    /// What has moved in from other groups, less what has moved out. It counts towards the share, so no move fails.
+    /// The usage of inodes that have moved in from other groups, less that of inodes that have moved out. It counts
+    /// towards the share, so that no move fails for lack of room.
     pub carried: Amount,
-    /// The rest of the share.
+    /// The part of the share that comes from the ledger.
     pub totals: Totals,
-    /// The newest that the group has heard.
+    /// The newest terms that the group has received from the ledger.
     pub terms: Terms,
 }
 
@@ -135,6 +140,7 @@ impl Account {
     #[must_use]
     pub fn admits(&self, growth: Amount) -> bool {
         let room = self.room().zip(self.terms.excess, |room, excess| if excess > 0 { 0 } else { room });
+        // An account that has not heard from the ledger must assume that bytes and inodes both have a limit.
         let limited = if self.terms.version == 0 { growth } else { self.terms.quota.limited(growth) };
         room.covers(limited)
     }
@@ -186,7 +192,8 @@ pub enum LedgerChange {
     Open(Quota),
     /// Replaces the limits.
     SetQuota(Quota),
-    /// Reports accounts, each with the room that it should have. They get it in this order, while the quota lasts.
+    /// Reports accounts, each with the room that it should have. The accounts get room in this order, while the quota
+    /// lasts.
     Issue(Vec<(GroupId, Account, Amount)>),
     /// Corrects the ledger after groups were deleted or have lost updates.
     Correct {
@@ -200,11 +207,11 @@ pub enum LedgerChange {
 /// A change of an account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareChange {
-    /// From the ledger.
+    /// The ledger's terms.
     pub terms: Terms,
-    /// From the same state of the ledger.
+    /// The ledger's totals for this account, from the same state of the ledger as `terms`.
     pub totals: Totals,
-    /// Room beyond this is returned.
+    /// The account returns all room beyond this amount to the ledger. With `None` it returns nothing.
     pub keep: Option<Amount>,
 }
 
@@ -224,7 +231,7 @@ pub struct SubvolumeStatus {
 pub struct Room {
     /// The subvolume's limits.
     pub quota: Quota,
-    /// What the groups that answered have left of them.
+    /// What the groups that answered have left of the quota.
     pub free: Amount,
     /// A group that did not answer, and has a share.
     pub silent: Option<GroupId>,

@@ -1,4 +1,7 @@
-//! Plans the updates that divide a quota's free part anew. The quota holds whatever becomes of them.
+//! Plans the updates that redistribute the unused part of a subvolume's quota among its groups.
+//!
+//! Each group may use only its *share* of the quota, so one group can run out while others still have *room* (unused
+//! share). The plan only affects where the room ends up: the quota holds even if updates fail or are repeated.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use super::{Account, Amount, Label, Ledger, LedgerChange, ShareChange, Totals};
 use crate::wire::op::FsOp;
 use crate::wire::outcome::Done;
 
-/// One round: groups return their surplus, the ledger issues it, and the groups hear of that.
+/// One round: groups return their surplus, the ledger issues it anew, and the groups receive their new shares.
 #[derive(Debug)]
 pub struct Rebalance {
     label: Label,
@@ -16,20 +19,28 @@ pub struct Rebalance {
     accounts: BTreeMap<GroupId, Account>,
     /// The room that each group should have, the most urgent first.
     targets: Vec<(GroupId, Amount)>,
+    /// The quota that the ledger has not issued, plus the room of all `accounts`; zero where there is no limit.
     free: Amount,
+    /// The steps that remain; none if the round would change nothing useful.
     steps: std::slice::Iter<'static, Step>,
 }
 
 #[derive(Debug)]
 enum Step {
+    /// Groups return the room beyond their target to the ledger.
     Return,
+    /// The ledger raises shares towards the targets.
     Issue,
+    /// The groups receive the ledger's new totals and terms.
     Deliver,
 }
 
 impl Rebalance {
-    /// Divides evenly among those of the `accounts` that have inodes. Groups that are left out keep their shares. A group
-    /// that has refused some growth is `wanting`: it gets that first, and half of the rest of what it ran out of.
+    /// Plans a round that divides the free quota evenly among those of the `accounts` that have inodes. Groups that are
+    /// not in `accounts` keep their shares.
+    ///
+    /// `wanting` is a group that has refused an update, with the growth that the update needs. That group first gets
+    /// this growth, and also half of the remaining bytes or inodes, whichever it ran out of.
     #[must_use]
     pub fn new(
         label: Label,
@@ -40,17 +51,21 @@ impl Rebalance {
         let held = |group| ledger.groups.get(group).map_or(Amount::ZERO, Totals::held);
         let unused = accounts.iter().map(|(group, account)| held(group) + account.carried - account.used);
         let free = ledger.quota.limited(ledger.unissued() + unused.sum()).max(Amount::ZERO);
+
+        // `first` is what the wanting group gets before the rest is divided.
         let (mut first, mut is_needed) = (Amount::ZERO, true);
         if let Some((group, need)) = wanting {
             let account = accounts.entry(group).or_default();
             let lacking = ledger.quota.limited(need) - account.room().max(Amount::ZERO);
-            // A full subvolume must not cost updates with every refusal.
+            // The round is skipped unless it can give the group more room, or the group's terms need renewing.
+            // Otherwise every refusal in a full subvolume would cost updates.
             let may_gain = !account.room().covers(need.min(free));
             let is_outdated = account.terms != ledger.terms() || account.terms.excess.min(free) != Amount::ZERO;
             is_needed = may_gain || is_outdated || need == Amount::ZERO;
             first = need.min(free);
             first = first + (free - first).zip(lacking, |rest, lacking| if lacking > 0 { rest / 2 } else { 0 });
         }
+
         let is_wanting = |group: GroupId| wanting.is_some_and(|(wanting, _)| wanting == group);
         let is_active = |group: GroupId| is_wanting(group) || accounts[&group].used.inodes > 0;
         let mut groups: Vec<GroupId> = accounts.keys().copied().collect();
@@ -59,9 +74,11 @@ impl Rebalance {
         let even = Amount::new((free - first).bytes / count, (free - first).inodes / count);
         let mut targets: Vec<_> =
             groups.into_iter().map(|group| (group, if is_active(group) { even } else { Amount::ZERO })).collect();
+        // The most urgent group gets all that the others do not: `first`, its even part, and the division's remainder.
         if let Some(((_, first), others)) = targets.split_first_mut() {
             *first = free - others.iter().map(|(_, room)| *room).sum();
         }
+
         let steps: &[Step] = if is_needed { &[Step::Return, Step::Issue, Step::Deliver] } else { &[] };
         Rebalance { label, ledger, accounts, targets, free, steps: steps.iter() }
     }
