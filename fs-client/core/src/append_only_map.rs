@@ -10,6 +10,7 @@ const ADDED_MAX: usize = 1024;
 pub struct AppendOnlyMap<K, V> {
     /// The initial entries, sorted by key.
     first: Box<[(K, V)]>,
+    /// The head of a linked list of the entries that were added later.
     added: OnceLock<Box<ListNode<K, V>>>,
 }
 
@@ -43,6 +44,8 @@ impl<K: Ord, V> AppendOnlyMap<K, V> {
         }
         let mut adding = Box::new(ListNode { key, value, next: OnceLock::new() });
         let mut slot = &self.added;
+        // Walk the list and try to set each link. Of concurrent callers only one succeeds; the others check its key and
+        // move on.
         for _ in 0..ADDED_MAX {
             match slot.set(adding) {
                 Ok(()) => return true,

@@ -4,16 +4,20 @@ use std::time::Duration;
 
 /// The first pauses are short, because a hand-over of the primary takes only some dozens of milliseconds.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// This many pauses last at most `PAUSE_MIN`.
 const SHORT_PAUSES: u32 = 6;
-/// Later pauses double up to this: an election is not flooded, and no client is late for its result.
+/// Later pauses double up to this limit, so that clients neither flood an election nor learn its result late.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Attempts in a row without a pause. Two replicas that name each other as primary would else be asked in a busy loop.
+/// Most attempts in a row without a pause. Otherwise two replicas that name each other as primary would be asked in a
+/// busy loop.
 const IMMEDIATE_MAX: u32 = 2;
 
 /// Exponential backoff with jitter.
 #[derive(Debug, Default)]
 pub struct Backoff {
+    /// The number of pauses so far.
     pauses: u32,
+    /// The number of consecutive attempts that have asked for no pause.
     immediate: u32,
 }
 
@@ -25,7 +29,8 @@ impl Backoff {
         PAUSE_MIN.saturating_mul(2_u32.saturating_pow(doublings)).min(PAUSE_MAX)
     }
 
-    /// The pause after a failed attempt. `jitter` is a random number, so that waiting clients do not return together.
+    /// The pause after a failed attempt. `at_once` asks for no pause. `jitter` is a random number that shortens the
+    /// pause by up to half, so that waiting clients do not return together.
     pub fn pause(&mut self, at_once: bool, jitter: u16) -> Duration {
         self.immediate = if at_once { self.immediate.saturating_add(1) } else { 0 };
         if (1..=IMMEDIATE_MAX).contains(&self.immediate) {

@@ -1,13 +1,20 @@
-//! The causally consistent metadata cache: answers reads without a request to a replica.
+//! The causally consistent metadata cache: answers reads without a request to a replica, but never with a state that is
+//! older than what the client has already seen.
 //!
-//! Every entry belongs to one group. It is filled from that group's stream (or from the reply to one of this client's
-//! updates) and is valid until the stream invalidates its key or ends. An entry may be served only while the stream has
-//! reached the client's clock ([`Progress::usable`]). If the client has seen, in another group, the effect of another
-//! client's multi-group update, only entries requested since then are served until the stream is known to have passed
-//! that update.
+//! For each group the client subscribes to a *stream*: one replica sends, in log order, its progress and the keys that
+//! have changed among those that the client has read. A *fill* inserts the contents of one reply.
 //!
-//! Every entry records the log index that it reflects. An invalidation at index `e` drops entries older than `e`. A
-//! fill older than the stream's position is rejected, because it may have missed an invalidation of its key.
+//! - Every entry belongs to one group. It is filled from that group's stream (or from the reply to one of this client's
+//!   updates) and is valid until the stream invalidates its key or ends.
+//! - An entry may be served only while the stream has reached the client's clock ([`Progress::usable`]).
+//! - Another client's multi-group update may become visible in one group before it executes in this one. Once the
+//!   client has seen such an *effect*, only entries requested since then are served, until the stream is known to have
+//!   passed that update. The *floor* is the log index that expresses this bound.
+//! - Every entry records the log index that it reflects. An invalidation at index `e` drops entries older than `e`. A
+//!   fill older than the stream's position is rejected, because it may have missed an invalidation of its key.
+//!
+//! An entry is *subscribed*, or *noted*, if the replica will invalidate its key when it changes. Only such entries may
+//! be *lent* to a downstream cache, which in a mount is the kernel's.
 
 mod leased;
 pub mod pages;
@@ -56,16 +63,20 @@ pub struct Cache {
     progress: Arc<Progress>,
     names: quick_cache::sync::Cache<CacheKey, Arc<NameSlot>>,
     inodes: quick_cache::sync::Cache<CacheKey, Arc<InodeSlot>>,
-    /// A mark per directory with cached names. Removing it invalidates all those names at once, when the directory
-    /// moves to another group or is deleted. Names from a listing have a second mark, under the directory's inode key:
-    /// it goes with any change in the directory.
+    /// A mark per directory with cached names; a name is valid only while the mark that it was cached with is here.
+    /// Removing the mark thus invalidates all those names at once, when the directory moves to another group or is
+    /// deleted. Names from a listing use a second mark, under the directory's inode key, which any change in the
+    /// directory removes.
     homes: quick_cache::sync::Cache<CacheKey, Arc<HomeMark>>,
     listings: Listings,
     pages: Pages,
     /// The writers' lock, and each group's recent invalidations.
     writing: Mutex<BTreeMap<GroupId, RecentInvalidations>>,
+    /// Set by `on_drop`.
     dropped: OnceLock<DropListener>,
+    /// Set by `lend_to`.
     borrower: OnceLock<Arc<dyn DownstreamCache>>,
+    /// Set by `defer_to`. The journals answer for the inodes that they have leased.
     journals: OnceLock<Arc<Mutex<Journals>>>,
     /// Every lookup misses; see [`Cache::mute`].
     is_mute: bool,
@@ -99,6 +110,7 @@ struct RecentInvalidations {
     keys: VecDeque<(LogIndex, Key)>,
 }
 
+/// A token that is compared by address; see `Cache::homes`.
 #[derive(Debug)]
 struct HomeMark;
 
@@ -129,6 +141,7 @@ struct InodeSlot {
     attr: Option<(Stamp, Arc<Attr>)>,
     map: Option<(Stamp, Arc<FileMap>)>,
     target: Option<(Stamp, Bytes)>,
+    /// Names with their values; `None` if the xattr is known not to exist.
     xattrs: Vec<(Stamp, Bytes, Option<Bytes>)>,
 }
 
@@ -136,6 +149,7 @@ struct InodeSlot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     epoch: Epoch,
+    /// The log index of the state that the entry reflects.
     as_of: LogIndex,
     /// The group's [`Progress::effects`] when the entry was requested.
     asked: LogIndex,
@@ -267,9 +281,11 @@ impl Cache {
         Some(NotedName { dirent: slot.dirent, is_listed: slot.is_listed })
     }
 
+    /// The cached entry of a name, if it may be served now.
     fn name(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Arc<NameSlot>> {
         let usable = self.usable_for(group, parent)?;
         let slot = self.names.get(&(group, key_dirent(parent, name)))?;
+        // Keys are hashes, so the slot may belong to another name.
         if !self.is_valid(group, usable, &slot.stamp) || slot.parent != parent || slot.name != name {
             return None;
         }
@@ -286,6 +302,7 @@ impl Cache {
         }
     }
 
+    /// As `attr`, but never from a journal, whose changes may be uncommitted.
     fn committed_attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
         let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
@@ -380,8 +397,8 @@ impl Cache {
         })
     }
 
-    /// Begins a fill with the future result of this client's update, which `group` committed at `index` and another
-    /// group answered.
+    /// Begins a fill with the future result of this client's multi-group update. Another group has answered the update,
+    /// and `group` has committed it at `index` but may not have executed it yet.
     ///
     /// If the stream began before `index`, its replica subscribed the client to the update's names and `changed` keys
     /// when it applied that index. The fill is then valid even if the stream has since invalidated other keys.
@@ -401,8 +418,8 @@ impl Cache {
         })
     }
 
-    /// Invalidates `keys` at `index`, then publishes the stream's new position and that all updates prepared up to
-    /// `settled` have executed. Does nothing if the stream has ended.
+    /// `position` is `(index, settled)`. Invalidates `keys` at `index`, then publishes `index` as the stream's
+    /// position, and that all updates prepared up to `settled` have executed. Does nothing if the stream has ended.
     pub fn invalidate(&self, group: GroupId, stream: StreamId, keys: &[Key], position: (LogIndex, LogIndex)) {
         self.invalidate_keeping_pages(group, stream, keys, &[], position);
     }
@@ -432,6 +449,8 @@ impl Cache {
         {
             borrower.keys_changed(group, keys);
         }
+
+        // Advance only now: readers take no lock, and rely on all invalidations up to the position being applied.
         self.progress.advance_stream(group, index);
         self.progress.settle(group, settled);
         drop(guard);
@@ -506,8 +525,9 @@ impl Cache {
         }
     }
 
-    /// An unsubscribed entry gets no invalidation, so it is valid only while neither the clock nor the stream shows a
-    /// newer state of the group.
+    /// True if an entry with this stamp may be served: it is of the current epoch, and was not requested before the
+    /// floor. An unsubscribed entry gets no invalidation, so it is valid only while neither the clock nor the stream
+    /// shows a newer state of the group.
     fn is_valid(&self, group: GroupId, usable: Usable, stamp: &Stamp) -> bool {
         let newest = || self.progress.stream(group).is_some_and(|(_, position)| position <= stamp.as_of);
         let is_current = stamp.epoch == usable.epoch && stamp.asked >= usable.floor;
@@ -518,9 +538,11 @@ impl Cache {
         self.inodes.get(&(group, key_inode(ino))).filter(|slot| slot.ino == ino)
     }
 
+    /// Drops what is cached under the key and older than `index`, and tells the listener.
     fn invalidate_key(&self, cache_key: CacheKey, index: LogIndex, has_same_content: bool) {
         let slot = self.inodes.peek(&cache_key);
         let stale = |stamp: &Stamp| stamp.as_of < index;
+        // If the cached attributes already reflect this change, the listener need not hear of it.
         let is_known = slot.as_ref().and_then(|slot| slot.attr.as_ref()).is_some_and(|(stamp, _)| !stale(stamp));
         if let Some(slot) = slot {
             let mut kept = InodeSlot::clone(&slot);
@@ -534,6 +556,7 @@ impl Cache {
                 self.inodes.insert(cache_key, Arc::new(kept));
             }
         }
+
         if let Some(slot) = self.names.peek(&cache_key)
             && slot.stamp.as_of < index
         {
@@ -541,6 +564,7 @@ impl Cache {
         }
         self.pages.remove(&cache_key);
         self.homes.remove(&cache_key);
+
         // A file may be open although it is no longer cached. Notify last, so that the listener finds nothing stale.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
             let (_, key) = cache_key;
@@ -594,6 +618,7 @@ impl Fill<'_> {
         self.cache.names.insert(cache_key, Arc::new(slot));
     }
 
+    /// The directory's mark under this key; a new mark if it has none.
     fn mark(&self, cache_key: CacheKey) -> Arc<HomeMark> {
         self.cache.homes.get(&cache_key).unwrap_or_else(|| {
             let mark = Arc::new(HomeMark);
@@ -685,10 +710,12 @@ impl Fill<'_> {
         self.guard.get(&self.group).is_some_and(|recent| recent.has_changed(key, self.stamp.as_of))
     }
 
+    /// True if this fill may replace an entry with the stamp `than`, which is of another epoch or of no later index.
     fn is_newer(&self, than: &Stamp) -> bool {
         than.epoch != self.stamp.epoch || than.as_of <= self.stamp.as_of
     }
 
+    /// Applies `change` to a copy of the inode's slot and stores that, unless the fill is outdated for this inode.
     fn change(&self, ino: InodeId, change: impl FnOnce(&mut InodeSlot, Stamp)) {
         let cache_key = (self.group, key_inode(ino));
         let is_subscribed = self.subscribed_keys.as_ref().is_none_or(|keys| keys.contains(&cache_key.1));
@@ -697,6 +724,7 @@ impl Fill<'_> {
         if self.is_late(cache_key.1) || !(stamp.subscribed || is_newest()) {
             return;
         }
+
         let before = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == ino);
         let mut slot = match before {
             Some(slot) => {
@@ -717,6 +745,7 @@ impl Fill<'_> {
 }
 
 impl InodeSlot {
+    /// The highest index that the slot's attributes, map or target reflect in this epoch.
     fn newest(&self, epoch: Epoch) -> Option<LogIndex> {
         let stamps = [
             self.attr.as_ref().map(|(stamp, _)| stamp),

@@ -9,6 +9,10 @@
 //!
 //! An update keeps its command id over all attempts, so it executes once. It gets a new id only if the session has
 //! expired and no attempt can have been logged.
+//!
+//! A group executes updates only for a session that is *registered* there. In a group where the client has taken locks,
+//! a registration begins with a *probe*: an update without effect, whose refusal shows that the session and its locks
+//! have expired. Updates that rely on those locks are then *fenced off*, and are not sent any more.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +35,7 @@ const SLOW_REFUSAL: Duration = Duration::from_secs(1);
 pub struct Call {
     group: GroupId,
     kind: Kind,
+    /// The number of failed attempts. While the primary is unknown, it selects the voter to ask next.
     failures: u32,
     /// The replica whose failure sends the next attempt of a causal read elsewhere.
     failed_reader: Option<ReplicaId>,
@@ -49,9 +54,11 @@ enum Kind {
 /// How far a registration has checked whether the session has expired; see [`crate::fence`].
 #[derive(Debug)]
 enum Probe {
+    /// The current attempt is the registration itself.
     None,
+    /// The current attempt is a probe with this command.
     Sent(Arc<SentCommand>),
-    /// The answer holds for one attempt only: the session may expire before another.
+    /// The probe was answered. The answer holds for one attempt only: the session may expire before another.
     Answered,
 }
 
@@ -62,7 +69,7 @@ pub enum Step {
     Register(GroupId),
     /// Send the request to this node.
     Send(ReplicaId),
-    /// The same, after [`Session::follow`] on that node's connection, so that the answer can be cached.
+    /// Call [`Session::follow`] on this node's connection, so that the answer can be cached; then send the request.
     FollowAndSend(ReplicaId),
 }
 
@@ -100,7 +107,8 @@ pub struct Hints {
     pub alive: Option<ReplicaId>,
     /// The known members may be out of date: ask the nodes.
     pub refresh_members: bool,
-    /// Fences have expired. The next attempt registers the session again, after which no group can tell.
+    /// The session's locks in the group have expired. The next attempt registers the session again, after which no
+    /// group can tell that it had expired.
     pub has_expired: bool,
 }
 
@@ -113,7 +121,7 @@ pub enum CallError {
     DeletedGroup,
     /// The session has expired while the update may have been logged: its outcome cannot be learned.
     SessionLost,
-    /// The update has rested for so long that its groups may have forgotten its outcome.
+    /// Since the update's last call, so many later updates have passed that its groups may have forgotten its outcome.
     Overtaken,
     /// The update relies on a lock that has ended with the session.
     FencedOff,
@@ -132,14 +140,15 @@ impl Call {
         Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: false }))
     }
 
-    /// As [`Call::register`], when a group that still knows the session has nothing to learn.
+    /// As [`Call::register`], for a session that has nothing new to tell the group. If a probe succeeds, the group
+    /// still knows the session, and the call ends without registering it again.
     pub fn renew(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
         let start = session.group(group)?.start_registration(now_ms);
         Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: true }))
     }
 
-    /// Reads a state that includes the client's causal past and `behind`: at the primary if `linearizable`, else
-    /// nearby.
+    /// Reads a state that includes the client's causal past and, if given, the clock `behind`. The read goes to the
+    /// primary if `linearizable`, else to a nearby replica.
     #[must_use]
     pub fn read(group: GroupId, op: ReadOp, linearizable: bool, behind: Option<VectorClock>) -> Call {
         Call::new(group, Kind::Read { op, linearizable, behind })
@@ -179,6 +188,7 @@ impl Call {
 
         let route = session.group(self.group)?.route();
         let step = if self.is_causal_read() {
+            // After a failure, try another replica once, without moving the group's stream there.
             let other = self.failed_reader.take().and_then(|failed| route.other_reader(failed, &is_up));
             other.filter(|id| is_up(*id)).map(Step::Send).or_else(|| route.reader(&is_up).map(Step::FollowAndSend))
         } else {
@@ -187,6 +197,7 @@ impl Call {
         step.ok_or(CallError::UnknownGroup(self.group))
     }
 
+    /// Decides whether a registration's next attempt is a probe.
     fn plan_probe(&mut self, session: &Session) {
         let Kind::Register { probe, .. } = &mut self.kind else { return };
         *probe = if matches!(probe, Probe::Answered) || !session.fences().needs_probe(self.group) {
@@ -197,11 +208,13 @@ impl Call {
         };
     }
 
-    /// A group in which the session must be registered first. If there is none, an update has a valid id afterwards.
+    /// A group in which the session must be registered before the next attempt. If there is no such group, an update
+    /// has a valid command id when this returns.
     fn missing_registration(&mut self, session: &Session) -> Result<Option<GroupId>, CallError> {
         loop {
             let Kind::Update { update, groups, sent } = &mut self.kind else { return Ok(self.unregistered.take()) };
             match sent {
+                // The id stays valid as long as none of the update's groups has denied knowing the session.
                 Some(sent) if session.registrations(groups) == sent.registrations => return Ok(None),
                 Some(_) => self.abandon_id()?,
                 None => {
@@ -210,6 +223,7 @@ impl Call {
                             return Ok(Some(group));
                         }
                     }
+                    // This reuses the id of an earlier call of the update, if that call has left one.
                     if !sent.insert(command(session, update, groups)).resume() {
                         update.forget_id();
                         return Err(CallError::Overtaken);
@@ -259,6 +273,7 @@ impl Call {
         waited: Duration,
     ) -> Result<Option<Retry>, CallError> {
         match (&mut self.kind, reply) {
+            // The probe has executed, so the group still knows the session: the renewal is complete.
             (Kind::Register { start, probe: Probe::Sent(_), is_renewal: true, .. }, Reply::Updated { .. }) => {
                 session.group(self.group)?.finish_registration(*start);
                 self.learn_primary(session, self.group, node);
@@ -267,6 +282,7 @@ impl Call {
                 Kind::Register { probe: probe @ Probe::Sent(_), .. },
                 Reply::Updated { .. } | Reply::UnknownSession { .. },
             ) => {
+                // The probe has shown whether the session had expired. The next attempt registers it.
                 *probe = Probe::Answered;
                 if matches!(reply, Reply::UnknownSession { .. }) {
                     session.fences().expire(self.group);
@@ -285,6 +301,7 @@ impl Call {
         Ok(None)
     }
 
+    /// Learns from a reply that is not the call's answer, and says whether another attempt can succeed.
     fn handle_refusal(
         &mut self,
         session: &Session,
@@ -306,7 +323,8 @@ impl Call {
                 (format!("{node} is not the primary of {group}"), is_news)
             }
             Reply::Unavailable { group, ref why } => {
-                // The wait alone proves nothing, because the node's clock may have jumped.
+                // A slow refusal may follow an accepted command. So may a quick one, because the node's clock may have
+                // jumped: the text is checked too.
                 if why == STILL_PENDING || waited >= SLOW_REFUSAL {
                     self.may_be_logged();
                 }
@@ -369,6 +387,7 @@ impl Call {
         std::mem::take(&mut self.hints)
     }
 
+    /// Group `id` has answered that it does not know the session. The next poll asks for a registration there.
     fn handle_expiry(&mut self, session: &Session, id: GroupId) -> Result<(), CallError> {
         let group = session.group(id)?;
         match &self.kind {
@@ -389,12 +408,14 @@ impl Call {
         if sent.take().is_some_and(|sent| sent.is_uncertain()) { Err(CallError::SessionLost) } else { Ok(()) }
     }
 
+    /// Records that an attempt of the update may have reached a log, which rules out a new id.
     fn may_be_logged(&self) {
         if let Kind::Update { sent: Some(sent), .. } = &self.kind {
             sent.become_uncertain();
         }
     }
 
+    /// Records the group's primary. True if the client did not know it yet.
     fn learn_primary(&mut self, session: &Session, group: GroupId, primary: ReplicaId) -> bool {
         let is_news = session.learn_primary(group, primary);
         self.hints.new_primary_of = is_news.then_some(group);
@@ -402,6 +423,7 @@ impl Call {
         is_news
     }
 
+    /// Stops treating this node as the group's primary, and has the driver refresh the members.
     fn suspect(&mut self, session: &Session, group: GroupId, primary: ReplicaId) {
         if let Ok(group) = session.group(group) {
             group.route().forget_primary(primary);
@@ -409,6 +431,7 @@ impl Call {
         self.hints.refresh_members = true;
     }
 
+    /// Sends the next attempt, and later reads of the group, to other replicas until this node has caught up.
     fn avoid_reader(&mut self, session: &Session, group: GroupId, node: ReplicaId) {
         if let Ok(group) = session.group(group) {
             group.route().note_ready(node, false);

@@ -1,5 +1,14 @@
 //! Decides when a file is [compacted](metadata::wire::compaction), which of its pieces go into which new blob, and
 //! where that is stored.
+//!
+//! A *piece* is a range of a file that is stored in one place. Each piece costs its reader a request, and a blob stays
+//! whole while one byte of it is used. So compaction moves three kinds of pieces into new blobs:
+//!
+//! - *tails*: small writes that are kept inline in the metadata;
+//! - *fragments*: short pieces, if many lie in one *zone* (an aligned range as long as the largest blob);
+//! - *remnants*: the pieces of a blob that is mostly unused.
+//!
+//! A blob's *origin* is the region whose bucket it was written to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,33 +21,33 @@ use metadata::wire::copies::StoredBlob;
 use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
 use metadata::wire::values::Source;
 
-/// Pieces that are planned together. A blob whose pieces lie further apart is judged by those that are known.
+/// Most pieces that are planned together. A blob whose pieces lie further apart is judged by the known ones.
 pub const PIECES_MAX: usize = 32_768;
 /// Fragmentation is judged in aligned zones of this length.
 const ZONE_BYTES: u64 = BLOB_BYTES_MAX as u64;
-/// A zone's short pieces are joined if that saves this many pieces or blobs,
+/// A zone's short pieces are joined only if that saves at least this many pieces or blobs.
 const SAVED_MIN: u64 = 7;
-/// and one for so many rewritten bytes.
+/// Joining may rewrite at most this many bytes for each piece or blob that it saves.
 const BYTES_PER_SAVED_MAX: u64 = 160 << 10;
-/// Moving a blob's pieces can make other blobs worth emptying. That is followed for so many rounds.
+/// Moving a blob's pieces can make other blobs worth emptying. The search is repeated this many times.
 const ROUNDS_MAX: usize = 4;
 
 /// A file is compacted when it has not changed for this long. Each rewritten byte is paid for, and may change again.
 const QUIET: Duration = Duration::from_secs(10);
-/// The tails of a file with blobs, and files that never rest, wait for this long.
+/// The longest wait, which applies to the tails of a file with blobs, and to files that keep changing.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// A file does not wait once it has got this many short pieces,
+/// A file is due without waiting once it has got this many short pieces.
 const SHORT_PIECES_MAX: u64 = 16_384;
-/// or has wasted its own size and this many bytes.
+/// A file is due without waiting once its wasted bytes reach both its own size and this number.
 const WASTED_BYTES_MIN: u64 = 1 << 20;
-/// A look reads all of a file's pieces, so looks are this far apart for each of them.
+/// Examining a file reads all its pieces, so two examinations are at least this long apart per piece.
 const PAUSE_PER_PIECE: Duration = Duration::from_micros(100);
 
 fn age(time: TimeNs, now: TimeNs) -> Duration {
     Duration::from_nanos(u64::try_from(now.0.saturating_sub(time.0)).unwrap_or(0))
 }
 
-/// True if a compactor should upload a file that went to the log first, because its mount has not.
+/// True if a compactor should upload a new file whose content was committed inline, because its mount has not.
 #[must_use]
 pub fn is_abandoned(file: LoggedFile, now: TimeNs) -> bool {
     // A time in the future comes from a wrong clock, and must not hold the file back.
@@ -60,7 +69,7 @@ pub fn is_due(file: &Listed, now: TimeNs) -> bool {
 /// Which pieces may be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Only tails, which needs no download. Their writer uses this.
+    /// Only tails, which need no download. The mount that wrote them uses this scope.
     Tails,
     /// Also short pieces, and those of blobs that are mostly unused.
     All,
@@ -69,7 +78,7 @@ pub enum Scope {
 /// The pieces for one new blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// By offset; none is zeros.
+    /// Sorted by offset. Preallocated zeros are never among them.
     pub pieces: Vec<StoredPiece>,
     /// The new blob's origin.
     pub origin: u16,
@@ -98,13 +107,13 @@ impl Batch {
 /// The regions as the compactor sees them.
 #[derive(Clone, Copy)]
 pub struct Regions<'a> {
-    /// Its own.
+    /// The compactor's own region.
     pub local: u16,
-    /// The one in which the file's tails were written, if that is known.
+    /// The region in which the file's tails were written, if that is known.
     pub writer: Option<u16>,
     /// False for a region that was removed or given up.
     pub is_in_use: &'a dyn Fn(u16) -> bool,
-    /// The `sync` of the file's policy.
+    /// The `sync` of the file's policy: the number of regions whose loss the file must survive.
     pub sync: u8,
 }
 
@@ -119,10 +128,12 @@ pub fn plan(layout: &Layout, scope: Scope, regions: Regions<'_>) -> Vec<Batch> {
             choose_remnants(&pieces, &mut chosen);
         }
     }
+
+    // Pack the chosen pieces into blobs.
     let mut batches: Vec<Vec<StoredPiece>> = Vec::new();
     let mut bytes = 0;
     for (piece, _) in pieces.into_iter().zip(chosen).filter(|(_, is_chosen)| *is_chosen) {
-        // A blob that ends with its zone is not cut by the next zone's rewrites.
+        // A blob that is no longer short ends with its zone, so that the next zone's rewrites do not cut it.
         let fits = |batch: &Vec<StoredPiece>| {
             batch.len() < RANGES_MAX
                 && bytes + piece.len <= u64::from(BLOB_BYTES_MAX)
@@ -155,8 +166,9 @@ fn choose_fragments(pieces: &[&StoredPiece], chosen: &mut [bool]) {
     for in_zone in short.chunk_by(|&one, &next| zone(pieces[one]) == zone(pieces[next])) {
         let touches = |pair: &&[usize]| pieces[pair[0]].offset + pieces[pair[0]].len == pieces[pair[1]].offset;
         let blobs: BTreeSet<_> = in_zone.iter().filter_map(|&at| blob_of(pieces[at])).collect();
-        // An update takes only so many ranges, and each makes a blob.
+        // An update takes at most `RANGES_MAX` ranges, and each update makes one blob.
         let blobs_after = in_zone.len().div_ceil(RANGES_MAX);
+        // Each pair of adjacent pieces becomes one piece. The saving is that in pieces or that in blobs, if greater.
         let saved = in_zone.windows(2).filter(touches).count().max(blobs.len().saturating_sub(blobs_after)) as u64;
         let bytes: u64 = in_zone.iter().map(|&at| pieces[at].len).sum();
         if saved >= SAVED_MIN && bytes <= saved * BYTES_PER_SAVED_MAX {
@@ -173,6 +185,7 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
     struct Use {
         pieces: u64,
         bytes: u64,
+        /// The bytes of the blob's pieces that are not chosen yet.
         staying_bytes: u64,
     }
     let mut uses: BTreeMap<BlobId, Use> = BTreeMap::new();
@@ -182,6 +195,7 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
             used.staying_bytes += if *is_chosen { 0 } else { piece.len };
         }
     }
+
     for (piece, is_chosen) in pieces.iter().zip(chosen) {
         if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob, uses.get(&blob.id)?))) {
             // Pieces of other files, or of other parts of this one, are taken to be as long as these.
@@ -192,9 +206,11 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
     }
 }
 
-/// A blob is kept in its origin and in the regions of the policies. So if an old blob's origin is not among those, the
-/// new one needs such an origin, too, or the bytes would be in fewer regions than before. Likewise, tails get the
-/// origin that a put would have given them.
+/// Chooses the origin and the regions of the new blob for `pieces`. `policy` has the regions of the data policies.
+///
+/// A blob is kept in its origin and in the regions of the policies. So if an old blob's origin is outside the policies,
+/// the new blob needs such an origin too, or the bytes would be in fewer regions than before. Likewise, tails get the
+/// origin that a direct upload would have given them.
 fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batch {
     let mut bytes_by_origin: BTreeMap<u16, u64> = BTreeMap::new();
     for piece in &pieces {
@@ -202,11 +218,16 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
             *bytes_by_origin.entry(blob.id.origin).or_default() += piece.len;
         }
     }
+
+    // In order of preference: an old origin (one outside the policies first, then the one with most bytes), the
+    // writer's region, the compactor's region if the policies name it or are empty, and the policies' first region.
     let old = bytes_by_origin.into_iter().max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
     let writer = regions.writer.filter(|writer| (regions.is_in_use)(*writer));
     let named = policy.first().copied().filter(|_| !policy.contains(&regions.local));
     let mut origin = old.map(|(origin, _)| origin).or(writer).or(named).unwrap_or(regions.local);
-    // Tails were in the replicas of more regions than such a policy names.
+
+    // A policy with no more regions than its `sync` does not survive that many losses by itself. Tails were in the
+    // replicas of more regions, so the compactor's region keeps them too.
     let has_tails = pieces.iter().any(|piece| blob_of(piece).is_none());
     if has_tails && policy.len() <= regions.sync.into() && policy.contains(&origin) {
         origin = regions.local;

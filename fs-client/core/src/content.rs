@@ -1,4 +1,5 @@
-//! A file's content as the metadata describe it: sorted pieces that readers iterate over.
+//! A file's content as the metadata describe it: sorted *pieces*, each a range that is stored in one place. What no
+//! piece covers is a hole.
 
 use bytes::Bytes;
 use metadata::wire::types::{Attr, BlobRange, Content, Extent};
@@ -52,6 +53,7 @@ impl Piece {
 pub struct FileMap {
     /// The inode in that state.
     pub attr: Attr,
+    /// The map describes the file's bytes in `from..to`.
     from: u64,
     to: u64,
     /// Sorted, never overlapping, all within `from..to`.
@@ -82,6 +84,7 @@ impl FileMap {
                 (pieces, more)
             }
         };
+
         pieces.retain(|piece| piece.len > 0);
         pieces.sort_by_key(|piece| piece.offset);
         let sane = |piece: &Piece| {
@@ -97,6 +100,8 @@ impl FileMap {
         if !pieces.iter().all(sane) || !disjoint() {
             return None;
         }
+
+        // A reply that was cut at its limit describes the file only up to its last piece.
         let to = if more { pieces.last().map_or(offset, Piece::end).min(asked) } else { asked };
         // A reply that reaches the end of the file also shows that nothing follows.
         let to = if !more && to >= attr.size { u64::MAX } else { to };

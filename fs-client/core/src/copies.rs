@@ -1,5 +1,6 @@
-//! Decides what a writer waits for under a policy with [`sync`](InodePolicy::sync). The aim is that a file outlives any
-//! `sync` regions, and the order matters:
+//! Decides what a writer waits for under a data policy with [`sync`](InodePolicy::sync). The aim is that a file
+//! survives the loss of any `sync` regions. Both its blobs and its metadata must therefore be in enough regions, in
+//! this order:
 //!
 //! 1. A blob is in enough buckets ([`blob_need`]) *before* an update names it. The update replaces older bytes, and may
 //!    reach other regions at once.
@@ -7,12 +8,12 @@
 
 use metadata::wire::copies::InodePolicy;
 
-/// So many of these regions must get something.
+/// A requirement that `count` of the regions in `among` get a blob, or a group's log entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Need<R> {
-    /// All are tried at once, and the fastest count.
+    /// The candidate regions. All are tried at once, and the fastest to succeed meet the need.
     pub among: Vec<R>,
-    /// At most their number.
+    /// How many must succeed; at most the length of `among`.
     pub count: usize,
 }
 
@@ -26,7 +27,7 @@ pub struct Buckets<'a> {
 }
 
 impl Buckets<'_> {
-    /// Those of `regions` whose bucket is none of those of `known`, one for each bucket.
+    /// One of `regions` for each distinct bucket, leaving out the buckets of the regions in `known`.
     fn apart(self, known: &[u16], regions: impl IntoIterator<Item = u16>) -> Vec<u16> {
         let mut distinct = Vec::new();
         for region in regions {
@@ -45,15 +46,16 @@ impl Buckets<'_> {
     }
 }
 
-/// The buckets that must get a blob before an update names it, if those of `holders` have it. A blob that `is_new` has
-/// been offered to the writer's bucket already.
+/// The buckets that must still get a blob before an update names it. The regions in `holders` have the blob already. A
+/// blob that `is_new` has been offered to the writer's bucket, which is therefore not tried again.
 #[must_use]
 pub fn blob_need(policy: &InodePolicy, buckets: Buckets<'_>, holders: &[u16], is_new: bool) -> Need<u16> {
     let is_local = |region: &u16| (buckets.are_same)(buckets.local, *region);
-    // Any other region may have been given up.
+    // Only copies in the writer's or the policy's buckets count: a failover may have given up any other region.
     let counts = |region: &u16| is_local(region) || policy.regions.iter().any(|one| (buckets.are_same)(*one, *region));
     let held = buckets.apart(&[], holders.iter().copied().filter(counts)).len();
     let among = buckets.apart(holders, policy.regions.iter().copied().filter(|region| !(is_new && is_local(region))));
+    // In all, the blob needs one bucket more than the further regions that the writer waits for.
     let count = match policy.sync {
         0 => 0,
         _ => (buckets.further(policy).count + 1).saturating_sub(held).min(among.len()),
@@ -64,11 +66,11 @@ pub fn blob_need(policy: &InodePolicy, buckets: Buckets<'_>, holders: &[u16], is
 /// A writer that waits for the logs which it has seen.
 #[derive(Debug)]
 pub struct Writer<'a, R> {
-    /// Its region.
+    /// The writer's region.
     pub local: &'a R,
     /// The regions of the file's policy.
     pub policy: &'a [R],
-    /// The number of regions that the file is to outlive.
+    /// The number of regions whose loss the file must survive.
     pub losses: usize,
     /// The region of each voter of the file's group.
     pub home: &'a [R],
@@ -94,17 +96,22 @@ pub fn log_need<R: Ord + Clone>(writer: &Writer<'_, R>, voters: &[R]) -> Need<R>
     if writer.losses == 0 || outlives(voters, writer.losses) {
         return Need { among: Vec::new(), count: 0 };
     }
+
+    // A region without which the group has no quorum has all its commits. It is one copy, so `losses` other regions are
+    // needed. If there is no such region, one more is needed.
     let source = std::iter::once(writer.local).chain(voters).find(|region| depends_on(voters, *region));
     let mut among: Vec<R> = writer.policy.iter().filter(|region| Some(*region) != source).cloned().collect();
     let count = (writer.losses + usize::from(source.is_none())).min(among.len());
+    // A replica in the writer's region counts too, even if the policy does not name that region.
     if Some(writer.local) != source && !among.contains(writer.local) {
         among.push(writer.local.clone());
     }
     Need { among, count }
 }
 
-/// True if the writer stops waiting for a group other than the file's once that has lost its quorum. Such a group has
-/// failed apart from the file, and its replicas may never get its last entries.
+/// True if the writer stops waiting for a group other than the file's once that group has lost its quorum. This holds
+/// if no single region is essential to both groups: the other group has then failed independently of the file's, and
+/// its replicas may never get its last entries. `voters` has the region of each voter of the other group.
 #[must_use]
 pub fn may_give_up<R: PartialEq>(writer: &Writer<'_, R>, voters: &[R]) -> bool {
     !voters.iter().any(|region| depends_on(writer.home, region) && depends_on(voters, region))
@@ -113,11 +120,11 @@ pub fn may_give_up<R: PartialEq>(writer: &Writer<'_, R>, voters: &[R]) -> bool {
 /// What has become of one region of a [`Need`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
-    /// It has what was needed.
+    /// The region has what was needed.
     Done,
-    /// It has failed, or has not answered in time.
+    /// The region has failed, or has not answered in time.
     Failed,
-    /// It has no replica of the group, and need not have one.
+    /// The region has no replica of the group, and need not have one.
     Exempt,
 }
 
@@ -125,6 +132,7 @@ pub enum Attempt {
 #[derive(Clone, Copy, Debug)]
 pub struct Tally {
     count: usize,
+    /// The attempts that have not ended yet.
     open: usize,
     done: usize,
     failed: usize,
@@ -147,6 +155,7 @@ impl Tally {
     /// Whether the need is met; `None` while that depends on the open attempts.
     #[must_use]
     pub fn verdict(&self) -> Option<bool> {
+        // Exempt regions are in none of these counts, so they lower the need if too few others remain.
         let needed = self.count.min(self.done + self.failed + self.open);
         if self.done >= needed { Some(true) } else { (self.done + self.open < needed).then_some(false) }
     }

@@ -1,4 +1,16 @@
 //! Fills the cache from replies. Runs on the connection's task, in stream order.
+//!
+//! A group's *stream* is the sequence of invalidations that one replica sends to this client. The answer to a read is
+//! cached only if it came over the stream's connection. The outcome of this client's own update is cached too, which
+//! saves reading back what it has just changed. For an update of several groups (its *destinations*) there are three
+//! cases:
+//!
+//! - `update` caches the outcome for the group that answered.
+//! - `elsewhere` caches it for the other destinations, which may not have executed the update yet.
+//! - `executed` caches it when one of those destinations reports the execution in its stream.
+//!
+//! The last two can concern the same group. A cached listing counts the names that this client adds and removes, so
+//! each change must be *counted* there only once.
 
 use std::sync::Arc;
 
@@ -91,7 +103,8 @@ pub fn update(
     as_of: LogIndex,
     validity: Validity,
 ) -> bool {
-    // An update waits for every prepared one that it conflicts with and whose effect its client had seen.
+    // With a subscription the outcome counts as requested at `as_of`. An update waits for every conflicting prepared
+    // update whose effect its client had seen.
     let (stream, asked) = match validity {
         Validity::Noted(stream) => (Some(stream), as_of),
         Validity::Unnoted { asked } => (None, asked),
@@ -123,12 +136,13 @@ pub fn executed(
     fill.is_some()
 }
 
-/// Caches the outcome of this client's update for the destinations that did not answer. Returns those for which the
-/// cache accepted it.
+/// Caches the outcome of this client's update for the destinations that did not answer. Returns the groups for which
+/// the cache accepted it.
 ///
 /// The update has yet to execute there, but its names and inodes are locked. So their future state is valid until the
-/// group's stream invalidates their keys, which have been subscribed since the `Commit`. `asked` has the effects seen
-/// when the update was sent; `counted` lists the groups for which the outcome has already been applied.
+/// group's stream invalidates their keys, which have been subscribed since the `Commit`. `elsewhere` has the update's
+/// position in those groups; `asked` has the effects seen when the update was sent; `counted` lists the groups for
+/// which the outcome has already been applied.
 pub fn elsewhere(
     cache: &Cache,
     destinations: &[Destination],
@@ -140,8 +154,8 @@ pub fn elsewhere(
     for own in elsewhere {
         let before = cache.effects(own.group);
         cache.see_own(own, changed(destinations, own.group));
-        // Fill only if the request carried all effects seen so far. Those that precede the update in this group are
-        // part of the group's contribution.
+        // Fill only if the request carried all effects seen so far. The outcome reflects the effects that precede the
+        // update in this group, because they are part of the group's contribution to it.
         let is_news = asked.effects(own.group) >= before && !counted.contains(&own.group);
         if let (true, Ok(done)) = (is_news, outcome)
             && let Some(fill) = cache.fill_own(own.group, own.index, changed(destinations, own.group).collect())
@@ -150,6 +164,8 @@ pub fn elsewhere(
             learned.push(own.group);
         }
     }
+
+    // Where the reply gives no position, the changed keys can only be dropped.
     let is_listed = |group| elsewhere.iter().any(|own| own.group == group);
     for destination in destinations.iter().filter(|destination| !is_listed(destination.group)) {
         cache.forget(destination.group, changed(destinations, destination.group));
@@ -164,6 +180,8 @@ pub fn changed(destinations: &[Destination], group: GroupId) -> impl Iterator<It
     keys.filter(|(_, mode)| mode.changes()).map(|(key, _)| *key)
 }
 
+/// Caches the names and inodes of `group` as the update has left them. `is_counted`: its name changes have already been
+/// applied to the listings.
 fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
     let there = |attr: &Attr| Some(Dirent { ino: attr.ino, kind: attr.kind, home: attr.home });
     match (op, done) {
@@ -207,7 +225,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
         }
         (FsOp::Rename { from_parent, from_name, to_parent, to_name, mode, .. }, Done::Renamed { attr, target, .. }) => {
             let exchanged = *mode == RenameMode::Exchange;
-            // Two names of one inode: both stay.
+            // A rename between two names of one inode changes nothing: both names stay.
             let idle = target.as_ref().is_some_and(|target| target.ino == attr.ino);
             // The outcome lacks a whiteout's inode number.
             if from_parent.home == group && !matches!(mode, RenameMode::Whiteout { .. }) {
@@ -294,6 +312,8 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
         }
         _ => {}
     }
+
+    // Apply all changes of one directory together, because its new version includes them all.
     changes.retain(|(dir, _)| dir.home == group);
     while let Some((dir, _)) = changes.first().copied() {
         let same: Vec<_> =

@@ -21,6 +21,7 @@ pub struct Group {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stream {
     None,
+    /// A subscription was requested on this connection, and is not confirmed yet.
     Requested(ConnectionId),
     Live(ConnectionId, StreamId),
 }
@@ -36,17 +37,21 @@ impl Stream {
 
 #[derive(Debug, Default)]
 struct Registration {
+    /// The group has registered the session, and has not denied knowing it since.
     is_open: bool,
-    /// Grows each time the group says that it does not know the session. A command's id holds under one number only.
+    /// Grows each time the group says that it does not know the session. A command's id is valid only as long as this
+    /// number stays the same.
     number: u64,
     /// When the newest request was sent that is known to have renewed the session's lease.
     confirmed_ms: u64,
-    /// Counts the reasons to think that the session was closed unnoticed. A registration clears those before its start.
+    /// Counts the reasons to suspect that the group has closed the session unnoticed, such as a long loss of
+    /// connection.
     doubts: u64,
+    /// The value of `doubts` when the latest successful registration began. Later doubts are unresolved.
     cleared_doubts: u64,
 }
 
-/// The moment at which a registration was first requested.
+/// The time and the count of doubts when a registration was first requested. Its success clears no later doubt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RegistrationStart {
     at_ms: u64,
@@ -89,6 +94,7 @@ impl Group {
         self.is_deleted.store(true, Ordering::Release);
     }
 
+    /// The number of the current registration.
     pub(crate) fn registration(&self) -> u64 {
         self.registration.lock().number
     }
@@ -117,11 +123,13 @@ impl Group {
         self.registration.lock().doubts += 1;
     }
 
+    /// The group's primary has answered a keep-alive that was sent at `sent_ms`.
     pub(crate) fn confirm(&self, sent_ms: u64) {
         let mut registration = self.registration.lock();
         registration.confirmed_ms = registration.confirmed_ms.max(sent_ms);
     }
 
+    /// True if the session's lease was renewed at or after `since_ms`, and no doubt is unresolved.
     pub(crate) fn is_confirmed_since(&self, since_ms: u64) -> bool {
         let registration = self.registration.lock();
         registration.confirmed_ms >= since_ms && registration.cleared_doubts == registration.doubts

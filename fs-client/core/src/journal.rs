@@ -1,19 +1,25 @@
-//! A mount's journals (`durability=fsync`): updates of leased inodes are executed on a local copy, answered at once,
-//! and committed in batches. `metadata::wire::journal` has the group's side.
+//! A mount's journals (`durability=fsync`), which save the round trip of each update. The mount obtains *leases*, the
+//! sole right to change certain inodes, and keeps a *copy* of their rows. An update of leased inodes is executed on the
+//! copy and answered at once. It becomes an *entry* of the group's journal, and entries are committed in *batches*.
+//! `metadata::wire::journal` has the group's side.
+//!
+//! Entries that were answered but never committed are a *loss*. An *origin* is a set of programs that may depend on
+//! each other's changes, such as a login; after a loss of its entries, its next update fails.
 //!
 //! The driver's duties:
 //!
 //! 1. Pass every update to [`Journals::update`] and every read to [`Journals::read`]. After `Wait`, ask again when a
 //!    batch has been answered.
-//! 2. Send what [`Journals::poll`] returns, each under one command id, and report it to [`Journals::handle_reply`]
-//!    after the session has seen the reply. Poll again at [`Journals::next_poll`], which any call may bring forward.
-//! 3. After each of these calls, and before any other of them or a batch's departure, drop [`Journals::outdated`] from
-//!    the kernel's cache and call [`Journals::forget_outdated`].
-//! 4. Report the end of each upload that an entry waits for to [`Journals::handle_upload`]. If the bucket is
-//!    full, report that to [`Journals::handle_full_bucket`] instead, and try again.
+//! 2. Send each batch that [`Journals::poll`] returns under one command id, and report the reply to
+//!    [`Journals::handle_reply`] after the session has seen it. Poll again at [`Journals::next_poll`], which any call
+//!    may bring forward.
+//! 3. After each of these calls, and before making another or sending a batch, drop [`Journals::outdated`] from the
+//!    kernel's cache and call [`Journals::forget_outdated`].
+//! 4. Report the end of each upload that an entry waits for to [`Journals::handle_upload`]. If the bucket is full,
+//!    report that to [`Journals::handle_full_bucket`] instead, and try again.
 //!
-//! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before
-//! it are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
+//! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before it
+//! are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
 //!
 //! Times are measured on any clock that never goes back and that counts sleep.
 
@@ -43,14 +49,18 @@ use running::{Continuation, Journal};
 #[derive(Debug)]
 pub struct Journals {
     session: SessionId,
+    /// A journal ends when its copy may have grown beyond this size.
     copy_bytes_max: usize,
     running: BTreeMap<GroupId, Journal>,
     policy: Policy,
     losses: Losses,
+    /// The id of the newest journal. Later journals get greater ids.
     last_id: u64,
+    /// The position that the next entry gets.
     next: Position,
     /// See [`Journals::pause`].
     paused_until: Duration,
+    /// The keys that the kernel must drop before any answer from a copy is given.
     outdated: Vec<(GroupId, Key)>,
 }
 
@@ -69,8 +79,8 @@ pub struct Caller {
     pub origin: Option<Origin>,
     /// False if the update must be a command of its own: it was sent before, or its group has no journals.
     pub may_journal: bool,
-    /// The update names blobs that are not in the bucket yet. Its entry, and all behind it, stay in the mount until
-    /// they are. After [`UpdateStep::Send`] the driver must wait for them itself.
+    /// The update names blobs that are not in the bucket yet. Its entry, and all later entries, stay in the mount until
+    /// the blobs are there. After [`UpdateStep::Send`] the driver must wait for the blobs itself.
     pub is_uploading: bool,
 }
 
@@ -99,14 +109,16 @@ pub enum ReadStep {
 }
 
 impl Journals {
-    /// No journal is running. One ends when its copy may have grown to `copy_bytes_max`.
+    /// Starts without journals. A journal ends when its copy may have grown to `copy_bytes_max`.
     #[must_use]
     pub fn new(session: SessionId, copy_bytes_max: usize) -> Journals {
         let (running, policy, losses, next, paused_until, outdated) = Default::default();
         Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, paused_until, outdated }
     }
 
-    /// Continues the session of a process that has left these losses unreported, and used no id above `last_id`.
+    /// Continues the session of a previous process, which used no journal id above `last_id`. The other arguments are
+    /// its unreported losses: the affected inodes, the origins to stop, and whether the next commit of the mount must
+    /// fail.
     pub fn resume(&mut self, last_id: u64, inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>, owes_loss: bool) {
         self.last_id = last_id;
         self.losses = Losses::inherited(inodes, origins, owes_loss);
@@ -161,17 +173,21 @@ impl Journals {
     /// Decides on an update.
     pub fn update(&mut self, now: Duration, progress: &Progress, op: &FsOp, caller: Caller) -> UpdateStep {
         let inodes = op.guarded_inodes();
-        // Locks are still released.
+        // An update that needs no lease is never stopped, so that locks are still released.
         if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin, caller.losses)) {
             return UpdateStep::Stop;
         }
-        // The blobs of removed files are the room that the journal waits for.
+
+        // A journal that waits for a full bucket needs the space that releasing removed files frees. So a release may
+        // overtake the entries, unless one of them changes a released file.
         if let FsOp::ReleaseOrphans { inodes: orphans, .. } = op
             && self.waiting_for_room().is_some()
             && self.commit_before(caller.after, |_, changed| changed.iter().any(|ino| orphans.contains(ino)))
         {
             return UpdateStep::Send;
         }
+
+        // Earlier entries of other groups' journals must be committed first, to keep the order.
         let home = op.journal_home().filter(|_| caller.may_journal && now >= self.paused_until);
         if !self.commit_before(caller.after, |group, _| Some(group) != home) {
             return UpdateStep::Wait;
@@ -179,6 +195,9 @@ impl Journals {
         if let Some(step) = home.and_then(|home| self.journal(now, progress, home, op, caller)) {
             return step;
         }
+
+        // The update becomes a command of its own. It waits for all earlier entries, and for the end of each journal
+        // that holds one of its inodes, because the group would refuse it until then.
         let mut may_send = self.commit_before(caller.after, |_, _| true);
         for node in &inodes {
             let Some(journal) = self.running.get_mut(&node.home).filter(|journal| journal.holds(node.ino)) else {
@@ -191,7 +210,8 @@ impl Journals {
         if may_send { UpdateStep::Send } else { UpdateStep::Wait }
     }
 
-    /// Makes the update an entry, or works towards that. `None` if it is better sent as a command of its own.
+    /// Makes the update an entry, or requests the leases that it lacks. `None` if it is better sent as a command of its
+    /// own.
     fn journal(
         &mut self,
         now: Duration,
@@ -212,8 +232,10 @@ impl Journals {
             journal.request(request);
             return Some(UpdateStep::Wait);
         }
+
         let journal = self.running.get_mut(&home)?;
-        // Even a grant that exceeds the bound serves one update, or it would be requested for ever.
+        // A copy that exceeds the bound from the start still serves one update, or its leases would be requested for
+        // ever.
         if journal.bytes() > self.copy_bytes_max && journal.accepted() > 0 {
             journal.end();
         }
@@ -226,8 +248,8 @@ impl Journals {
         Some(step)
     }
 
-    /// The blobs of the entry that was accepted at `position` are in the bucket, or never will be for the reason in
-    /// `Err`. Then its journal commits the entries before it, and loses the others.
+    /// Reports that the blobs of the entry at `position` are in the bucket, or never will be for the reason in `Err`.
+    /// After an error its journal commits the earlier entries, and loses this entry and all later ones.
     pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
         for journal in self.running.values_mut() {
             journal.handle_upload(position, result);
@@ -253,12 +275,13 @@ impl Journals {
         }
     }
 
-    /// True if no entry before `position` waits to be committed, of those that change `ino` if one is given. Otherwise
-    /// they are sent without delay. [`Journals::take_loss`] says whether they were lost instead.
+    /// True if no entry before `position` waits to be committed; with `ino`, only entries that change this inode count.
+    /// Otherwise those entries are sent without delay. [`Journals::take_loss`] says whether they were lost instead.
     pub fn commit(&mut self, position: Position, ino: Option<InodeId>) -> bool {
         self.commit_before(position, |_, inodes| ino.is_none_or(|ino| inodes.contains(&ino)))
     }
 
+    /// As `commit`, for the entries that `is_meant` selects by their group and the inodes that they change.
     fn commit_before(&mut self, position: Position, is_meant: impl Fn(GroupId, &[InodeId]) -> bool) -> bool {
         let mut is_committed = true;
         for (&group, journal) in &mut self.running {
@@ -304,11 +327,11 @@ impl Journals {
         }
     }
 
-    /// As [`Journals::peek`], if the kernel may keep the answer: its `key` will be [`Journals::outdated`] before it
-    /// changes, or else the group's stream invalidates everything.
+    /// As [`Journals::peek`], but only if the kernel may cache the answer. Before the answer changes, its `key` will be
+    /// in [`Journals::outdated`], or else the group's stream invalidates everything.
     pub fn lend(&mut self, progress: &Progress, group: GroupId, op: &ReadOp, key: Key) -> Option<ReadAnswer> {
         let ReadStep::Answer(Ok(answer)) = self.peek(progress, group, op) else { return None };
-        // Most names that are missing are created next.
+        // A missing name is not lent, because most such names are created next.
         let exists = answer != ReadAnswer::Lookup(None);
         (exists && self.running.get_mut(&group)?.lend(progress, key)).then_some(answer)
     }
@@ -367,7 +390,7 @@ impl Journals {
         for journal in self.running.values_mut() {
             let Some(batch) = journal.poll(now, progress) else { continue };
             if batch.ends {
-                // No replica will tell of later changes.
+                // No replica will invalidate what the kernel has from the copy, so it must go before the leases do.
                 self.outdated.append(&mut journal.take_lent(None));
             }
             batches.push(batch);
@@ -381,11 +404,11 @@ impl Journals {
         self.running.values().filter_map(Journal::next_poll).min()
     }
 
-    /// The batch in `group` was answered, or given up for the reason in `Err`. Returns what that has lost.
+    /// The batch in `group` was answered, or given up for the reason in `Err`. Returns the entries lost by that.
     pub fn handle_reply(&mut self, now: Duration, group: GroupId, reply: Result<Outcome, String>) -> Option<Loss> {
         let mut journal = self.running.remove(&group)?;
         if let Ok(Ok(Done::Batch(outcome))) = &reply {
-            // The stream would report the journal's changes too late.
+            // The kernel must drop what it has of newly leased inodes: the stream would report their changes too late.
             self.outdated.extend(outcome.granted.iter().map(|ino| (group, key_inode(*ino))));
         }
         let answered = journal.handle_reply(now, self.session, reply);

@@ -2,11 +2,11 @@
 //!
 //! A listing describes one version of a directory ([`metadata::wire::types::Attr::data_version`] counts added and
 //! removed names), so it needs no invalidation: it is used while the directory's cached attributes have that version.
-//! This client's updates carry it forward: if the version grew by exactly the number of names that this client added or
+//! This client's updates keep it current: if the version grew by exactly the number of names that this client added or
 //! removed, no other client has added or removed any.
 //!
-//! It ends with its group's stream all the same. A tenant's new rights reveal names without changing the version, and
-//! the node then ends the connection.
+//! A listing is nevertheless dropped when its group's stream of invalidations ends. A tenant's new rights reveal names
+//! without changing the version, and the node then ends the connection.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ type CacheKey = (GroupId, Key);
 pub struct Listings {
     slots: quick_cache::sync::Cache<CacheKey, Arc<Mutex<Listing>>>,
     miss_counters: quick_cache::sync::Cache<CacheKey, Arc<Mutex<MissCounter>>>,
+    /// The number of names in all listings together.
     total: Arc<AtomicUsize>,
 }
 
@@ -51,7 +52,9 @@ struct Listing {
     /// Number of names that this client has added or removed since `version`.
     pending: u64,
     names: HashSet<Box<[u8]>>,
+    /// How many lookups the listing has answered.
     hits: u32,
+    /// Shared with `Listings::total`.
     total: Arc<AtomicUsize>,
 }
 

@@ -20,11 +20,13 @@ use crate::window::SequenceGuard;
 pub struct Update {
     /// The operation.
     pub op: Arc<FsOp>,
-    /// Its groups, and what it touches there.
+    /// The groups that execute the operation, and the keys that it touches there.
     pub destinations: Arc<[Destination]>,
-    /// It is not sent once this has expired.
+    /// Stands for the lock that the update relies on. The update is not sent once the fence has expired.
     pub fence: Option<Fence>,
+    /// The encoded operation.
     payload: Bytes,
+    /// The command with the update's id; `None` while the update has no id.
     sent: Arc<Mutex<Option<Arc<SentCommand>>>>,
 }
 
@@ -33,7 +35,7 @@ pub struct Update {
 pub struct SentCommand {
     /// The command.
     pub command: Command,
-    /// Which registration of the session each of its groups had, in order.
+    /// For each destination, in order: the number of the session's registration when the command got its id.
     pub registrations: Vec<u64>,
     /// An attempt went out and its fate is not known.
     uncertain: AtomicBool,
@@ -48,25 +50,25 @@ impl Update {
         Update { op: Arc::new(op), destinations, fence: None, payload, sent: Arc::default() }
     }
 
-    /// The same, for an update that may rely on a lock.
+    /// As `new`, for an update that may rely on a lock.
     #[must_use]
     pub fn fenced(op: FsOp, fence: Option<Fence>) -> Update {
         Update { fence, ..Update::new(op) }
     }
 
-    /// True if the lock on which it relies is gone.
+    /// True if the lock on which the update relies is gone.
     #[must_use]
     pub fn is_fenced_off(&self) -> bool {
         self.fence.as_ref().is_some_and(Fence::has_expired)
     }
 
-    /// Its groups.
+    /// The groups that execute the update.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupId> {
         self.destinations.iter().map(|destination| destination.group).collect()
     }
 
-    /// True if it may have been executed, or may yet be, without our knowing.
+    /// True if the update may have been executed, or may yet be, without the client knowing.
     #[must_use]
     pub fn is_uncertain(&self) -> bool {
         self.sent.lock().as_ref().is_some_and(|sent| sent.is_uncertain())
@@ -134,7 +136,7 @@ impl SentCommand {
         self.uncertain.load(Ordering::Relaxed)
     }
 
-    /// Which registration `group`, one of its `groups`, had.
+    /// The number of the session's registration in `group` when the command got its id. `groups` are its destinations.
     #[must_use]
     pub fn registration(&self, groups: &[GroupId], group: GroupId) -> u64 {
         let at = groups.iter().position(|known| *known == group);

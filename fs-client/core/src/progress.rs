@@ -2,6 +2,15 @@
 //!
 //! The rule that makes caching causal: a group's entries may be served only while the group's stream has reached the
 //! highest index that this client has seen of the group. Both are single numbers, so the check costs two loads.
+//!
+//! A *stream* is the sequence of invalidations that one replica sends in log order; its *position* is the log index up
+//! to which the client has applied them.
+//!
+//! Multi-group updates need a second rule. Each group first *prepares* such an update in its log, and executes it
+//! later. The client may see the update's *effect* in one group while another has only prepared it, and has therefore
+//! sent no invalidation. That group's older entries would contradict what the client has seen. So only entries that
+//! were requested since then may be served (the *floor*), until the stream reports the update as *settled*: executed
+//! there too.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,6 +33,7 @@ pub struct Progress {
 
 #[derive(Debug, Default)]
 struct GroupProgress {
+    /// The group's component of the clock: the highest log index that the client has seen.
     seen: AtomicU64,
     /// Stream position plus one; zero is "no stream".
     position: AtomicU64,
@@ -36,7 +46,7 @@ struct GroupProgress {
     /// The client may have seen, in other groups, the effects of multi-group updates prepared here up to this index.
     /// Tracked separately because the stream does not report prepared updates.
     effects: AtomicU64,
-    /// As `effects`, but for other clients' updates: a client knows which keys its own change.
+    /// As `effects`, but only for other clients' updates. For its own updates the client drops just the changed keys.
     foreign: AtomicU64,
 }
 
@@ -49,8 +59,9 @@ pub struct Epoch(u64);
 pub struct Usable {
     /// The entry must be of this epoch.
     pub epoch: Epoch,
-    /// The entry must have been requested with [`Progress::effects`] at least this high. Others may predate an effect
-    /// that the client has seen. Zero once the stream has passed that update's execution and invalidated its keys.
+    /// The entry must have been requested with [`Progress::effects`] at least this high. Other entries may predate an
+    /// effect that the client has seen. Zero once the stream has passed that update's execution and invalidated its
+    /// keys.
     pub floor: LogIndex,
 }
 
@@ -92,6 +103,7 @@ impl Progress {
         let epoch = Epoch(group.epoch.load(Ordering::Acquire));
         let is_settled = foreign <= group.settled.load(Ordering::Acquire);
         let floor = if is_settled { LogIndex::ZERO } else { LogIndex(foreign) };
+        // `position` is stored plus one, so this means that a stream exists and has reached `seen`.
         (group.position.load(Ordering::Acquire) > seen).then_some(Usable { epoch, floor })
     }
 
@@ -151,6 +163,7 @@ impl Progress {
             known.seen.fetch_max(index.0, Ordering::AcqRel);
             return;
         }
+        // Check again under the lock, which `add_group` holds while it adds a group.
         let mut forwarded = self.forwarded.lock();
         match self.group(group) {
             Some(known) => _ = known.seen.fetch_max(index.0, Ordering::AcqRel),
@@ -158,7 +171,8 @@ impl Progress {
         }
     }
 
-    /// Forgets the entries of `group` after `index`, which a force has discarded. No reply may be applied meanwhile.
+    /// Sets the clock of `group` back to `index`, because a forced membership change has discarded the later log
+    /// entries. No reply may be applied meanwhile.
     pub(crate) fn rewind(&self, group: GroupId, index: LogIndex) {
         self.forwarded.lock().clip(group, index);
         let Some(group) = self.group(group) else { return };
@@ -214,7 +228,9 @@ impl Progress {
             let Some(group) = self.group(id) else { continue };
             let others = dependencies.effects_beside(id, self.session);
             let is_known = index.0 <= group.effects.fetch_max(index.0, Ordering::AcqRel);
-            // This client's newest known update may hide older ones: other clients', or its own unanswered ones.
+            // A clock keeps only the newest effect, and the newest of any other session. If the client knew of the
+            // newest already, only other clients' effects raise the floor. The newest may also hide older, unanswered
+            // updates of this client: the group is then returned, unless its stream has settled them.
             let foreign = if is_known { others } else { index };
             group.foreign.fetch_max(foreign.0, Ordering::AcqRel);
             if foreign < index && group.settled.load(Ordering::Acquire) < index.0 {
@@ -242,7 +258,7 @@ impl Progress {
         if effects <= group.settled.load(Ordering::Acquire) { LogIndex::ZERO } else { LogIndex(effects) }
     }
 
-    /// Commands that `group` has prepared up to here may have been seen executed elsewhere.
+    /// Commands that `group` has prepared up to the returned index may have been seen executed elsewhere.
     #[must_use]
     pub fn effects(&self, group: GroupId) -> LogIndex {
         LogIndex(self.group(group).map_or(0, |group| group.effects.load(Ordering::Acquire)))

@@ -16,13 +16,15 @@ pub struct Member {
 /// A group's members, as far as the client knows them.
 #[derive(Clone, Debug)]
 pub struct Route {
+    /// The version of the membership; zero for the voters from the configuration.
     version: u64,
     voters: Vec<Member>,
-    /// Members that only follow.
+    /// Members that receive the log but do not vote.
     learners: Vec<Member>,
     /// Learners that have lately reported an applied index close to the client's clock.
     ready: BTreeSet<ReplicaId>,
-    /// Voters that were away, or have said that they are behind, and have not shown since that they are not.
+    /// Voters that were disconnected or have said that they are behind, and have not yet shown that they have caught
+    /// up.
     lagging: BTreeSet<ReplicaId>,
     primary: Option<ReplicaId>,
 }
@@ -110,7 +112,7 @@ impl Route {
         self.primary
     }
 
-    /// Learns who is primary; true if that was news. Names of strangers are ignored.
+    /// Learns who is primary; true if that was news. A replica that is not a known voter is ignored.
     pub fn learn_primary(&mut self, primary: ReplicaId) -> bool {
         let known = self.voters.iter().any(|voter| voter.id == primary);
         if !known || self.primary == Some(primary) {
@@ -159,7 +161,7 @@ impl Route {
         candidates.get(attempt as usize % candidates.len().max(1)).copied()
     }
 
-    /// The primary did not behave like one: ask around again.
+    /// Forgets the primary if it is this replica, so that the next updates try the voters in turn.
     pub fn forget_primary(&mut self, primary: ReplicaId) {
         if self.primary == Some(primary) {
             self.primary = None;

@@ -1,4 +1,7 @@
-//! The cache beside [`Journals`]: the entries of a leased inode lack the journal's changes, so its copy answers.
+//! Answers lookups of leased inodes from the client's [`Journals`] instead of the cache.
+//!
+//! A journal changes the inodes that it has leased in a local copy of their rows, and commits the changes later. The
+//! cache's entries of such an inode lack those changes, so they must not be served.
 
 use std::sync::Arc;
 
@@ -22,7 +25,7 @@ impl Cache {
 
     /// As [`Cache::usable`], for the entries of one inode or the names of one directory.
     pub(super) fn usable_for(&self, group: GroupId, ino: InodeId) -> Option<Usable> {
-        // First: when a journal has ended, the clock includes its last batch.
+        // Check the journals before the clock: once a journal has ended, the clock includes its last batch.
         let is_leased = self.journals.get().is_some_and(|journals| journals.lock().holds(group, ino));
         if is_leased { None } else { self.usable(group) }
     }

@@ -4,7 +4,8 @@
 //! a page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are
 //! cached its entries are unchanged. Only consecutive pages from the start of a directory are cached.
 //!
-//! The same key lets the names of a page answer lookups, although the session is not subscribed to them.
+//! The names of a page also answer lookups. The session is not subscribed to their own keys, but any change of a name
+//! invalidates the directory's key. A *cookie* is an entry's stable position in its directory's listing.
 
 use std::sync::Arc;
 
@@ -145,6 +146,8 @@ impl Fill<'_> {
         let is_usable = |(known, _): &(Stamp, _)| known.epoch == stamp.epoch && known.asked >= floor;
         let known = cache.pages.peek(&cache_key).filter(|known| known.dir == dir && known.pages.iter().all(is_usable));
         let (mut pages, mut bytes) = known.map_or((Vec::new(), 0), |known| (known.pages.clone(), known.bytes));
+
+        // The cookie after which the next page must start; `None` if no page can follow.
         let next = match pages.last() {
             None => Some(0),
             Some((_, last)) if last.end => None,

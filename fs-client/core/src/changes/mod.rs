@@ -1,5 +1,8 @@
-//! Compares past states. The groups name what they have touched between two moments; reads at both moments then tell
-//! what has really changed, so surplus candidates cost only time.
+//! Compares past states of a directory tree, for diffs, the trash and the change feed.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. Each group lists the inodes and names
+//! that it has *touched* between two moments. These are only *candidates*: reads at both moments then tell what has
+//! really changed, so surplus candidates cost only time.
 
 mod past;
 
@@ -54,7 +57,7 @@ type Result<T, E> = std::result::Result<T, Failure<E>>;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum ChangeKind {
-    /// The path, which is one of the old state, is gone or has left the tree.
+    /// The path existed in the old state. Its file is gone or has left the tree.
     Removed,
     /// The file or directory had another path. Whatever is below a directory has moved with it.
     Renamed {
@@ -75,7 +78,8 @@ pub enum ChangeKind {
 pub struct Change {
     /// What has happened.
     pub kind: ChangeKind,
-    /// The path from the tree's root, which itself has an empty one. Unless it was removed, it is one of the new state.
+    /// The path from the tree's root, whose own path is empty. It is a path of the old state for a removal, and
+    /// otherwise of the new state.
     pub path: Bytes,
     /// The type of the file.
     pub file_kind: FileKind,
@@ -84,13 +88,14 @@ pub struct Change {
 /// The inodes that have lost or gained paths.
 type Paths = BTreeMap<InodeId, (NodeRef, BTreeSet<Bytes>)>;
 
-/// The net changes of whatever has `path`, from one moment to a later one. The same arguments give the same list:
-/// removals from the leaves up, renames, creations from the root down, and then the rest.
+/// The net changes of the file or tree at `path`, from one moment to a later one. The same arguments give the same
+/// list: removals from the leaves up, renames, creations from the root down, and then the rest.
 pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to: Moment) -> Result<Vec<Change>, E> {
     let (mut past, candidates) = Past::open(source, (from, to), |_| true).await?;
     if candidates.is_empty() {
         return Ok(Vec::new());
     }
+
     let (mut names, mut inodes) = (BTreeMap::new(), BTreeMap::new());
     for (group, _, item) in candidates {
         match item {
@@ -98,6 +103,8 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
             Touched::Added(dir, name) | Touched::Removed(dir, name) => names.insert((dir, name), group),
         };
     }
+
+    // Look up each touched name at both moments. The root is compared too, since `path` may lead to another inode.
     let roots = (past.find_root(path, from).await?, past.find_root(path, to).await?);
     let mut differing = vec![(roots.0.map(|node| (node, Bytes::new())), roots.1.map(|node| (node, Bytes::new())))];
     let dirs = names.iter().flat_map(|((dir, _), group)| [((*dir, from), *group), ((*dir, to), *group)]).collect();
@@ -108,11 +115,15 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
     };
     let reads = names.iter().map(at_both).collect();
     differing.extend(all(reads).await?);
+
+    // A name whose inode differs between the moments is a removal, a creation or one side of a rename.
     let ino = |entry: &Option<(NodeRef, Bytes)>| entry.as_ref().map(|(node, _)| node.ino);
     let (old, new): (Vec<_>, Vec<_>) = differing.into_iter().filter(|(old, new)| ino(old) != ino(new)).unzip();
     let removed = with_descendants(&mut past, old.into_iter().flatten().collect(), from, to).await?;
     let added = with_descendants(&mut past, new.into_iter().flatten().collect(), to, from).await?;
     let mut changes = pair(removed, added);
+
+    // Add the changes of content and attributes, under each path of the inode that is not reported as created.
     let created: BTreeSet<Bytes> =
         changes.iter().filter(|change| change.kind == ChangeKind::Created).map(|change| change.path.clone()).collect();
     let modified = all(inodes.iter().map(|(ino, group)| modification(&past, *ino, *group, from, to)).collect()).await?;
@@ -122,6 +133,7 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
         let paths = past.paths((attr.ino, to)).into_iter().filter(|path| !created.contains(path));
         changes.extend(paths.map(|path| Change { kind: kind.clone(), path, file_kind: attr.kind }));
     }
+
     changes.sort_by(|a, b| match (&a.kind, &b.kind) {
         (ChangeKind::Removed, ChangeKind::Removed) => b.path.cmp(&a.path),
         _ => (&a.kind, &a.path).cmp(&(&b.kind, &b.path)),
@@ -129,7 +141,7 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
     Ok(changes)
 }
 
-/// The target and path of an entry, if it was in the tree.
+/// The target and path of a directory entry, if it was in the tree. `likely` is the group to ask first.
 async fn entry<E>(
     past: &Past<'_, E>,
     dir: past::Version,
@@ -140,7 +152,8 @@ async fn entry<E>(
     Ok(past.lookup(dir, likely, &name).await?.map(|node| (node, join(&path, &name))))
 }
 
-/// Adds all that is below those of the directories that are in the tree at `moment`, but not at `other`.
+/// Collects the paths of `entries`. For each directory among them that is in the tree at `moment` but not at `other`,
+/// it adds all that is below the directory at `moment`.
 async fn with_descendants<E>(
     past: &mut Past<'_, E>,
     mut entries: Vec<(NodeRef, Bytes)>,
@@ -165,7 +178,7 @@ async fn with_descendants<E>(
     Ok(paths)
 }
 
-/// An inode that has lost a path and gained another was renamed.
+/// Turns lost and gained paths into changes. An inode that has lost a path and gained another was renamed.
 fn pair(mut removed: Paths, added: Paths) -> Vec<Change> {
     let mut changes = Vec::new();
     for (node, paths) in added.into_values() {
@@ -216,9 +229,9 @@ async fn xattrs<E>(past: &Past<'_, E>, attr: &Attr, moment: Moment) -> Result<Ve
 /// A name that was removed or replaced, other than by renaming its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Removal {
-    /// The first moment without it.
+    /// The first moment without the name.
     pub moment: Moment,
-    /// The path that it had until then, from the volume's root.
+    /// The name's path until then, from the volume's root.
     pub path: Bytes,
     /// The type of its file.
     pub file_kind: FileKind,
@@ -237,6 +250,7 @@ pub async fn removals<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, t
     }
     let dirs = names.iter().map(|(dir, group, _)| (*dir, *group)).collect();
     past.load(dirs).await?;
+
     let top = path.join(&b'/');
     let is_below = |path: &[u8]| top.is_empty() || matches!(path.strip_prefix(&top[..]), Some([] | [b'/', ..]));
     names.retain(|(dir, _, name)| past.path(*dir).is_some_and(|path| is_below(&join(&path, name))));
@@ -247,6 +261,7 @@ pub async fn removals<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, t
     Ok(found)
 }
 
+/// The removal of `name` in the moment after that of `dir`. `None` unless the name's file has lost a name then.
 async fn removal<E>(
     past: &Past<'_, E>,
     dir: past::Version,
@@ -257,6 +272,7 @@ async fn removal<E>(
     let Some((node, path)) = entry(past, dir, likely, name).await? else { return Ok(None) };
     let (old, new) =
         try_join(past.attr((node.ino, before), node.home), past.attr((node.ino, moment), node.home)).await?;
+    // A renamed file has as many names as before.
     let lost = old.filter(|old| new.is_none_or(|new| new.name_count() < old.name_count()));
     let bytes = |attr: Box<Attr>| if attr.kind == FileKind::File { attr.size } else { 0 };
     Ok(lost.map(|old| Removal { moment, path, file_kind: node.kind, bytes: bytes(old) }))

@@ -1,4 +1,7 @@
-//! Reads inodes, entries and paths as they were at past moments, wherever they lived then.
+//! Reads inodes, entries and paths as they were at past moments, in whichever group they lived then.
+//!
+//! A group finds what has changed in one of two ways. Normally it reads its *touches*, the recorded lists of what each
+//! moment has changed. If it no longer has those, it *scans* its rows for the moments at which they were written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +40,8 @@ pub(super) struct Past<'s, E> {
     source: &'s dyn Source<E>,
     /// Each group with the first moment that it can show. It had no inodes before.
     groups: BTreeMap<GroupId, Moment>,
-    /// The tree's root at the moments that have one of their own. At others it is the volume's.
+    /// The tree's root at each moment for which `find_root` was called; `None` if the path did not exist then. At other
+    /// moments the root is that of the volume.
     roots: BTreeMap<Moment, Option<InodeId>>,
     /// The loaded inodes' names, each with its directory.
     names: BTreeMap<Version, Vec<(InodeId, Bytes)>>,
@@ -47,7 +51,8 @@ pub(super) struct Past<'s, E> {
 pub(super) type Candidate = (GroupId, Moment, Touched);
 
 impl<'s, E> Past<'s, E> {
-    /// Waits until all groups have closed `to`, and returns what they have touched since `from`.
+    /// `span` is `(from, to)`. Waits until all groups have closed `to`, so that nothing more can execute at it. Returns
+    /// the wanted items that they have touched since `from`.
     pub(super) async fn open(
         source: &'s dyn Source<E>,
         span: (Moment, Moment),
@@ -59,7 +64,8 @@ impl<'s, E> Past<'s, E> {
         let others = source.groups().await.map_err(Failure::Source)?.into_iter();
         let others: Vec<_> = others.filter(|id| *id != GroupId::GLOBAL).map(|id| ask(id, Bytes::new())).collect();
         found.extend(try_join_all(others).await?);
-        // Of an inode that changes and moves in one moment, touches and scans each find the trace in another group.
+        // If one group has scanned, all must. When an inode changes and moves in one moment, the touches show it in one
+        // group and a scan in the other, so a mix of both methods could miss it.
         if found.iter().any(|one| one.is_scanned) {
             let rest: Vec<_> =
                 found.iter().filter(|one| !one.is_scanned).map(|one| ask(one.group, SCAN.into())).collect();
@@ -91,7 +97,8 @@ impl<'s, E> Past<'s, E> {
         self.groups.get(&group).is_some_and(|since| *since <= moment)
     }
 
-    /// Reads an inode in the group where it lived, which may be `likely`. `None` if it did not exist.
+    /// Reads an inode in the group where it lived at that moment. Tries `likely` first, then the group of its birth,
+    /// and follows the forwarding rows that moves leave. `None` if the inode did not exist.
     pub(super) async fn read(
         &self,
         (ino, moment): Version,
@@ -104,7 +111,7 @@ impl<'s, E> Past<'s, E> {
                 continue;
             }
             if !self.groups.contains_key(&group) {
-                // A deleted group has taken its forwarding rows along.
+                // The forwarding rows of a deleted group are gone, so any group may have the inode.
                 next.extend(self.groups.keys());
             }
             if !self.had_inodes(group, moment) {
@@ -151,7 +158,8 @@ impl<'s, E> Past<'s, E> {
         }
     }
 
-    /// Loads what [`Past::paths`] needs for these inodes, each with the group where it is likely to be.
+    /// Loads what [`Past::paths`] needs for these inodes: their names, and those of all their ancestors. Each inode
+    /// comes with the group where it is likely to be.
     pub(super) async fn load(&mut self, mut wanted: BTreeMap<Version, GroupId>) -> Result<(), E> {
         loop {
             wanted.retain(|&(ino, moment), _| {
@@ -170,7 +178,8 @@ impl<'s, E> Past<'s, E> {
         }
     }
 
-    /// Names are kept with their directories, which are nearly always in the inode's group or its parent's.
+    /// An inode's names, each with its group and directory. Names are stored with their directories, which are nearly
+    /// always in the inode's group or its parent's, so those groups are asked first.
     async fn find_names(&self, version: Version, likely: GroupId) -> Result<Vec<(GroupId, InodeId, Bytes)>, E> {
         let Some(attr) = self.attr(version, likely).await? else { return Ok(Vec::new()) };
         let ((ino, moment), mut found) = (version, Vec::new());
@@ -213,15 +222,17 @@ impl<'s, E> Past<'s, E> {
     }
 }
 
-/// All pages of one group.
+/// The candidates of one group, from all pages of its answer.
 struct GroupCandidates {
     group: GroupId,
+    /// The first moment that the group can show.
     since: Moment,
-    /// The group no longer had its touches.
+    /// The candidates come from a scan instead of the group's touches.
     is_scanned: bool,
     candidates: BTreeSet<Candidate>,
 }
 
+/// Reads all pages of a group's candidates. An empty `position` starts at the beginning; `SCAN` forces a scan.
 async fn touched<E>(
     source: &dyn Source<E>,
     group: GroupId,

@@ -1,4 +1,5 @@
-//! Entries that were answered and never committed, and who must still hear of them.
+//! Tracks a journal's *losses*: updates that were answered as successful and never committed. Each loss must be
+//! reported for the inodes that it changed, to the programs that made it, and to the next commit of the whole mount.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,9 +10,9 @@ use multicast::ids::GroupId;
 
 use super::running::Uncommitted;
 
-/// Bound of the inodes with an unreported loss. Beyond it the oldest inodes are forgotten.
+/// Bound of the inodes with an unreported loss. Beyond it the lowest inode numbers are forgotten.
 const INODES_MAX: usize = 1 << 20;
-/// So many of the latest losses stop the calls that were waiting when they happened.
+/// This many of the latest losses stop the calls that were waiting when they happened.
 const RECENT_MAX: usize = 64;
 
 /// Programs that may depend on each other's changes: a login, a script with its commands, a service.
@@ -27,18 +28,20 @@ pub struct Loss {
     pub why: String,
     /// The lost updates, in order.
     pub ops: Vec<FsOp>,
-    /// The blobs of those that will certainly never execute. They can be deleted.
+    /// The blobs of the updates that will certainly never execute. They can be deleted.
     pub unused_blobs: Vec<BlobId>,
 }
 
 /// A loss stays until it is reported, also to a handle that is opened later.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
+    /// The inodes with a lost change that is not reported yet.
     inodes: BTreeSet<InodeId>,
-    /// Their next update fails: `gzip` must not remove a file whose compressed copy is lost.
+    /// The origins whose next update fails: `gzip` must not remove a file whose compressed copy is lost.
     origins: BTreeSet<Origin>,
     /// The latest losses, each with its number and origins. A login may have many calls waiting.
     recent: VecDeque<(u64, BTreeSet<Origin>)>,
+    /// A loss is not yet reported to a commit of the whole mount.
     is_any: bool,
 }
 
@@ -47,6 +50,7 @@ impl Losses {
         Losses { is_any, inodes, origins, recent: VecDeque::new() }
     }
 
+    /// Records the uncommitted entries of a journal that has ended. `None` if there are none.
     pub fn record(
         &mut self,
         group: GroupId,
@@ -81,16 +85,19 @@ impl Losses {
         &self.origins
     }
 
+    /// The number of losses that this process has recorded.
     pub fn count(&self) -> u64 {
         self.recent.back().map_or(0, |(number, _)| *number)
     }
 
-    /// True if a call must fail that began after `count` losses.
+    /// True if a call of `origin` must fail; it began when `count` losses were recorded. A loss stops the origin's next
+    /// call, and all its calls that had begun before the loss.
     pub fn stops(&mut self, origin: Origin, count: u64) -> bool {
         let mut since = self.recent.iter().rev().take_while(|(number, _)| *number > count);
         self.origins.remove(&origin) || since.any(|(_, origins)| origins.contains(&origin))
     }
 
+    /// True, once, if a change of the inode was lost; with `None`, if anything was.
     pub fn take(&mut self, ino: Option<InodeId>) -> bool {
         match ino {
             Some(ino) => self.inodes.remove(&ino),

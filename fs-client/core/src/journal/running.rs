@@ -1,5 +1,12 @@
-//! One journal, from its first request for leases to its end. It has at most one batch under way, and that under one
-//! command id, so no entry executes twice or out of order.
+//! One journal, from its first request for leases to its end.
+//!
+//! The journal executes updates on its *copy* of the leased inodes' rows, keeps them as *entries*, and sends those to
+//! the group in *batches*. It has at most one batch under way, and that under one command id, so no entry executes
+//! twice or out of order.
+//!
+//! The group can end the leases: it *recalls* them in a reply when another client wants an inode, and *revokes* them if
+//! the mount is silent. So the copy answers only while a reply, or the group's unbroken stream of invalidations, shows
+//! that the leases held in a state that includes all that the client has seen.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,18 +27,18 @@ use super::{Caller, Position, ReadStep, UpdateStep};
 use crate::fill;
 use crate::progress::{Epoch, Progress};
 
-/// An entry waits this long for others, unless a caller waits for it.
+/// An entry waits this long for others to share its batch, unless a caller waits for it.
 const REST: Duration = Duration::from_millis(20);
 /// A batch follows a reply after this long even if it is empty: only replies tell of recalls.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 /// A journal ends this long after its last update, so that other mounts seldom meet its leases.
 const IDLE: Duration = Duration::from_secs(1);
-/// Updates are answered only this long after a reply, and after the start of an upload that has not ended. That bounds
-/// what a mount can lose that is cut off from its group or its bucket.
+/// Updates are answered for at most this long after the latest reply, and after the start of an upload that has not
+/// ended. This bounds what a mount can lose when it is cut off from its group or its bucket.
 const TRUST: Duration = Duration::from_secs(1);
-/// The longest round trip that is taken for the link's own, rather than for an outage.
+/// The longest round trip that is attributed to the link's latency rather than to an outage.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
-/// Callers wait while so many entries, or bytes of them, are not committed.
+/// Callers wait while this many entries, or bytes of them, are not committed.
 const UNCOMMITTED_MAX: usize = JOURNAL_ROOM.inodes as usize;
 const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 /// Most bytes of entries in a batch. No entry that the copy accepts is nearly as long.
@@ -48,7 +55,7 @@ pub(super) struct Journal {
     leases: Option<Leases>,
     uncommitted: VecDeque<Uncommitted>,
     uncommitted_bytes: usize,
-    /// The most bytes that they add to subvolumes.
+    /// The most bytes that the uncommitted entries add to subvolumes.
     uncommitted_growth: i128,
     /// The requests for the next batch.
     requests: Vec<LeaseRequest>,
@@ -57,10 +64,12 @@ pub(super) struct Journal {
     is_hurried: bool,
     /// No further entries are accepted.
     is_ending: bool,
+    /// When an update last tried to use the copy, or leases were last granted.
     used_at: Duration,
     accepted: u64,
     /// An upper bound of the copy's memory.
     bytes: usize,
+    /// The origins of all entries so far, committed or not.
     origins: BTreeSet<Origin>,
     /// The keys under which the kernel may have answers of the copy.
     lent: BTreeSet<Key>,
@@ -72,15 +81,18 @@ struct Leases {
     copy: LeasedCopy,
     /// The leases held at this index.
     index: LogIndex,
-    /// They hold as far as the stream of this epoch has come: a revocation invalidates it.
+    /// The stream's epoch before the batch was sent. While it lasts, the leases hold up to the stream's position,
+    /// because a revocation begins a new epoch.
     epoch: Option<Epoch>,
+    /// When the latest reply arrived.
     answered_at: Duration,
     /// How long that reply took.
     took: Duration,
-    /// It took much longer than the one before, so it may be a stored reply from before an outage.
+    /// That reply took much longer than the previous one, so it may be a stored reply from before an outage.
     is_late: bool,
     /// The group's time in that reply.
     group_time: TimeNs,
+    /// The latest time that was given to an entry. Each entry gets a later one.
     last_time: TimeNs,
 }
 
@@ -93,15 +105,17 @@ pub(super) struct Uncommitted {
     /// The blobs that only this entry names. Emptied when it may have executed unnoticed.
     pub blobs: Vec<BlobId>,
     position: Position,
+    /// When the entry was accepted.
     since: Duration,
     upload: Upload,
+    /// The most bytes that the entry adds to a subvolume.
     growth: i128,
 }
 
 /// The state of the blobs that an entry names.
 #[derive(Debug, PartialEq, Eq)]
 enum Upload {
-    /// Also if it names none.
+    /// The blobs are in the bucket, or the entry names none.
     Done,
     Running,
     /// The bucket is full, and the upload is repeated.
@@ -113,6 +127,7 @@ enum Upload {
 #[derive(Debug)]
 struct Sent {
     at: Duration,
+    /// The batch contains this many of the oldest uncommitted entries.
     entries: usize,
     requests: Vec<LeaseRequest>,
     ends: bool,
@@ -132,7 +147,7 @@ pub(super) struct Answered {
 #[derive(Debug)]
 pub(super) enum Continuation {
     Runs,
-    /// For this reason. Its uncommitted entries are lost.
+    /// The journal has ended for this reason. Its uncommitted entries are lost.
     Ends(String),
 }
 
@@ -186,11 +201,12 @@ impl Journal {
         self.is_ending = true;
     }
 
-    /// Adds a request to the next batch, unless it is on its way. Callers ask again after each reply, so one that finds
-    /// no room is only late.
+    /// Adds a request to the next batch, unless its inodes are requested already. Callers ask again after each reply,
+    /// so a request that does not fit is only delayed.
     pub fn request(&mut self, request: LeaseRequest) {
         let asked = || self.requests.iter().chain(self.sent.iter().flat_map(|sent| &sent.requests));
         let is_asked = request.inodes.iter().all(|ino| asked().any(|known| known.inodes.contains(ino)));
+        // One place stays free for the `LeaseRequest::SUBVOLUMES` that `poll` appends.
         if !is_asked && !self.is_ending && self.requests.len() + 1 < REQUESTS_MAX {
             self.requests.push(request);
         }
@@ -201,7 +217,7 @@ impl Journal {
         let leases = self.leases.as_ref()?;
         let needed = progress.seen(self.home).max(progress.effects(self.home));
         let has_reached = progress.stream(self.home).is_some_and(|(_, position)| position >= needed);
-        // In this order: a revocation advances the position only after it has changed the epoch.
+        // Read the position before the epoch: a revocation advances the position only after it has changed the epoch.
         (leases.index >= needed || (has_reached && self.is_watched(progress))).then_some(leases)
     }
 
@@ -219,7 +235,7 @@ impl Journal {
         may
     }
 
-    /// Takes the lent keys that an update has changed, or all.
+    /// Takes the keys that the kernel may have cached and that `op` changes; with `None`, all such keys.
     pub fn take_lent(&mut self, op: Option<&FsOp>) -> Vec<(GroupId, Key)> {
         let keys: Vec<Key> = match op.filter(|_| !self.lent.is_empty()) {
             Some(op) => fill::changed(&op.destinations(), self.home).filter(|key| self.lent.remove(key)).collect(),
@@ -249,7 +265,10 @@ impl Journal {
         let is_current = self.current(progress).is_some();
         let leases = self.leases.as_mut().filter(|leases| leases.copy.can_execute(op))?;
         self.used_at = now;
+        // The journal ends when it has no reserved inode numbers left.
         self.is_ending |= !leases.copy.has_numbers();
+
+        // The update waits while too much is uncommitted, or while the group or the bucket may be out of reach.
         let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX
             || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX
             || self.uncommitted_growth + ENTRY_GROWTH_MAX > JOURNAL_ROOM.bytes;
@@ -261,6 +280,7 @@ impl Journal {
             self.is_hurried = true;
             return Some(UpdateStep::Wait);
         }
+
         let time = leases.next_time(now);
         let outcome = leases.copy.execute(time, op).inspect_err(|error| {
             tracing::error!(group = %self.home, %error, "the journal's local rows failed; report this as a bug");
@@ -319,7 +339,8 @@ impl Journal {
         }
     }
 
-    /// The first entries have left in a batch whose outcome is unknown.
+    /// Keeps the blobs of the oldest `entries` from being deleted as unused. Those entries were sent in a batch whose
+    /// outcome is unknown, so the group may refer to the blobs.
     fn keep_blobs(&mut self, entries: usize) {
         for entry in self.uncommitted.iter_mut().take(entries) {
             entry.blobs.clear();
@@ -346,6 +367,7 @@ impl Journal {
         (!self.uncommitted.is_empty()).then_some(&self.origins)
     }
 
+    /// When the next batch is due; zero means at once. `None` while a batch is under way.
     pub fn next_poll(&self) -> Option<Duration> {
         if self.sent.is_some() {
             return None;
@@ -353,7 +375,8 @@ impl Journal {
         if let (Some(leases), Some(Upload::Running | Upload::Held), true) =
             (&self.leases, self.upload_of(0), self.requests.is_empty())
         {
-            // However urgent it is, no entry can leave.
+            // The oldest entry waits for its upload, so no entry can be sent, however urgent. Only the heartbeat is
+            // due.
             return Some(leases.answered_at + HEARTBEAT);
         }
         let is_full = self.uncommitted.len() >= ENTRIES_MAX || self.uncommitted_bytes >= BATCH_BYTES_MAX;
@@ -364,9 +387,12 @@ impl Journal {
         Some(self.uncommitted.front().map_or(leases.answered_at + HEARTBEAT, |oldest| oldest.since + REST))
     }
 
+    /// The next batch, if it is due.
     pub fn poll(&mut self, now: Duration, progress: &Progress) -> Option<Batch> {
         self.next_poll().filter(|due| *due <= now)?;
         self.is_ending |= self.requests.is_empty() && now.saturating_sub(self.used_at) >= IDLE;
+
+        // The batch takes the oldest entries, up to its limits or to the first entry whose blobs are not stored.
         let mut bytes = 0;
         let fits = |next: &&Uncommitted| {
             let is_first = bytes == 0;
@@ -375,14 +401,18 @@ impl Journal {
         };
         let entries: Vec<Entry> =
             self.uncommitted.iter().take(ENTRIES_MAX).take_while(fits).map(|next| next.entry.clone()).collect();
+
+        // Entries from a failed upload on can never be sent, so the batch is complete without them.
         let has_all = matches!(self.upload_of(entries.len()), None | Some(Upload::Failed(_)));
         self.is_hurried &= !has_all;
         let mut requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
+        // Ask the group not to revoke the leases while the bucket is full.
         if self.waiting_for_room().is_some() {
             requests = vec![LeaseRequest::RENEWAL];
         }
         let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
         self.sent = Some(Sent { at: now, entries: entries.len(), requests: requests.clone(), ends, epoch });
+        // This marker tells the group that it may lease inodes of subvolumes to this mount.
         if requests.iter().any(|request| !request.inodes.is_empty()) {
             requests.push(LeaseRequest::SUBVOLUMES);
         }
@@ -401,11 +431,12 @@ impl Journal {
             Ok(other) => (Continuation::Ends(format!("unexpected reply from the group to a batch: {other:?}")), false),
             Err(why) => (Continuation::Ends(format!("a batch got no reply, and may still be committed: {why}")), false),
         };
-        // A journal that is recalled gets no leases, but the next one may.
+        // A recalled journal gets no leases, but the next journal may, so its requests do not count as refused.
         let requested = sent.requests.into_iter().flat_map(|request| request.inodes).filter(|_| !is_recalled);
         Answered { continuation, refused: requested.filter(|ino| !self.holds(*ino)).collect(), is_recalled }
     }
 
+    /// Drops the entries that the batch has committed. Unless the journal has ended, adds the new leases to the copy.
     fn apply(&mut self, now: Duration, session: SessionId, sent: &Sent, outcome: &BatchOutcome) -> Continuation {
         for committed in self.uncommitted.drain(..sent.entries.min(outcome.executed as usize)) {
             self.uncommitted_bytes -= committed.entry.op.len();
@@ -426,6 +457,7 @@ impl Journal {
             }
             None => {}
         }
+
         let took = now.saturating_sub(sent.at);
         let is_late = took > TRUST + self.leases.as_ref().map_or(Duration::ZERO, |last| last.took.min(ROUND_TRIP_MAX));
         let (copy, last_time) = match self.leases.take() {
