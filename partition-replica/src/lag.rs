@@ -1,17 +1,18 @@
-//! Turns a number of entries that a member lacks into a time.
+//! Expresses the lag of a group's member as a time. A replica samples when it applied which log index; a member's lag
+//! is then the age of the first entry that the member lacks.
 
 use multicast::Time;
 use multicast::ids::LogIndex;
 
 /// Samples are at least this far apart.
 const RESOLUTION_MS: u64 = 10;
-/// At this many, every other one of the older half is dropped: the older a lag, the coarser it is known.
+/// At this many samples, those of the older half are merged in pairs, so a longer lag is known less precisely.
 const SAMPLES_MAX: usize = 4096;
 
 /// When a replica has applied its entries.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// Each with the last index of those that were applied from that time on, and before the next sample.
+    /// Oldest first: a time, and the last index that was applied between that time and the next sample.
     samples: Vec<(Time, LogIndex)>,
 }
 

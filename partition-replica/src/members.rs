@@ -28,6 +28,7 @@ struct MemberTable {
     groups: BTreeMap<GroupId, Membership>,
     /// Deleted groups, which peers may still report.
     deleted: BTreeSet<GroupId>,
+    /// False while `groups` has changes that the file lacks.
     is_saved: bool,
 }
 

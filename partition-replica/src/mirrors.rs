@@ -1,5 +1,8 @@
 //! A node's part in read-only mirrors: it refuses the updates of their certificates, and knows which files their mounts
 //! have open.
+//!
+//! A *mirror* is a region that follows the cluster and keeps copies. The mounts of a read-only mirror have no session,
+//! so they report their open files periodically instead.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -11,14 +14,14 @@ use multicast::command::Command;
 use net::PeerName;
 use parking_lot::{Mutex, RwLock};
 
-/// Further open files are not recorded.
+/// The most open files that are recorded; further ones are ignored.
 const OPEN_MAX: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Mirrors {
     /// The names of the certificates that may only read, each with its region's number.
     read_only: RwLock<BTreeMap<PeerName, u16>>,
-    /// Each with the time of its latest report.
+    /// The files that were reported as open, each with the time of its latest report.
     open: Mutex<HashMap<InodeId, Instant>>,
 }
 
@@ -27,7 +30,8 @@ impl Mirrors {
         *self.read_only.write() = certificates;
     }
 
-    /// A mirror may still let go of files, and keep its own bucket complete.
+    /// True if the certificate may send the command. A read-only mirror may only release orphans (removed files that
+    /// were still open), and keep its own region's bucket complete.
     pub fn allows(&self, certificate: &PeerName, command: &Command) -> bool {
         let Some(own) = self.read_only.read().get(certificate).copied() else { return true };
         match decode_op(&command.payload) {
@@ -51,7 +55,7 @@ impl Mirrors {
         self.open.lock().contains_key(&ino)
     }
 
-    /// Forgets the files that nobody has reported for so long.
+    /// Forgets the files that nobody has reported within `silence`.
     pub fn expire(&self, silence: Duration) {
         self.open.lock().retain(|_, reported| reported.elapsed() < silence);
     }

@@ -33,7 +33,7 @@ impl Nodes {
         self.get(node).is_some_and(|node| self.lost_regions.read().contains(&node.region))
     }
 
-    /// The region of each known node, unless that is lost: no command is to wait for it.
+    /// The region of each known node. Regions that a failover has given up are left out: no command may wait for them.
     pub fn regions(&self) -> multicast::Regions {
         let lost = self.lost_regions.read();
         self.known

@@ -29,6 +29,7 @@ use crate::storage::disk::{Disk, DiskFile, RealDisk};
 use crate::storage::folder::MEMBERS;
 use crate::storage::wal::{Wal, WalConfig, WalRecord};
 
+/// The longest wait between two turns of the replica's loop.
 const TURN_MAX: Duration = Duration::from_millis(500);
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 
@@ -152,6 +153,7 @@ struct OrderingNode {
     wal: Arc<Wal>,
     outbox: Outbox,
     settled: Vec<(CommandId, bool)>,
+    /// The last turn ran out of rounds and may have left work, so the next one starts without waiting.
     more: bool,
     trimmed_at: Instant,
 }
@@ -212,6 +214,7 @@ impl OrderingNode {
         missing.is_empty()
     }
 
+    /// Performs the I/O that the core has asked for. True if there was any output.
     fn do_outputs(&mut self) -> Result<bool> {
         let (mut records, mut newest, mut any) = (Vec::new(), None, false);
         while let Some(output) = self.core.poll_output() {
@@ -249,6 +252,7 @@ impl OrderingNode {
         self.wal.submit(records, Box::new(move || mailbox.push(Input::Persisted(token))));
     }
 
+    /// Applies the committed entries. True if there were any.
     fn apply(&mut self, now: Time) -> bool {
         let mut any = false;
         let tells = self.core.is_ready();

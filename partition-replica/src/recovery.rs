@@ -1,4 +1,8 @@
 //! Recovers a node's log, state store and replicas from disk.
+//!
+//! A replica's stored rows reflect its log up to some applied index; the later entries are read from the log again. On
+//! a group's first start the replica writes the initial rows and a *founding record*: the first voters and the volume's
+//! settings, with which the configuration is compared at every later start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -138,7 +142,7 @@ fn found_group(
     if state.applied_index()? > LogIndex::ZERO || wal.state(info.id).last.0 > LogIndex::ZERO {
         return Err(state.damaged("the group has a log, but its initial rows are missing"));
     }
-    // Later members get a state transfer.
+    // A `seed` holds the rows of a restore. Only founding replicas load it; later members get a state transfer.
     if let Some(seed) = &config.seed
         && incarnation == Incarnation::GENESIS
         && seed.groups.contains(&info.id)
@@ -213,6 +217,7 @@ impl FoundingRecord {
     }
 }
 
+/// Reads what the ordering core needs of the log: the promised ballot, and the entries from `applied` on.
 fn durable(group: GroupId, applied: LogIndex, wal: &Wal) -> Result<Durable> {
     let log = wal.state(group);
     let first = log.trimmed.0.next();

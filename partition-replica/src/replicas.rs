@@ -44,6 +44,7 @@ pub(crate) struct ReplicaHandle {
     pub view: Arc<View>,
     pub state: GroupState,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The task that retries the replica's parked (waiting) reads.
     parked: Mutex<Option<AbortHandle>>,
 }
 
@@ -244,6 +245,7 @@ impl NodeContext {
         if hosting.is_wanted(group) { Ok(()) } else { self.end_replica(&mut hosting, group, members) }
     }
 
+    /// Removes the group's replica, if the replica itself agrees that it is no longer a member.
     fn end_replica(&self, hosting: &mut Hosting, group: GroupId, members: Membership) -> Result<(), Refusal> {
         if self.stop_signal.is_set() {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
@@ -289,6 +291,7 @@ fn failed(error: Error) -> Refusal {
     Refusal::Failed(error.to_string())
 }
 
+/// Retries a replica's parked (waiting) reads whenever its state advances or the earliest deadline passes.
 async fn serve_parked(view: Arc<View>, clock: Clock) {
     loop {
         match view.serve_parked() {

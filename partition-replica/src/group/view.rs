@@ -1,5 +1,10 @@
 //! The readers' view of a replica: its state as of one log index, behind a lock that the replica's thread takes for
 //! writing to advance it. Replies and events reach a client in the order of those advances.
+//!
+//! A read carries the log index that its client has seen. It is *parked* (kept waiting) while the replica has not
+//! applied that index, or while an unfinished multi-group command blocks one of its keys. A *long* read, which touches
+//! too many rows to run under the lock, goes to a reader thread. An answer normally subscribes the client to the keys
+//! that were read, so that it is sent an invalidation when they change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -42,14 +47,19 @@ pub struct View {
     group: GroupId,
     state: GroupState,
     clock: Clock,
+    /// Describes the current state. Its lock also guards the rows in `state`.
     header: RwLock<StateHeader>,
     /// Locked only while `header` is.
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<ParkedReads<Ticket>>,
+    /// The length of `parked`, readable without its lock.
     parked_count: AtomicUsize,
     /// No waiting read is reported before this time.
     next_lag_report: Mutex<Time>,
+    /// The indexes that clients of older releases wait for. Such clients cannot tell that a failover has given an index
+    /// to another entry.
     older_waits: Mutex<OlderWaits>,
+    /// A read of more rows than this is a long read.
     rows_at_once: usize,
     pub(super) long_reads: LongReads,
     /// Wakes the task that serves parked reads.
@@ -82,6 +92,7 @@ impl View {
         let generation = header.generation.number;
         let applied = header.applied;
         let result = step(&mut header, &mut self.subscriptions.lock());
+        // A new generation means a failover: from index `fork` on, the log may differ from what clients have seen.
         if let Some(fork) = header.generation.fork_from(generation) {
             self.older_waits.lock().note_fork(self.clock.now(), fork, applied);
         }
@@ -92,7 +103,7 @@ impl View {
         result
     }
 
-    /// Publishes the group's primary. `is_primary`: it is this replica.
+    /// Publishes the group's primary. `is_primary` is true if the primary is this replica.
     pub fn set_primary(&self, primary: Option<ReplicaId>, is_primary: bool) {
         self.advance(|header, _| header.primary = primary);
         self.older_waits.lock().note_role(self.clock.now(), is_primary);
@@ -237,6 +248,7 @@ impl View {
         if let Some(audit) = &read.ticket.audit {
             audit.note_read(read.ticket.client(), self.group, &read.op, &body);
         }
+        // Only a tenant's client has an admission. Whether it may subscribe depends on the result.
         let may_subscribe = read.ticket.client().admission().is_none()
             || matches!(&body, Reply::Read { result, .. } if Viewer::may_subscribe(result));
         let (session, keys) = (read.session, noted.filter(|_| may_subscribe).unwrap_or_default());
@@ -255,6 +267,7 @@ impl View {
     /// Queues a long read for the reader threads.
     fn postpone(&self, read: PendingRead) {
         request_log::postponed(self.group, &read.ticket);
+        // The closure takes the read only if the queue has room. Otherwise the read is still here, and is refused.
         let mut read = Some(read);
         if self.long_reads.push(|| Job::Read(read.take().expect("a job is created only once"))) {
             self.progress.notify_one();

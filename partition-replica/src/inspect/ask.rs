@@ -30,7 +30,7 @@ pub async fn ask(
     done
 }
 
-/// As [`ask`], for a [survey](metadata::check::survey).
+/// As [`ask`], for a [survey](metadata::check::survey): a listing of names and file contents that checks nothing.
 ///
 /// # Errors
 /// As for [`ask`], and if the node's program knows no surveys.

@@ -65,7 +65,8 @@ enum ToNode {
         /// Report facts as well as problems.
         facts: bool,
     },
-    /// Survey it instead. One for changes is also answered by a replica that its group has given up.
+    /// List the replica's names and file contents without checking them. A survey of changes is also answered by a
+    /// quarantined replica, such as one that its group has given up.
     Survey { group: GroupId, asked: Survey },
 }
 
@@ -107,6 +108,7 @@ impl Failed {
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,
+    /// The number of rows scanned since the last batch.
     rows: u64,
 }
 
@@ -126,6 +128,7 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
+        // The limit on rows makes a scan without findings report its progress too.
         self.bytes.len() >= BATCH_BYTES || self.rows >= 1 << 14
     }
 

@@ -95,10 +95,13 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         digest,
         rows: replica.state.rows_estimate(),
     }))?;
+
     let mut batch = Batch::default();
+    // The error of a failed send. The scan's callback cannot return that type, so it is kept here.
     let mut over = None;
     let knows_past = responder.connection.dialect() >= DIALECT_OF_PAST_PIECES;
     let mut see = |seen: ScanFact| {
+        // An older client could not decode this kind of finding.
         if !knows_past && matches!(seen, ScanFact::Past { .. }) {
             return Ok(());
         }
@@ -111,6 +114,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         }
         Ok(())
     };
+
     let checked = match survey {
         Some(asked) => metadata::check::survey::survey(&read_view, asked, &mut see),
         None => check_group(group, &read_view, &mut see),

@@ -1,5 +1,8 @@
 //! The node's endpoint and its links to other nodes. Each pair of nodes shares one connection, dialled by the node
 //! with the smaller name.
+//!
+//! A node cannot open that connection to a peer with a smaller name, so it *knocks*: it opens a channel without data,
+//! which makes the peer dial at once instead of at its next retry.
 
 use std::net::ToSocketAddrs;
 use std::time::Duration;
@@ -49,6 +52,7 @@ impl Node {
             if number == shared.config.number {
                 continue;
             }
+            // `add` returns `None` if nothing has changed, and otherwise the node, if any, whose link is now outdated.
             let Some(former) = shared.nodes.add(node.clone(), &listed) else { continue };
             if let Some(former) = former {
                 shared.router.disconnect(former);

@@ -1,5 +1,8 @@
 //! The node's periodic work, on the `keeper` thread: flushing states, saving memberships, watching the log's size, and
 //! prompting the replicas to expire sessions and trim their logs.
+//!
+//! All groups of a node share one write-ahead log, and a group's entries can be trimmed only once its state is flushed.
+//! States are therefore flushed at a fixed interval, and earlier when the log grows.
 
 use std::sync::Arc;
 use std::thread::{Scope, ScopedJoinHandle};
@@ -46,12 +49,14 @@ impl NodeContext {
                 }
                 Some(Ok(Ok(()))) | None => {}
             }
+
             let log = self.wal.stats();
             let is_time = last_flush.elapsed() >= self.config.timeouts.state_flush;
             // Two segments are always there; a third means that entries pile up.
             if flushing.is_none() && (is_time || log.bytes > 3 * self.config.limits.log_segment_bytes) {
                 // A group with few entries does not retain the log: they are rewritten at its end.
                 let is_much = |kept: &LogRetention| kept.bytes > self.config.limits.log_segment_bytes / 8;
+                // `keeper` is the group that keeps the log from being trimmed; it is unrelated to the thread's name.
                 let keeper = log.kept_by.filter(is_much).map(|kept| kept.group);
                 let flush = move || self.flush_states(is_time, keeper);
                 match std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, flush) {
@@ -66,6 +71,7 @@ impl NodeContext {
                 }
             }
             self.save_members();
+
             if log.bytes > self.config.limits.log_bytes_max
                 && last_alarm.is_none_or(|last| last.elapsed() >= ALARM_PAUSE)
             {
@@ -74,6 +80,7 @@ impl NodeContext {
                     tracing::error!(problem, "the write-ahead log is too long");
                 }
             }
+
             let level = self.replicas.all().iter().map(|group| group.view.header().level).max();
             if let Err(error) = self.folder.note_level(level.unwrap_or_default()) {
                 tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
@@ -85,10 +92,12 @@ impl NodeContext {
             self.router.ask_for_clocks();
             self.mirrors.expire(self.config.timeouts.session_lease);
             self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
+
             // An absent voter may retain one group's allowance of log. Beyond that it would endanger the running
             // voters.
             let is_full = log.bytes > self.config.limits.group_log_bytes_max.max(self.config.limits.log_bytes_max);
-            // Beyond this a new checkpoint is the smaller evil, and the log raises no alarm.
+            // The log is kept for the backup only up to half of the size that raises the alarm. Beyond that, it is
+            // better that the backup begins again with a checkpoint.
             let keeps_for_backup = self.backup.lock().is_on && log.bytes < self.config.limits.log_bytes_max / 2;
             let backup_entries = if keeps_for_backup { self.config.limits.group_log_entries_max } else { 0 };
             for group in self.replicas.all() {

@@ -19,7 +19,7 @@ use crate::storage::wal::Wal;
 pub struct LedGroup {
     /// The group.
     pub id: GroupId,
-    /// Its level.
+    /// The group's level.
     pub level: Level,
     pub(super) replica: Weak<ReplicaHandle>,
     pub(super) wal: Weak<Wal>,
@@ -30,9 +30,9 @@ pub struct LedGroup {
 pub enum Records {
     /// At least one record, encoded as the replica has applied it.
     Some(Vec<Bytes>),
-    /// The group has committed them before this node's disk has them.
+    /// The group has committed the records, but this node's disk does not have them yet.
     NotYet,
-    /// The log begins later.
+    /// The log no longer has the first record that was asked for.
     Trimmed,
 }
 
@@ -61,6 +61,7 @@ impl LedGroup {
             return Ok(Records::NotYet);
         }
         let entries = wal.read(self.id, from, through.applied, bytes_max)?.into_iter();
+        // An entry that the replica has skipped is returned as a no-op, so that a replay gives the same state.
         let applied = |index, record| if through.skipped.contains(&index) { Record::Noop.encode() } else { record };
         let records: Vec<Bytes> = entries.map(|entry| applied(entry.index, entry.bytes)).collect();
         Ok(if records.is_empty() { Records::Trimmed } else { Records::Some(records) })

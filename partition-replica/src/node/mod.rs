@@ -59,7 +59,8 @@ use crate::storage::wal::Wal;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a stopping node waits for the collector, whose requests may no longer be answered.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_millis(300);
-/// Each request of a further client wakes another thread, which pays only when there are several.
+/// This many clients are served on the network thread, and further ones on the `clients` threads. There each request
+/// wakes another thread, which pays off only with several clients.
 const CLIENTS_ON_NETWORK_THREAD: usize = 2;
 /// Time allowed for notifying peers and clients of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -115,6 +116,7 @@ pub(crate) struct NodeContext {
     /// The sessions' owners, for the status.
     pub labels: SessionLabels,
     pub traffic: Mutex<crate::status::TrafficStatus>,
+    /// The number of reads that clients have reported, by group number.
     pub group_reads: Mutex<std::collections::BTreeMap<u16, u64>>,
     pub writers: Mutex<crate::writers::WriterHistory>,
     pub wal: Arc<Wal>,
@@ -166,11 +168,13 @@ impl Node {
                 stop_signal.fail(error.into())
             })?)
         };
+
         let hosting = Hosting::open(folder.hosting(), folder.incarnation())?;
         let mut hosted = hosting.groups(&config, folder.incarnation());
         hosted.retain(|id, _| config.groups.iter().any(|group| group.id == *id));
         let state = recovery::open_state(&folder, &config, &hosted, hosting.gone(), &wal)?;
         let members = Members::open(folder.directory(), &config.groups)?;
+
         let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network thread", source })?;
         let handle = runtime.handle().clone();
         let runtime = NetRuntime(Some(runtime));
@@ -179,15 +183,18 @@ impl Node {
         let client_runtime = Some(config.limits.client_threads).filter(|count| *count > 0).map(start).transpose();
         let client_runtime =
             NetRuntime(client_runtime.map_err(|source| Error::Thread { what: "the clients' threads", source })?);
+        // Clients beyond the first few are served on the clients' runtime.
         let overflow = client_runtime.0.as_ref().map(|other| (CLIENTS_ON_NETWORK_THREAD, other.handle().clone()));
         let endpoint = {
             let _inside = handle.enter();
             Endpoint::bind(net::EndpointConfig { overflow, ..endpoint_config(&config, &me)? })?
         };
-        // On another thread, since the caller may be a task.
+        // Registers this process with the other nodes, which refuse a clone of a disk. Channels that arrive meanwhile
+        // are `waiting`, and are served below. This blocks on another thread, since the caller may be a task.
         let seek = || handle.block_on(admission::seek(&identities, &endpoint, &config.nodes));
         let sought = std::thread::scope(|scope| scope.spawn(seek).join());
         let waiting = sought.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+
         let copy_transport = CopyTransport {
             copies: Arc::default(),
             nodes: Arc::new(Nodes::new(vec![me.clone()])),
@@ -243,6 +250,7 @@ impl Node {
             delegate: OnceLock::new(),
             folder,
         });
+
         let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, client_runtime, endpoint };
         node.learn_nodes(node.shared.config.nodes.clone());
         node.start_replicas(&hosted)?;
@@ -361,7 +369,8 @@ impl Node {
         Ok(())
     }
 
-    /// Refuses all updates with this reason, because others have continued without this node. `None` ends that.
+    /// Refuses all updates with this reason, because a restore or a failover has continued the cluster without this
+    /// node. With `None`, updates are accepted again.
     pub fn set_superseded(&self, reason: Option<String>) {
         self.shared.superseded.write().clone_from(&reason);
         self.observe(|seen| seen.superseded = reason);
@@ -369,6 +378,8 @@ impl Node {
 
     /// Names the groups that a failover has taken from this node's region, each with an index before its fork. The node
     /// may learn of that before any peer has deposed its old primaries, which must acknowledge nothing meanwhile.
+    ///
+    /// The *fork* is the first log index that the failover may have given to another entry.
     pub fn set_fenced_groups(&self, groups: BTreeMap<GroupId, LogIndex>) {
         *self.shared.fenced_groups.write() = groups;
     }
@@ -432,6 +443,8 @@ impl Node {
         Ok(())
     }
 
+    /// Stops all threads. With `orderly`, the node first hands over its leadership, and at the end closes its
+    /// connections and flushes. Without, it leaves its data as a crash would.
     fn stop(&mut self, orderly: bool) {
         let Some(runtime) = self.runtime.0.take() else { return };
         if orderly {
@@ -517,6 +530,7 @@ impl NodeContext {
         self.stop_signal.wait(timeout)
     }
 
+    /// Flushes all states on another thread, and waits for that thread until `deadline` at most.
     fn flush_before(&self, deadline: Instant) {
         let (done, wait) = mpsc::channel();
         let groups: Vec<_> =

@@ -1,5 +1,8 @@
 //! Removes deleted rows, and the entries that had written them, from the node's files. Left alone, RocksDB and the log
 //! keep both for as long as there is little else to write.
+//!
+//! A *purge* is an operator's request to remove them now. It trims each group's log up to a given index, replaces the
+//! log's segments, and then rewrites the states' files.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +15,7 @@ use crate::replicas::ReplicaHandle;
 
 /// How long a purge waits for each of its conditions. The operator's command then asks again.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// The interval at which a waiting purge checks its condition.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl NodeContext {
@@ -43,6 +47,7 @@ impl NodeContext {
         Ok(())
     }
 
+    /// Waits until the replica has applied `index`, flushes its state, and has it trim the entries before `index`.
     fn trim_below(&self, replica: &ReplicaHandle, index: LogIndex) -> Result<(), String> {
         let group = replica.id;
         let problem = format!("its replica of group {group} is behind: see `globalfs status`");
@@ -64,6 +69,7 @@ impl NodeContext {
         self.await_that(is_trimmed, &format!("another member of group {group} needs its log: see `globalfs status`"))
     }
 
+    /// Polls `is_so` until it holds. Fails with the message `otherwise` after `PATIENCE`, or when the node stops.
     fn await_that(&self, is_so: impl Fn() -> bool, otherwise: &str) -> Result<(), String> {
         let until = Instant::now() + PATIENCE;
         while !is_so() {

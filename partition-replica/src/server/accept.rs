@@ -26,6 +26,7 @@ pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<Node
 
 fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (role, kind) = (incoming.peer.role, incoming.kind);
+    // Another part of the process may serve one kind of channel: see `Node::delegate`.
     if let Some((_, service)) = shared.delegate.get().filter(|(served, _)| *served == kind && role != Role::Tenant) {
         if let Err(error) = service.try_send(incoming) {
             refuse(&error.into_inner(), "the node is busy");
@@ -54,7 +55,9 @@ fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
 
 fn accept_peer(incoming: Incoming, shared: &NodeContext) {
     match shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
-        // An image from before an upgrade sends no marks. After a real downgrade the newer connection ends in seconds.
+        // A clone of a disk from before an upgrade sends no marks, by which clones are recognised. So an older peer is
+        // refused while a newer one is connected as that node. After a real downgrade the newer connection ends in
+        // seconds.
         Some(link)
             if incoming.connection.dialect() < ADMISSION_DIALECT
                 && link.status().dialect >= Some(ADMISSION_DIALECT) =>

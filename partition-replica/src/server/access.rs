@@ -1,4 +1,8 @@
 //! A node's part in [access control](metadata::wire::access): it admits and disconnects tenants, and hands out keys.
+//!
+//! A *tenant* is a team or partner whose machines may use only certain subvolumes. Its client begins with an
+//! *introduction*, which the node checks against the *access document*: the tenants and their rights. Each later
+//! request is checked against the resulting `Admission`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -29,11 +33,12 @@ const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(5);
 const INTRODUCTION_BYTES_MAX: usize = 128;
 /// Room for the longest command with its footprint.
 const FRAME_BYTES_MAX: usize = codec::OP_BYTES_MAX + (256 << 10);
-/// The send queues of one tenant's clients together. Beyond it, those with the longest are disconnected.
+/// The limit for the send queues of one tenant's clients together. Beyond it, the clients with the longest queues are
+/// disconnected.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-/// A tenant's moment counts up to so many seconds after this node's time.
+/// A moment (logical time) in a tenant's request counts up to this many seconds after this node's time.
 const MOMENT_LEAD_SECONDS: u64 = 60;
-/// A request that scans rows or makes a line in the audit trail counts as so many.
+/// A request that scans rows or writes to the audit trail counts as this many against a tenant's rate.
 pub const EXPENSIVE_REQUEST: u32 = 50;
 
 /// What only the node's process can do. Errors are messages for the client's user.
@@ -76,7 +81,7 @@ impl AccessControl {
         AccessControl { state: Mutex::default(), services: OnceLock::new(), clock }
     }
 
-    /// Later calls change nothing.
+    /// Sets the services of the node's process. Later calls change nothing.
     pub fn set_services(&self, services: Arc<dyn NodeServices>) {
         let _ = self.services.set(services);
     }
@@ -100,6 +105,7 @@ impl AccessControl {
         AccessStatus { version: access.version, keys_in_use, audit_problem: None }
     }
 
+    /// The ids of the master keys in use, the current one last.
     fn masters(&self, access: &Access) -> impl Iterator<Item = u64> {
         self.services.get().and_then(|services| services.founding_key()).into_iter().chain(access.masters.clone())
     }
@@ -160,13 +166,15 @@ pub(super) async fn introduce(shared: &NodeContext, incoming: &mut Incoming) -> 
     admitted.ok()
 }
 
-/// Under one lock, so that no new document misses the client.
+/// Checks an introduction and registers the client under one lock, so that no new document misses the client. Also
+/// returns the version of the document that decided.
 fn admit(shared: &NodeContext, incoming: &Incoming, introduction: Introduction) -> (u64, Result<Arc<Client>, Denial>) {
     let State { access, tenants } = &mut *shared.access.state.lock();
     let admitted = access.admit(&incoming.peer.name, &introduction, shared.access.now()).and_then(|admission| {
         let all: usize = tenants.values().map(|tenant| tenant.clients.len()).sum();
         let Connected { budget, clients } = tenants.entry(admission.tenant.clone()).or_default();
         clients.retain(|(_, client)| !client.is_cut_off());
+        // All tenants together get at most three quarters of the node's client connections.
         if clients.len() >= admission.welcome.grant.limits.sessions as usize
             || all >= shared.config.limits.clients_max / 4 * 3
             || !shared.clients.admit()
@@ -199,7 +207,7 @@ pub(super) fn refusal(shared: &NodeContext, client: &Client, request: &mut Reque
         shared.audit.note_refusal(client, request_name(request), refusal.why);
         return Some(refusal.reply(request));
     }
-    // Sessions outlive their connections, so the limit on those is not enough.
+    // Sessions outlive their connections, so the limit on connections does not bound them.
     let Request::OpenSession { group, .. } = *request else { return None };
     let has_room = shared.replicas.get(group)?.view.with_state(|state| has_room_for_session(state, admission));
     (has_room != Some(true)).then(|| Reply::Unavailable { group, why: Denial::Busy.to_string() })

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::client::InFlightMax;
 
-/// A tenant may send the requests of this time at once.
+/// A tenant may send at once as many requests as its rate allows in this time.
 const BURST: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct Budget {
     pub others: InFlight,
     /// Wakes the requests that wait for room.
     pub freed: Notify,
-    /// The time at which the rate allows all requests so far.
+    /// The time by which all requests so far would have been sent at exactly the allowed rate.
     paid_at: Mutex<Option<Instant>>,
 }
 
@@ -38,6 +38,7 @@ pub struct InFlight {
 }
 
 impl InFlight {
+    /// True if another request of this size fits. A lone request always fits, whatever its size.
     pub fn has_room(&self, bytes: usize, max: InFlightMax) -> bool {
         let (requests, held) = (self.requests.load(Ordering::Acquire), self.bytes.load(Ordering::Acquire));
         requests == 0 || (requests < max.requests && held + bytes <= max.bytes)

@@ -1,4 +1,8 @@
 //! A client's connection: its ordered send queue and its requests in flight.
+//!
+//! Replies and cache invalidations share one queue, so the client receives them in the order in which they were queued.
+//! A client whose queue overflows is disconnected, because it could not recover from a gap. Each admitted request has a
+//! `Ticket`, which counts against the client's limits until it is answered or dropped.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -34,9 +38,9 @@ pub struct Client {
     outlet: Outlet,
     cut_off: AtomicBool,
     budget: Arc<Budget>,
-    /// Only for a tenant.
+    /// The client's rights, if it is a tenant's.
     admission: Option<Admission>,
-    /// Unset if the client is too old for it.
+    /// Tells the client of new generations, which failovers begin. Unset if the client is too old to know them.
     announcer: OnceLock<Announcer>,
 }
 
@@ -110,7 +114,7 @@ impl Client {
         &self.peer.name
     }
 
-    /// That name with its role.
+    /// The name and role in the client's certificate.
     pub fn peer(&self) -> &PeerName {
         &self.peer
     }
@@ -335,7 +339,7 @@ impl Clients {
         }
     }
 
-    /// Where such a request is counted.
+    /// The meter that counts requests of this kind.
     pub fn meter(&self, request: &Request) -> &Arc<Meter> {
         match request {
             Request::Update { .. } => &self.meters[0],
@@ -426,14 +430,14 @@ pub struct Ticket {
     request: u64,
     bytes: usize,
     kind: RequestClass,
-    /// Where its duration is counted, its start, and its size.
+    /// The meter that counts the request, the request's start, and its size in bytes.
     timing: Option<(Arc<Meter>, Instant, usize)>,
     /// For a read, where its outcome is recorded.
     pub audit: Option<Arc<crate::audit::Audit>>,
 }
 
 impl Ticket {
-    /// Counts the request of this size when it ends.
+    /// Makes `meter` count the request's duration and `bytes` when the ticket is dropped.
     pub fn timed(mut self, meter: &Arc<Meter>, bytes: usize) -> Ticket {
         self.timing = Some((meter.clone(), Instant::now(), bytes));
         self
@@ -477,7 +481,7 @@ impl Client {
         Client::test_of_level(number, Level::NEWEST)
     }
 
-    /// The same for a release that knows no later level.
+    /// A test client of a release that knows no level after `newest`.
     pub fn test_of_level(number: u64, newest: Level) -> Arc<Client> {
         Client::over(
             number,

@@ -70,6 +70,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             }
         },
         (Operation::Skip { index, .. }, Some(replica)) => {
+            // A skip in a group below `SKIP_LEVEL` raises its level, so all members must support that level.
             let is_raised = replica.view.header().level < SKIP_LEVEL;
             match is_raised.then(|| level_blocker(shared, group, SKIP_LEVEL)).flatten() {
                 Some(problem) => refuse(ticket, Refusal::Failed(problem)),
@@ -111,6 +112,8 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
 /// those, may end it. Returns the reason if the operation would delete or reuse such a replica.
 fn protects_old_replica(shared: &NodeContext, operation: &Operation) -> Option<String> {
     let group = operation.group();
+    // Each failover *forces* the group and begins a new generation. A replica whose generation number is below this
+    // count is from before the last failover.
     let forces = match operation {
         Operation::Unhost { members, .. } => members.times_forced(),
         Operation::Host { .. } | Operation::Rebuild { .. } => shared.router.members().of(group)?.times_forced(),

@@ -3,6 +3,9 @@
 //!
 //! A frame is a version byte followed, for each message, by the receiver's group (u16), the sender's group (u16), the
 //! length (u32), all little-endian, and the encoded message. The connection's certificate identifies the sending node.
+//!
+//! A frame also carries its sender's *mark*, which identifies the sending process and so exposes a clone of a node: see
+//! the `marks` module. Marks and clock readings are sent as messages to reserved group numbers.
 
 mod clocks;
 mod marks;
@@ -80,6 +83,7 @@ impl Frame {
 fn put_message(frame: &mut BytesMut, to: GroupId, from: GroupId, message: &Message) {
     frame.put_u16_le(to.0);
     frame.put_u16_le(from.0);
+    // The length is filled in below, once the message is encoded.
     frame.put_u32_le(0);
     let start = frame.len();
     message.encode_behind(frame);
@@ -90,7 +94,9 @@ fn put_message(frame: &mut BytesMut, to: GroupId, from: GroupId, message: &Messa
 /// What has become of a frame.
 #[derive(Debug, PartialEq, Eq)]
 enum Delivery {
+    /// All messages of the frame were handled.
     Done,
+    /// The frame's mark names a process that this node has not registered.
     UnknownProcess,
 }
 
@@ -117,8 +123,11 @@ pub struct Router {
 
 /// A query to all nodes for an unknown group's members.
 struct MemberLookup {
+    /// When the lookup began.
     since: Instant,
+    /// When the nodes were last asked.
     sent: Instant,
+    /// When a caller last requested the lookup.
     wanted: Instant,
 }
 
@@ -229,6 +238,7 @@ impl Router {
             frame.reserve(FRAME_ROOM.max(entry.expected_len + entry.expected_len / 4));
             frame.put_u8(FRAME_VERSION);
         }
+        // The mark precedes a frame's first message, and is repeated only when it has changed.
         if let Some(mark) = self.identities.as_ref().map(|identities| identities.mark())
             && entry.mark.replace(mark) != Some(mark)
         {
@@ -268,6 +278,7 @@ impl Router {
         while receiver.recv_many(&mut frames, RECEIVE_FRAMES_MAX).await > 0 {
             let mut burst = Burst::default();
             for frame in frames.drain(..) {
+                // A notice may register the sending process, which releases the frames that were held for it.
                 if let Some(notice) = frame.strip_prefix(&[NOTICE]) {
                     for frame in self.handle_notice(from, notice, &mut held).await.unwrap_or_default() {
                         self.deliver(from, frame, &mut burst);
@@ -285,6 +296,7 @@ impl Router {
         }
     }
 
+    /// Passes a frame's messages to their mailboxes. `None` if the frame is malformed.
     fn deliver(&self, from: ReplicaId, mut frame: Bytes, burst: &mut Burst) -> Option<Delivery> {
         if frame.try_get_u8().ok()? != FRAME_VERSION {
             return None;

@@ -1,4 +1,8 @@
 //! Decodes, admits and dispatches a client's requests, in order of arrival.
+//!
+//! No client may exhaust the node, so a request passes three limits before it is handled: the client's send queue must
+//! be at most half full, a tenant must be within its request rate, and the client's requests in flight must leave room.
+//! Updates and linearizable reads then go to the replica's thread; other reads start on the current thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +57,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 return;
             }
         }
+        // A burst defers waking the replicas' threads, so `wake` must precede every wait below.
         let mut burst = Burst::default();
         for frame in frames.drain(..) {
             let mut message = match codec::decode_to_node(&frame) {
@@ -72,6 +77,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 burst.wake();
                 drain(client, limits).await;
             }
+
             let (kind, group) = kind(&message.body);
             request_log::received(client, message.request, group, &message.body);
             let bytes = frame.len().max(reply_bytes(&message.body));
@@ -80,11 +86,13 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 burst.wake();
                 tokio::time::sleep(pause).await;
             }
+
             let mut ticket = client.admit_now(message.request, bytes, kind, max);
             if ticket.is_none() {
                 burst.wake();
                 ticket = client.admit(message.request, bytes, kind, max).await;
             }
+
             match ticket.map(|ticket| ticket.timed(shared.clients.meter(&message.body), frame.len())) {
                 // A tenant may have been revoked while its request waited.
                 Some(_) if client.is_cut_off() => return,
@@ -122,6 +130,7 @@ fn weight(request: &Request, frame_bytes: usize) -> u32 {
         Request::OpenSession { .. } | Request::Subscribe { .. } | Request::Key { .. } | Request::MakeRoom { .. } => {
             EXPENSIVE_REQUEST
         }
+        // One more for each 4 KiB of the request and each 32 KiB of the expected reply.
         _ => 1 + (frame_bytes / (4 << 10) + reply_bytes(request) / (32 << 10)) as u32,
     }
 }
@@ -222,9 +231,12 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             }
         }
         Request::Update { group, command } => {
+            // A restore or a failover has continued the cluster without this node.
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
             }
+            // A failover has taken the group from this region. A replica that is still in a generation from before that
+            // failover must acknowledge nothing, even if it believes that it is the primary.
             if shared
                 .fenced_groups
                 .read()
@@ -243,6 +255,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }
             if let Some(group) = unknown_group(shared, &command) {
+                // While the lookup runs the client may retry. Once it has failed, the group counts as nonexistent.
                 if shared.router.discover_members(group) {
                     return ticket.reply(unavailable(group, "no node has reported the group's members yet"));
                 }
@@ -335,7 +348,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
     }
 }
 
-/// Why this client may not send this command, if so.
+/// The reason why this client may not send this command; `None` if it may.
 fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option<&'static str> {
     if !client.is_operator() && (touches(command, key_topology()) || !shared.mirrors.allows(client.peer(), command)) {
         return Some("the client's certificate does not allow this update");
@@ -350,13 +363,15 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
     if touches(command, key_records()) && !(client.is_operator() || access::is_member(shared, client)) {
         return Some("the client's certificate does not allow recording commands or buckets");
     }
-    // It would write the topology back without what it does not know, such as cache nodes or revocations.
+    // An older client would write the topology back without the parts that it does not know, such as cache nodes or
+    // revocations.
     let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
     let is_outdated = touches(command, key_topology()) && level().is_some_and(|level| !client.knows(level));
     is_outdated.then_some("the client's version is too old to change the topology; upgrade it")
 }
 
-/// Judges by the declared footprint; an update with a false footprint is refused later.
+/// True if the command declares this key of the global group in its footprint. An update with a false footprint is
+/// refused later.
 fn touches(command: &Command, global: Key) -> bool {
     command.footprint(GroupId::GLOBAL).unwrap_or_default().iter().any(|(key, _)| *key == global)
 }
@@ -373,6 +388,7 @@ fn unknown_group(shared: &NodeContext, command: &Command) -> Option<GroupId> {
     named.or_else(|| if command.is_multi_group() { None } else { placed().filter(is_unknown) })
 }
 
+/// Returns the group's replica with the ticket, or answers `UnknownGroup` if this node has no such replica.
 fn find(shared: &NodeContext, group: GroupId, ticket: Ticket) -> Option<(Arc<ReplicaHandle>, Ticket)> {
     match shared.replicas.get(group) {
         Some(found) => Some((found, ticket)),
@@ -387,6 +403,7 @@ fn find(shared: &NodeContext, group: GroupId, ticket: Ticket) -> Option<(Arc<Rep
     }
 }
 
+/// Queues the request for the thread of the group's replica, or answers `UnknownGroup`.
 fn to_thread(
     shared: &NodeContext,
     group: GroupId,

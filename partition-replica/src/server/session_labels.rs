@@ -12,6 +12,7 @@ use crate::status::{SessionStatus, UnfinishedStatus};
 
 /// Most sessions remembered. A client that invents more only evicts other sessions' labels.
 const SESSIONS_MAX: usize = 16_384;
+/// Most sessions listed in the status.
 const LISTED_MAX: usize = 1024;
 /// Longer labels are truncated.
 const LABEL_CHARS_MAX: usize = 200;
@@ -22,6 +23,7 @@ struct SessionOwner {
     client: String,
     label: String,
     heard: Instant,
+    /// The client's release is from before `SURVIVAL_LEVEL`.
     is_older: bool,
 }
 
@@ -73,7 +75,7 @@ impl SessionLabels {
         }
     }
 
-    /// The sessions that were opened here, those that were heard last first.
+    /// The sessions whose labels are known here, the most recently heard first.
     pub fn list(&self) -> Vec<SessionStatus> {
         let status = |(session, owner): (&SessionId, &SessionOwner)| SessionStatus {
             session: session.to_string(),

@@ -1,4 +1,8 @@
 //! A node's data directory: one process at a time, and only the node to which it belongs.
+//!
+//! The file `stamp` names the directory's format and owner. A disk that was formatted after the cluster's founding also
+//! has a random *incarnation* there, so that its replicas are not mistaken for those of the node's lost disk, whose
+//! Paxos promises they do not know.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;

@@ -29,7 +29,7 @@ use crate::error::{Error, ErrorClass, Result};
 
 /// The row cache gets the memory budget divided by this. With it, executing a command seldom asks RocksDB.
 const ROWS_SHARE: usize = 4;
-/// The log entries between two looks for kinds of rows of which the state has none.
+/// The least number of log entries between two searches for kinds of rows of which the state has none.
 const SURVEY_ENTRIES: u64 = 50_000;
 
 /// Key prefix of the ordering state.
@@ -157,9 +157,11 @@ pub struct GroupState {
     /// Held while a column family is flushed, so that none is dropped meanwhile.
     flushing: Arc<Mutex<()>>,
     group: GroupId,
+    /// The log index up to which the state is durable without the log.
     flushed: Arc<AtomicU64>,
     /// Recently read rows; `pending` takes precedence.
     rows: Arc<RowCache>,
+    /// Rows that are applied, but not yet written to RocksDB.
     pending: Arc<RwLock<PendingRows>>,
     /// The first corruption found by any thread.
     damage: Arc<OnceLock<String>>,
@@ -246,7 +248,8 @@ impl GroupState {
         if self.pending.read().is_empty() { Ok(()) } else { self.write_out(&mut self.pending.write()) }
     }
 
-    /// Records a failure for [`GroupState::check`]. No data is lost, but the node should stop before requests pile up.
+    /// Writes the pending rows, and records a failure for [`GroupState::check`]. A failure loses no data, but the node
+    /// should stop before requests pile up.
     fn write_out(&self, pending: &mut PendingRows) -> Result<()> {
         self.record_damage(self.try_write_out(pending)).inspect_err(|error| {
             let _known_already = self.refused.set(match error {

@@ -1,4 +1,7 @@
 //! The store's side of state copies: reading all rows, staging received ones, and switching to them atomically.
+//!
+//! A copy is *staged* in a column family of its own, whose name ends in the next higher number. A stored pointer names
+//! the group's live family, so one write switches to the copy, and a crash leaves the old state or the new one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
