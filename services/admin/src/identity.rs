@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 const REPLACED: &str = "replaced";
 const LIST_IS_FULL: &str = "the cluster's list of revoked certificates is full";
-/// A shorter argument is a name: authorities draw long serial numbers.
+/// An argument with fewer digits is a name, not a serial number: authorities draw long serial numbers.
 const SERIAL_DIGITS_MIN: usize = 16;
 /// Limit for each step of publishing a revocation.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);

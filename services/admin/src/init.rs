@@ -21,7 +21,7 @@ use net::{ClusterCa, Role};
 /// The name of the configuration file in a cluster's directory.
 pub const FILE_NAME: &str = "cluster.toml";
 const NODES_PER_REGION_MAX: u16 = 99;
-/// Below the ports that the kernel gives to clients.
+/// The range in which free ports are sought. It is below the ports that the kernel gives to clients.
 const FREE_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// The machines and buckets of a new cluster.

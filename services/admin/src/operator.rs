@@ -1,4 +1,11 @@
 //! The steps of membership changes. After an interruption, each step is either found done or safely repeated.
+//!
+//! A new member needs a replica first: a node *hosts* a group when it starts one, and *unhosts* it when it deletes
+//! that. The replica's *incarnation* distinguishes it from earlier ones on the same node. A member is a voter, a
+//! learner, or *joining*: it becomes a voter once it has caught up.
+//!
+//! A removal may break a tree's promise, which the *judge* (`health::promises`) decides. Such a check holds for one
+//! version of the membership, the `checked_version`, so it is repeated if another change comes first.
 
 mod old_replicas;
 mod voters;
@@ -183,7 +190,7 @@ impl Operator<'_> {
         self.change_from(group, None, change, is_done).await
     }
 
-    /// As [`Operator::change`]. If the members are newer than `checked_version`, it only returns them.
+    /// As [`Operator::change`]. If the members are newer than `checked_version`, changes nothing and returns them.
     async fn change_from(
         &self,
         group: &Group,
@@ -231,7 +238,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Returns `None` if the logged change is not committed in time.
+    /// Waits for a committed membership that satisfies `is_done`. Returns `None` if the logged change is not committed
+    /// in time.
     async fn await_members(&self, group: &Group, is_done: impl Fn(&Membership) -> bool) -> Result<Option<Membership>> {
         let until = Instant::now() + RETRY_TIMEOUT / 3;
         while Instant::now() < until {
@@ -287,7 +295,7 @@ impl Operator<'_> {
         self.end_replica(group, node, Operation::Unhost { group: group.id, members }).await
     }
 
-    /// The same for a replica that a failover has left behind, which its node protects from level 8 on.
+    /// As `unhost`, for a replica that a failover has left behind, which its node protects from level 8 on.
     pub(crate) async fn discard(
         &self,
         group: &Group,
@@ -340,6 +348,7 @@ impl Operator<'_> {
         node: &Node,
         wanted: TargetRole,
     ) -> Result<bool> {
+        // A replica that a failover has left behind must not be overwritten, and a silent node may have one.
         if !self.check_old_replica(group, node.id).await? {
             let problem = format!("node {} does not answer: see `globalfs status`", node.name);
             return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -351,6 +360,8 @@ impl Operator<'_> {
             crate::pending_removal::cancel_removal(self.client, self.cluster, &node.name).await?;
         }
 
+        // The change depends on the node's present role, and on whether the group knows this incarnation of its
+        // replica.
         let replica = node.id;
         let known = members.member(replica);
         let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {
@@ -394,6 +405,9 @@ impl Operator<'_> {
     /// Waits until the new member has caught up and has its role.
     pub async fn await_member(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
         let until = Instant::now() + self.timeout;
+
+        // The commit index at the first poll. The member must have applied all of that, and be close to the present
+        // one.
         let mut goal = None;
         let mut reported = String::new();
         loop {
@@ -458,7 +472,7 @@ impl Operator<'_> {
         crate::roster::pin(self.client, self.cluster, group, self.progress).await;
     }
 
-    /// Begins the record of a command.
+    /// Begins the record by which an interrupted command is known to be unfinished. `words` is its command line.
     pub(crate) async fn unfinished(&self, kind: CommandKind, target: &str, words: &[&str]) -> Unfinished<'_> {
         Unfinished::new(self.client, self.progress, kind, target, words).await
     }

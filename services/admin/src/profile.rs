@@ -7,7 +7,7 @@ use std::time::Duration;
 use fs_client::activity::{ATTRIBUTE_BYTES_MAX, Access, WATCH_LASTS};
 use serde::Serialize;
 
-/// Further paths or processes are counted together.
+/// The most paths or processes that are counted separately. Further ones are counted together.
 const KEYS_MAX: usize = 200_000;
 
 /// The totals of one operation, path or process.

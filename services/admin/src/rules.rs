@@ -14,7 +14,7 @@ use serde::Serialize;
 /// Clients that reach a current replica of `global` learn of a change within this time.
 pub const PROPAGATION: Duration = Duration::from_secs(7);
 
-/// The search for a path fails if a directory on it is renamed meanwhile.
+/// Attempts to find a rule's path. A search fails if a directory on the path is renamed meanwhile.
 const ATTEMPTS_MAX: usize = 4;
 
 /// A rule, by names.

@@ -1,4 +1,6 @@
 //! Raises the groups' level once all nodes support it.
+//!
+//! A group's *level* is its feature version: what its log may contain, and what the records do.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! No rename crosses a subvolume's border, so the copy is built in a staging directory inside that directory. A
 //! subvolume's quota is raised meanwhile. The old limits are first noted outside, where no tenant can change them and
 //! where the next run finds them if this one is killed.
+//!
+//! A *site* is a directory that stays, which means that it keeps its inode, together with the past directory whose
+//! entries it gets.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +38,7 @@ struct Note {
 pub(super) enum Room {
     /// The whole quota, beside what it replaces.
     Quota,
-    /// For a source that is over that quota.
+    /// No limit, for a source that is over that quota.
     Any,
 }
 
@@ -79,7 +82,7 @@ pub(super) async fn lower_quotas(client: &Client, staging_dir: NodeRef) -> Resul
         let Ok(Note { label, own, raised }) = serde_json::from_slice(&fs.attrs().read_link(entry.dirent).await?) else {
             continue;
         };
-        // With its own quota in the ledger, a killed run may not have told the groups.
+        // Also if the ledger has the own quota already: a killed run may not have told the groups.
         if [raised, own].contains(&client.shares(label).await?.ledger.quota) {
             quota::replace(client, label, own).await?;
         }
@@ -101,11 +104,15 @@ pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, st
     let (names, dir) = (client.fs().names(), site.dir.node());
     let list = async |dir| names.list(dir).await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.name)));
     let (new, old) = (list(copy).await?, list(dir).await?);
+
+    // A name that both have is exchanged, so that it is never missing.
     let bring = async |name: &Bytes| match names.rename((copy, name), (dir, name), RenameMode::NoReplace).await {
         Err(Errno::EEXIST) => names.rename((copy, name), (dir, name), RenameMode::Exchange).await,
         brought => brought,
     };
     stream::iter(&new).map(bring).buffer_unordered(RENAMES_AT_ONCE).try_collect::<()>().await?;
+
+    // Then move out the names that the copy lacks, except the staging directory and the directories that stay.
     let take = async |name: &Bytes| match names.rename((dir, name), (copy, name), RenameMode::NoReplace).await {
         Err(Errno::ENOENT) => Ok(()),
         taken => taken,

@@ -1,4 +1,7 @@
 //! Switches history on and off, and reports on it.
+//!
+//! While history is on, the groups keep the rows that updates replace. The *window* is the recent time of which every
+//! moment can be read; a snapshot keeps one moment beyond that.
 
 pub mod changes;
 pub mod clone;
@@ -130,7 +133,7 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, window: Option<Durati
     change(client, CatalogChange::Complete).await?.map_err(refused)
 }
 
-/// Switches history on if it is off, and returns the global group's.
+/// Switches history on if it is off, and returns the global group's history status.
 pub(crate) async fn ensure_on(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<HistoryStatus> {
     let status = of_group(client, GroupId::GLOBAL).await?;
     if status.catalog.is_complete {
@@ -212,7 +215,7 @@ async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {
     }
 }
 
-/// The inner error is the catalog's refusal.
+/// Changes the catalog of history's settings and snapshots. The inner error is the catalog's refusal.
 pub(crate) async fn change(client: &Client, change: CatalogChange) -> Result<std::result::Result<(), Errno>> {
     Ok(match client.update(FsOp::Catalog(change)).await.map_err(client_failure)? {
         Ok(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! Reads one past state.
+//! Reads the volume as it was at one moment that history keeps.
 
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, Result};
 use metadata::wire::outcome::{self, OpError};
@@ -15,7 +15,7 @@ pub(super) struct Past<'a> {
 }
 
 impl Past<'_> {
-    /// What had this path.
+    /// The inode that had this path, if any.
     pub(super) async fn find(self, path: &[u8]) -> Result<Option<Attr>> {
         let mut node = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
         for name in path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
@@ -72,7 +72,7 @@ impl Past<'_> {
         }
     }
 
-    /// `ESTALE` if the moment is no longer kept.
+    /// Reads from a group at this moment. Fails with `ESTALE` if the moment is no longer kept.
     pub(super) async fn read(self, group: GroupId, op: ReadOp) -> Result<ReadAnswer> {
         self.client.query(group, op.at(self.moment)).await?.map_err(|error| match error {
             OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),

@@ -3,6 +3,9 @@
 //! Deleted bytes leave by stages, and each begins when the one before has ended: the mounts close a removed file, its
 //! rows leave the window and are pruned, and its blobs are collected. A purge only waits for those, so it deletes
 //! nothing that could still be read. Then it has the nodes rewrite their files, and searches the buckets.
+//!
+//! The *window* is the recent time of which history keeps every moment. A *retention* says what history keeps: the
+//! moments after its `horizon`, and the snapshots.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -77,6 +80,8 @@ async fn run_stages(
         purge.await_pruning(group, &retention).await?;
     }
     purge.await_collection().await?;
+
+    // For each group, the log index through which the nodes are to purge their files.
     let mut through = Vec::new();
     for group in groups {
         // A replica keeps its last entry. This read appends one that has no contents.
@@ -111,7 +116,8 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Pauses before the next look. `shown` is what the stage has last said that it waits for.
+    /// Pauses before a stage polls again, and fails after the timeout. `shown` is what the stage has last said that it
+    /// waits for.
     async fn wait(&self, shown: &mut String, what: String) -> Result {
         if Instant::now() >= self.until {
             let problem = format!("the purge is not finished: it was waiting for {what}; run it again");
@@ -125,7 +131,7 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Returns the removed files that stay open.
+    /// Waits for the mounts to close the files that are removed by now. Returns those that stay open.
     async fn await_closing(&self) -> Result<Vec<InodeId>> {
         // A client that has died, such as one of a restarted node, holds all removed files until its session expires.
         let until = Instant::now() + self.operator.cluster.timeouts.session + CLOSING_TIME;
@@ -135,7 +141,8 @@ impl Purge<'_> {
             self.wait(&mut shown, "the mounts to close removed files".into()).await?;
             open = &open & &self.removed_inodes().await?;
         }
-        // A deletion that the last look has seen may be later than the read before that look.
+        // The last poll may have seen a deletion that is later than the read before that poll. Read again, so that the
+        // client's clock covers the deletion.
         for group in &self.operator.cluster.groups {
             of_group(self.operator.client, group.id).await?;
         }
@@ -150,6 +157,7 @@ impl Purge<'_> {
         Ok(all)
     }
 
+    /// Asks a group's primary for its removed inodes and a page of its garbage blobs.
     async fn leftovers(&self, group: &Group, from: GarbagePosition) -> Result<Leftovers> {
         let client = self.operator.client;
         // After this read even a new primary has executed all that is acknowledged.
@@ -189,7 +197,8 @@ impl Purge<'_> {
         Err(Failure::new(ErrorKind::Conflict, problem))
     }
 
-    /// Returns a retention that has neither the time of the deletions nor any deleted snapshot.
+    /// Waits until history keeps neither the time of the deletions nor any deleted snapshot, and returns that
+    /// retention.
     async fn await_window(&self, before: Option<u32>) -> Result<Retention> {
         let client = self.operator.client;
         let HistoryStatus { retention, catalog, .. } = of_group(client, GroupId::GLOBAL).await?;
@@ -214,6 +223,7 @@ impl Purge<'_> {
         }
     }
 
+    /// Waits until a group has dropped the past rows that the `wanted` retention does not keep.
     async fn await_pruning(&self, group: &Group, wanted: &Retention) -> Result {
         let mut shown = String::new();
         loop {
@@ -252,7 +262,8 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// A blob of a file that has moved stays among its old group's garbage, although it is in use.
+    /// Whether any of the blobs still waits for the collector. Blobs in use do not count: a blob of a file that has
+    /// moved stays among its old group's garbage.
     async fn has_garbage(&self, blobs: &[BlobId]) -> Result<bool> {
         let (mut in_use, mut listed) = (BTreeSet::new(), BTreeSet::new());
         for group in &self.operator.cluster.groups {
@@ -268,7 +279,7 @@ impl Purge<'_> {
         Ok(!listed.is_subset(&in_use))
     }
 
-    /// The backup must have the entries that the nodes are about to drop.
+    /// Waits for the backup to reach the present: it must have the entries that the nodes are about to drop.
     async fn await_backup(&self) -> Result {
         let (client, mut shown) = (self.operator.client, String::new());
         let present = client.clock().moment();

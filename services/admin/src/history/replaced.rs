@@ -3,6 +3,8 @@
 //! Encryption, a quota, tenants' rights and running mounts all hang on a directory's inode. Such a directory therefore
 //! *stays*, as do those on the way to it, and only its entries are replaced. Data policies, promises and rules pass to the
 //! copy by path.
+//!
+//! The *target* is the path that gets the copy, and the *source* is the past tree that is copied.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -31,13 +33,15 @@ pub(super) const STAGING_PREFIX: &str = ".globalfs-clone-";
 pub(super) struct Replaced {
     /// The top, all directories, and the files with a policy of their own; each after its parent.
     nodes: Vec<Node>,
+    /// The index in `nodes` for a parent's index and a name.
     by_name: HashMap<(usize, Bytes), usize>,
     /// If nothing is there, the policy of the target's directory.
     inherited: InodePolicy,
     /// The target's path.
     path: PathBuf,
-    /// Names of all kinds but directories.
+    /// The number of names of all kinds but directories.
     pub files: u64,
+    /// The sum of the sizes behind those names.
     pub bytes: u64,
 }
 
@@ -56,8 +60,9 @@ struct Node {
 #[derive(Clone, Copy)]
 pub(super) struct Spot<'a> {
     tree: &'a Replaced,
-    /// Its node, or else the nearest above it.
+    /// The index of the path's node, or else of the nearest node above it.
     index: usize,
+    /// The node at `index` is the path's own, not an ancestor's.
     is_exact: bool,
 }
 
@@ -171,6 +176,8 @@ impl Replaced {
                 },
             };
             let label = node.attr.label();
+
+            // Whether the present directory can keep its inode and take the entries of `source`.
             let fits = |source: &Attr| match node.parent {
                 _ if [source.kind, node.attr.kind] != [FileKind::Directory; 2] => false,
                 // An inode never changes its label.
@@ -183,12 +190,16 @@ impl Replaced {
             can_stay[index] = node.parent.is_none_or(|parent| can_stay[parent]) && found.as_ref().is_some_and(fits);
             self.nodes[index].source = found;
         }
+
+        // Of the directories that can stay, only subvolumes' roots, mounted directories and their ancestors do.
         let stay = self.nodes.iter().zip(can_stay).map(|(node, can_stay)| can_stay && is_needed(node));
         let stay = self.with_ancestors(stay.collect());
         self.nodes.iter_mut().zip(stay).for_each(|(node, stays)| node.stays = stays);
         Ok(())
     }
 
+    /// Extends `marks`, one for each node, to the ancestors of the marked nodes. One backward pass is enough, because
+    /// each node comes after its parent.
     fn with_ancestors(&self, mut marks: Vec<bool>) -> Vec<bool> {
         for (index, node) in self.nodes.iter().enumerate().rev() {
             if let Some(parent) = node.parent {

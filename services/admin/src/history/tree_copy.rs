@@ -1,5 +1,11 @@
 //! Builds a copy of a past tree from ordinary updates. Each file's copy lives in the group that had its source, because
 //! only there can it share the blobs.
+//!
+//! The copy is built in a *staging directory*, which only root can enter. A new inode is born in the group on which its
+//! directory is placed. A file that needs another group, or has several names, is therefore created in a *bench*: a
+//! temporary directory that is placed on the group of the file's source. It is then linked to its real names.
+//!
+//! A directory of the target that *stays* keeps its inode and only gets new entries; `replaced.rs` decides which do.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
@@ -75,7 +81,7 @@ pub(super) struct Successor {
     pub replaced: Option<InodeId>,
 }
 
-/// An inode that the first to need it makes.
+/// An inode that several tasks need; the first of them creates it.
 type Shared = Rc<OnceCell<NodeRef>>;
 
 /// Which directories become subvolumes.
@@ -106,7 +112,7 @@ struct Directory<'a> {
     source: Attr,
     copy: Destination,
     spot: Spot<'a>,
-    /// The directories above it, up to the source.
+    /// The number of directories above this one, up to the top of the source.
     depth: usize,
 }
 
@@ -138,7 +144,8 @@ impl<'a> TreeCopy<'a> {
         TreeCopy { client: past.client, cluster, past, counter, totals, linked, benches, quotas, way: &[] }
     }
 
-    /// Leaves out all that is neither on this way from the source nor below its end.
+    /// Restricts the copy to the entry that the names of `way` lead to from the source, with its ancestors and all
+    /// below it.
     pub(super) fn along(self, way: &'a [Bytes]) -> Self {
         TreeCopy { way, ..self }
     }
@@ -163,6 +170,9 @@ impl<'a> TreeCopy<'a> {
         let label = self.client.fs().attrs().attr(staging_dir).await?.label();
         let into = Destination { dir: staging_dir, placement: None, staging_dir, subvolumes, label };
         let top = ListEntry { cookie: 0, name: COPY.clone(), dirent: source.node(), attr: None };
+
+        // Walk the source page by page. `waiting` has directories, each with the cookie after which its listing
+        // continues.
         let mut directories: Vec<Directory<'a>> = Vec::from_iter(self.copy_entry(into, top, spot).await?);
         let (mut waiting, mut running) =
             (Vec::from_iter(directories.first().map(|top| (top.clone(), 0))), FuturesUnordered::new());
@@ -174,12 +184,14 @@ impl<'a> TreeCopy<'a> {
             waiting.extend(rest.into_iter().chain(below.iter().map(|dir| (dir.clone(), 0))));
             directories.extend(below);
         }
+
         for (staging_dir, group) in self.benches.take().into_keys() {
             remove_tree(self.client, staging_dir, &bench_name(staging_dir, group), &self.counter).await?;
         }
         for (label, limits) in self.quotas.take() {
             quota::replace(self.client, label, limits).await?;
         }
+
         let successor = |dir: &Directory<'_>| Successor {
             copy: dir.copy.dir,
             source: dir.source.ino,
@@ -233,7 +245,7 @@ impl<'a> TreeCopy<'a> {
         Ok((last.map(|last| (dir, last)), below))
     }
 
-    /// Copies one entry into a directory. Returns it if it is a directory.
+    /// Copies one entry into a directory. If the entry is a directory, returns its copy, which is still empty.
     async fn copy_entry(
         &self,
         into: Destination,
@@ -255,10 +267,13 @@ impl<'a> TreeCopy<'a> {
         }
         self.totals.borrow_mut().files += 1;
         let Destination { dir: parent, placement, staging_dir, label, .. } = into;
+
+        // The usual case needs no bench: the file has one name, and its copy is born in the right group.
         if source.nlink == 1 && placement == Some(source.home) {
             return self.copy_inode(&source, parent, &name, spot).await.map(|_| None);
         }
-        // A link leaves an inode in its group, wherever the name is.
+        // Create the copy in a bench, once for all its names: a link leaves an inode in its group, wherever the name
+        // is.
         let linked = self.linked.borrow_mut().entry((source.ino, label)).or_default().clone();
         let make = async || {
             let bench = self.benches.borrow_mut().entry((staging_dir, source.home)).or_default().clone();
@@ -271,6 +286,7 @@ impl<'a> TreeCopy<'a> {
         Ok(None)
     }
 
+    /// Creates the empty copy of a directory, as a new subvolume if `into.subvolumes` asks for one.
     async fn copy_directory(&self, source: &Attr, into: Destination, name: &Bytes) -> Result<Destination> {
         let placement = Some(source.placement);
         let limits = match (into.subvolumes, source.is_subvolume_root()) {
@@ -320,6 +336,7 @@ impl<'a> TreeCopy<'a> {
             (changes, next) = self.copy_logged_tail(source, copy).await?;
         }
         loop {
+            // If the group refuses this many inline bytes, the extents go first and the inline bytes follow as tails.
             if !self.write(copy, changes.clone(), source.size).await? {
                 let (inline, shared) = changes.into_iter().partition(is_inline);
                 self.write(copy, shared, source.size).await?;
@@ -337,7 +354,8 @@ impl<'a> TreeCopy<'a> {
     /// rest of the file's first pieces, as [`Self::content`] does.
     async fn copy_logged_tail(&self, source: &Attr, copy: NodeRef) -> Result<(Vec<Change>, Option<u64>)> {
         let origin = self.past.logged_origin(source).await?;
-        // Afterwards, because an upload ends that record and changes the past pieces in one step.
+        // Read the pieces after the origin, because an upload ends the origin's record and changes the past pieces in
+        // one step.
         let (mut changes, next) = self.content(source, 0).await?;
 
         if let Some(origin) = origin
@@ -374,7 +392,8 @@ impl<'a> TreeCopy<'a> {
         Ok((changes, next))
     }
 
-    /// `None` if the file has too many inline bytes for one update.
+    /// Creates the file with its contents, owner, mode and times in one update. `None` if it has too many inline bytes
+    /// for that.
     async fn publish(
         &self,
         source: &Attr,
@@ -406,12 +425,14 @@ impl<'a> TreeCopy<'a> {
         Ok(())
     }
 
+    /// Writes `changes`, and extends the file to at least `size_min`. False if the update has too many inline bytes.
     async fn write(&self, node: NodeRef, changes: Vec<Change>, size_min: u64) -> Result<bool> {
         let op = FsOp::Write { node, at: WriteAt::Offsets, changes, size_min, mtime: None, kill_privileges: false };
         Ok(self.update(op).await?.is_some())
     }
 
-    /// In this order, because a change of owner drops capabilities.
+    /// Copies owner, mode and times, and only then the extended attributes, because a change of owner drops
+    /// capabilities.
     async fn copy_attributes(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
         self.update(FsOp::SetAttr { node, set: attributes(source) }).await?;
         self.copy_xattrs(source, node, spot).await
@@ -419,6 +440,8 @@ impl<'a> TreeCopy<'a> {
 
     async fn copy_xattrs(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
         let names = self.past.xattr_names(source).await?;
+
+        // The data policy is an extended attribute that the inode counts but the listing omits.
         let policy = match names.len() < source.xattrs as usize {
             true => InodePolicy::decode(&self.past.xattr(source, Bytes::from_static(POLICY_XATTR)).await?),
             false => Ok(InodePolicy::default()),
@@ -435,14 +458,14 @@ impl<'a> TreeCopy<'a> {
         Ok(())
     }
 
-    /// Writers would wait for such a region in vain.
+    /// Drops removed regions from a policy, because writers would wait for them in vain.
     fn without_removed_regions(&self, mut policy: InodePolicy) -> InodePolicy {
         let removed = policy.regions.extract_if(.., |region| self.cluster.is_removed(*region));
         self.totals.borrow_mut().removed_regions.extend(removed);
         InodePolicy { sync: policy.sync.min(u8::try_from(policy.regions.len()).unwrap_or(u8::MAX)), ..policy }
     }
 
-    /// `None` if the update has too many inline bytes.
+    /// Executes an update. `None` if it has too many inline bytes.
     async fn update(&self, op: FsOp) -> Result<Option<outcome::Done>> {
         match self.client.update(op).await? {
             Ok(done) => Ok(Some(done)),
@@ -468,7 +491,7 @@ fn attributes(source: &Attr) -> SetAttr {
     SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() }
 }
 
-/// The staging directory is newer than the source, so no copied entry has this name.
+/// The name of a group's bench. The staging directory is newer than the source, so no copied entry has this name.
 fn bench_name(staging_dir: NodeRef, group: GroupId) -> Bytes {
     format!(".globalfs-bench-{}-{group}", staging_dir.ino).into()
 }

@@ -1,4 +1,11 @@
 //! Moves all replicas off a node.
+//!
+//! Each group is handled in turn. A learner just leaves. A voter leaves without a replacement if the group has a spare
+//! voter already, as after an interrupted drain; otherwise another node replaces it first. The command records each
+//! group's number of voters at its start, so that a repeated drain does not add a second replacement.
+//!
+//! A group is *spread* if it must outlive any one region (`place set --survive`). A *vital* region is one without which
+//! the voters have no quorum, so a spread group must not get one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +53,8 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     let command = to.iter().fold(command, |command, target| command.option(true, &["--to", target]));
     crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.insert(node.name.clone()))
         .await?;
+
+    // Keep the numbers of voters that an interrupted drain has recorded, and record the present ones for other groups.
     let before = command.record.borrow().voters.clone();
     let members = Members::ask(operator.client, operator.cluster).await;
     for group in &operator.cluster.groups {
@@ -100,6 +109,7 @@ fn with_successor(change: String, learner: Option<&Node>) -> String {
     }
 }
 
+/// Takes the node out of one group. Returns the change in words, or `None` if there was none.
 async fn drain_group(
     operator: &Operator<'_>,
     group: &Group,
@@ -132,12 +142,16 @@ async fn drain_group(
     let votes =
         |target: &&&Node| target.id != node.id && members.member(target.id).is_some_and(|member| member.is_voter());
     let voters = members.voters().count();
+
+    // The group has one voter too many, and none is still joining.
     let is_spare = one_too_many && voters == to_be;
     let successor = targets.iter().find(votes).filter(|_| is_spare);
     let staying = Vec::from_iter(operator.voters_of(&members).into_iter().filter(|voter| voter.id != node.id));
     let is_spread = !group.survives.is_empty();
     let is_enough =
         (has_grown || voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
+
+    // No replacement is needed if the other voters suffice, or if a node of `--to` votes already.
     if targets.is_empty() && is_spare && is_enough {
         let rest = match voters {
             2 => "one voter remains, as when the group was founded",
@@ -148,6 +162,7 @@ async fn drain_group(
     if let Some(successor) = successor {
         return leave(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)).await;
     }
+
     let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
     let keeps_spread = |new| !is_spread || vital_region(&[&staying[..], &[new]].concat()).is_none();
     let Some(target) = target(operator, node, targets, &taken, (is_joining, keeps_spread)).await else {
@@ -161,6 +176,7 @@ async fn drain_group(
         );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
+
     let learner = if target.region == node.region { None } else { departure::prepare(operator, group, node).await?.1 };
     operator.replace(group, node.id, target).await?;
     if is_spread {

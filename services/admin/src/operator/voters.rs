@@ -21,12 +21,15 @@ impl<'a> Operator<'a> {
             if role == Some(MemberRole::Voter) {
                 continue;
             }
+
+            // A group with the maximum number of voters must lose one first.
             if let Some(old) = unwanted(&members).filter(|_| members.is_full() && role != Some(MemberRole::Joining)) {
                 self.retire(group, &members, old).await?;
             }
             self.add(group, node, TargetRole::Voter).await?;
             self.await_member(group, node, TargetRole::Voter).await?;
         }
+
         let mut members = self.order(group, wanted).await?;
         while let Some(old) = unwanted(&members) {
             members = self.retire(group, &members, old).await?;

@@ -1,4 +1,5 @@
-//! Sets and removes [`rules`].
+//! Sets and removes the [`rules`] of `place auto`. A rule on a directory places each new directory at a given depth
+//! below it, a *unit*, on a group in its creator's region.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,8 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if plan.is_dry_run {
         return Ok(report);
     }
-    // Before the rule, so that no unit is born without them.
+    // The regions that the directory's group copies to join the tree's own policy before the rule is set, so that no
+    // unit is created without them.
     data::set::add_to_tree(&Enforcer { client, cluster, progress }, dir.node(), plan.path, &copied).await?;
     if surviving_group(cluster, &dir).is_none() {
         let of_units = chosen.iter().map(|(_, group)| group.id).collect();
@@ -82,6 +84,8 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         data::inherit(client, cluster, group).await?;
         give_share(client, &dir, group, progress).await;
     }
+
+    // Drop this directory's old rule, and the rules of removed directories.
     let mut obsolete = vec![dir.ino.0];
     for rule in &cluster.rules {
         // A rule whose directory cannot be asked for stays.
@@ -102,14 +106,15 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         Ok(())
     };
     topology::change(client, &Cluster::load(&cluster.file)?, replace).await?;
-    // The group may be deleted next.
+    // A group that the rule no longer names may be deleted next, so clients must have stopped using it.
     if drops_group {
         rules::await_clients(progress).await;
     }
     Ok(report)
 }
 
-/// `None` if it is only missing because this is a dry run.
+/// Finds the plan's directory, or creates it if the plan says so. `None` if it is only missing because this is a dry
+/// run.
 async fn directory(client: &Client, plan: &Plan<'_>) -> Result<Option<Attr>> {
     let found = match client.stat(plan.path).await {
         Err(Error::Posix(Errno::ENOENT)) if plan.creates && plan.is_dry_run => return Ok(None),

@@ -1,4 +1,4 @@
-//! What the move of a tree would take.
+//! Estimates how many inodes the move of a tree to another group would take along, and how long it would last.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const INODES_PER_SECOND: f64 = 3000.0;
 /// The updates that the move of an empty directory takes, one after the other, and those for each further level.
 const FIRST_STEPS: u32 = 7;
 const STEPS_PER_LEVEL: u32 = 2;
-/// The count ends after so many entries.
+/// The count ends after this many entries.
 const ENTRIES_MAX: u64 = 200_000;
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,7 +31,7 @@ pub struct Estimate {
     pub seconds: f64,
 }
 
-/// For a move to `group`, or to one that does not exist yet. Changes nothing.
+/// Estimates a move to `group`, or with `None` to a group that does not exist yet. Changes nothing.
 pub async fn of_path(client: &Client, cluster: &Cluster, path: &str, group: Option<&Group>) -> Result<Estimate> {
     let dir = directory(client, path).await?;
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;

@@ -1,5 +1,10 @@
 //! Makes a tree outlive any region and its bucket: its group votes in three regions, and each of its blobs is in two
 //! of their buckets before a write names it. Elections do the rest.
+//!
+//! The command first *spreads* the group, by giving it voters in the three regions. It then *protects* the tree: it
+//! records the promise as an *intent*, moves the tree into the group, widens its data policies, and audits the result.
+//! Renames and links cannot cross the tree's *border*, but mounts take a while to learn of it, so the audit waits for
+//! that. *Strays* are entries that could not move into the group.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -35,7 +40,7 @@ const REGIONS: usize = 3;
 pub struct Plan<'a> {
     /// The directory in the volume.
     pub path: &'a str,
-    /// The first one leads.
+    /// The three regions. The first has the preferred primary.
     pub regions: &'a [String],
     /// The group to spread or create; by default one that is named after the regions.
     pub group: Option<&'a str>,
@@ -78,6 +83,8 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
             older.join(", ")
         ));
     }
+
+    // Price updates as if the chosen voters were a group already, under a reserved id.
     let spread =
         Membership { version: u64::MAX, ..Membership::genesis(&Vec::from_iter(voters.iter().map(|node| node.id))) };
     let distances = Distances::measured(cluster, members.with(GroupId::RESERVED, spread), &nodes);
@@ -141,7 +148,7 @@ async fn protect(
     let change = enforcer.change(path).await?;
     change.set_policies(&widen, shown(&progress.count("policies"))).await.map_err(failed)?;
 
-    // Until then mounts may rename files in.
+    // Until mounts know the tree's border, they may rename files into the tree.
     if Instant::now() < borders_known {
         progress.step("waiting for mounts to learn of the tree's border");
         tokio::time::sleep_until(borders_known).await;
@@ -201,7 +208,8 @@ fn check_regions<'a>(cluster: &'a Cluster, names: &[String]) -> Result<Vec<&'a R
     Ok(regions)
 }
 
-/// Lookups and renames of directories need the groups of all ancestors.
+/// Refuses a tree or group that cannot outlive a region. The groups of all ancestors must outlive it too, because
+/// lookups and renames of directories need them.
 async fn check_tree(operator: &Operator<'_>, members: &Members<'_>, path: &str, group: Option<&Group>) -> Result {
     let conflict = |problem: String| Err(Failure::new(ErrorKind::Conflict, problem));
     if estimate::directory(operator.client, path).await?.ino == metadata::wire::types::InodeId::ROOT {
@@ -234,7 +242,8 @@ async fn check_tree(operator: &Operator<'_>, members: &Members<'_>, path: &str, 
     Ok(())
 }
 
-/// With two voters in each of the first two regions, the failure of one node moves no primary to another region.
+/// Chooses two voters in each of the first two regions and one in the third, so that the failure of one node moves no
+/// primary to another region. With too few nodes for that, chooses one in each region.
 async fn choose_voters<'a>(
     operator: &Operator<'a>,
     group: Option<&Group>,
@@ -257,7 +266,8 @@ async fn choose_voters<'a>(
     Ok(candidates.into_iter().zip(counts).flat_map(|(live, count)| live.into_iter().take(count)).collect())
 }
 
-/// Returns the cluster with the group, which is marked.
+/// Founds the group if necessary, gives it the `voters`, and marks it in the topology as outliving `regions`. Returns
+/// the cluster with that topology.
 async fn spread_group(
     operator: &Operator<'_>,
     report: &Report,
@@ -266,7 +276,7 @@ async fn spread_group(
     is_resumed: bool,
 ) -> Result<Cluster> {
     let (file, name) = (Cluster::load(&operator.cluster.file)?, &report.group);
-    // One that was founded on the first voter may be left from an interrupted run.
+    // A group that was founded on the first voter may be left from an interrupted run.
     let is_begun = |group: &Group| {
         (is_resumed || !operator.client.fs().trees().has_registry())
             && group.survives.is_empty()

@@ -1,5 +1,10 @@
 //! Lets a region that was given up join again. Its old replicas may have updates that nobody else has, so those are
 //! saved before the replicas are deleted.
+//!
+//! A failover *forces* each group that had no quorum outside the region: the group continues from one replica
+//! elsewhere, the *survivor*. The survivor's last entry is the *fork*, after which the two histories differ. An *old
+//! replica* is one in the region that is no longer a member of its group. Its *unread* entries may have been
+//! acknowledged, but it has not applied them and the survivor lacked them, so their files cannot be listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -48,7 +53,7 @@ pub struct Update {
     pub conflict: bool,
     /// Where the file was saved.
     pub saved: Option<String>,
-    /// Why it could not be saved.
+    /// Why the file could not be saved.
     pub problem: Option<String>,
 }
 
@@ -60,7 +65,7 @@ pub struct Plan<'a> {
     pub save: Option<&'a Path>,
     /// Let the region return even if some of these files are not saved.
     pub discards: bool,
-    /// Without this nothing in the cluster changes.
+    /// The operator has confirmed the return. Otherwise nothing in the cluster changes.
     pub is_confirmed: bool,
 }
 
@@ -99,6 +104,8 @@ pub async fn run(
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = plan.save.map(|path| SaveDirectory::open(path, &store, cluster.key_file())).transpose()?;
+
+    // A saved file's parents get their attributes from the old replicas if they changed there, else from the cluster.
     let directories: BTreeMap<Vec<u8>, Attr> = changed
         .iter()
         .filter(|(_, inode)| inode.attr.kind == FileKind::Directory)
@@ -108,6 +115,8 @@ pub async fn run(
         Some(old) => Some(old.clone()),
         None => operator.client.stat_bytes(path).await.ok().filter(|now| now.kind == FileKind::Directory),
     };
+
+    // List each update, and save the regular files if `--save` was given.
     let (mut updates, counter) = (Vec::new(), operator.progress.count("files"));
     counter.set_total(changed.len() as u64);
     for (path, inode) in changed.into_iter().inspect(|_| counter.advance(1)) {
@@ -137,9 +146,11 @@ pub async fn run(
         });
     }
     drop(counter);
+
+    // The region returns only if nothing is lost by that, or if `--discard` accepts the loss.
     let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
     let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
-    // Nobody could know beforehand that a save would fail, so `--discard` is not about that.
+    // Nobody could know beforehand that a save would fail, so `--discard` does not cover failed saves.
     let failed = updates.iter().filter(|update| update.kind == "file" && update.problem.is_some()).count();
     let returns = plan.is_confirmed && failed == 0 && ((unsaved == 0 && unread.is_empty()) || plan.discards);
     let unfinished = if returns { rejoin(operator, file, region, standings.iter().zip(members)).await? } else { None };
@@ -164,7 +175,7 @@ pub async fn run(
         unfinished.map(|problem| Failure::new(ErrorKind::Incomplete, problem))
     };
 
-    // These need no `--discard`, because the return destroys nothing there.
+    // Missing replicas need no `--discard`, because the return destroys nothing of their groups.
     let missing = standings.iter().filter_map(|one| missing_replica(one, region, lost));
     let problems = unread.into_iter().chain(missing).collect();
     Ok(Report { updates, problems, has_returned: returns, failure })
@@ -178,7 +189,7 @@ pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a st
     regional.map(|group| group.name.as_str()).filter(was_forced).collect()
 }
 
-/// The old replica with the newest state, unless the survivor had all of that.
+/// The node of the old replica with the newest state, unless the survivor had committed all of that state.
 fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
     let (node, replica) = one.inside.iter().max_by_key(|(_, replica)| replica.applied_index)?;
     let known = lost.known_logs.get(&one.group.name);
@@ -223,6 +234,8 @@ fn acknowledged_end<'a>(
     longest.last_unapplied_command.map_or(end, |command| command.min(end))
 }
 
+/// Counts the entries up to `end` that were neither applied by an old replica nor committed in the survivor's log,
+/// `known`. `end` is a ballot's round and owner, and a log index; such triples order logs.
 fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
     match known {
         Some(known) if end <= known.end => 0,
@@ -285,7 +298,8 @@ async fn changed(
     let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
-    // The old replicas go first, so that their names count.
+    // The old replicas go first, so that their names count. The other groups are read outside the region, only for the
+    // names that complete the paths.
     let old = standings.iter().filter_map(|one| Some((one.group, most_applied(one, lost)?, true)));
     let others = standings
         .iter()
@@ -308,12 +322,15 @@ async fn changed(
     }
     endpoint.close().await;
     drop(counter);
+
+    // Leave out the inodes whose last update the cluster has too.
     let mut new = BTreeSet::new();
     for (ino, inode) in &found {
         let fork = lost.known_until_ns.get(&operator.cluster.group_name(inode.attr.home)).copied();
         let is_known = had_reached_cluster(&inode.attr, present(operator, &inode.attr).await?.as_ref(), fork);
         new.extend((!is_known).then_some(*ino));
     }
+
     let mut paths = names.all_paths(&new).or_kind(ErrorKind::Other)?;
     let named = |(ino, inode): (InodeId, Changed)| {
         let path = paths.remove(&ino).and_then(|all| all.into_iter().min());
@@ -365,7 +382,7 @@ async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr
     Ok(at_path.into_iter().chain(present(operator, old).await?).any(|now| now.ctime > since))
 }
 
-/// Deletes the old replicas and takes the region back. Returns why it lacks learners, if it does.
+/// Deletes the old replicas and takes the region back. Returns why the region still lacks learners, if it does.
 async fn rejoin<'a>(
     operator: &Operator<'_>,
     file: &Cluster,

@@ -2,6 +2,13 @@
 //!
 //! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
 //! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
+//!
+//! Terms:
+//! - To *fence* a bucket is to raise the epoch that is stored in it, so that the lost region deletes nothing there.
+//! - To *force* a group is to make one replica outside the region, the *survivor*, its only voter. This is done to
+//!   groups without a quorum outside, and drops the updates that the survivor lacks.
+//! - To *rescue* a blob is to copy it out of the lost region's bucket while that still answers.
+//! - The *substitute* is the region that gets the lost region's copies until that returns.
 
 use std::path::Path;
 use std::time::Duration;
@@ -50,7 +57,7 @@ pub struct Plan<'a> {
     pub rescue_region: &'a Region,
     /// The data that exist only in the lost region.
     pub risk: Risk<'a>,
-    /// What becomes of the policies that name it.
+    /// What becomes of the data policies that name the lost region.
     pub suspension: Suspension<'a>,
     /// The number of the substitute, if this run has named one.
     named_substitute: Option<u16>,
@@ -62,7 +69,7 @@ pub struct Plan<'a> {
 pub struct Outcome<'a> {
     /// The region, marked as lost.
     pub region: Region,
-    /// The data that still exist only there.
+    /// The data that still exist only in the lost region.
     pub risk: Risk<'a>,
     /// The number of blobs that were copied to the rescue region.
     pub rescued: usize,
@@ -145,13 +152,18 @@ pub async fn run<'a>(
         // This stamps a new bucket; replicators write to no other.
         connect::open_bucket(cluster, substitute).await?;
     }
+
+    // A repeated failover finds the region marked as lost, and does not raise the epoch again.
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let epoch = cluster.epoch + u64::from(region.lost.is_none());
     let unfenced = fence(cluster, &store, epoch).await?;
-    // The topology is in `global`.
+    // The topology is stored in `global`, so that group alone is forced before the region is marked as lost.
     for one in plan.forced().filter(|one| one.group.id == GroupId::GLOBAL) {
         force(operator, plan, one).await?;
     }
+
+    // Mark the region as lost, and record where each survivor's log ends: `region return` compares the old replicas
+    // with that. A repeated failover keeps the first record.
     let mark = |next: &mut Topology, _| {
         check_plan_is_complete(cluster, next)?;
 
@@ -203,6 +215,7 @@ pub async fn run<'a>(
         }
         suspended.map(|()| (tree, rescued, after))
     };
+
     let words = ["region", "failover", &region.name, "--yes"];
     let (tree, rescued, after) = operator
         .unfinished(CommandKind::Membership, &format!("region {}", region.number), &words)
@@ -216,7 +229,8 @@ pub async fn run<'a>(
     });
     keep(&report)?;
     if plan.suspension.has_synced_trees() {
-        // Until then their writes would still wait for the lost region, and fail.
+        // Until mounts know of the failover, writes to trees with `sync` would still wait for the lost region, and
+        // fail.
         tokio::time::sleep_until(known_to_mounts).await;
     }
 
@@ -250,6 +264,8 @@ fn check_plan_is_complete(planned: &Cluster, current: &Topology) -> Result {
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
+/// The region that gets the rescued blobs: the `named` one, or else the first whose bucket is not lost too, or else any
+/// other.
 fn rescue_region<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
     let gone = cluster.buckets_gone_with(lost);
     let is_fit = |region: &&Region| region.number != lost.number && !gone.contains(&region.number);
@@ -275,6 +291,8 @@ fn hears_lost_primary(Standing { outside, has_quorum, .. }: &Standing<'_>) -> bo
         && outside.first().is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
 }
 
+/// Refuses the failover if `global` could not continue, if a replica outside does not report the length of its log, if
+/// a group's level is too low, or if a group that would be forced still hears its primary.
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
     for standing @ Standing { group, outside, has_quorum, goes_on, .. } in standings {
@@ -324,7 +342,8 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     Ok(())
 }
 
-/// Returns the reasons for the buckets that could not be fenced.
+/// Raises the epoch in all buckets. Returns an error message for each that could not be fenced, and fails if none
+/// could.
 async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<String>> {
     let raise = |region: &Region| store.raise_epoch(datastore::Region(region.number), epoch);
     let raised = futures::future::join_all(cluster.regions.iter().map(raise)).await;
@@ -341,8 +360,9 @@ async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<S
     Ok(unfenced)
 }
 
-/// A silent learner stays a member, because writers may wait for its region when it is back. One that was given up
-/// does not: the group would overwrite the updates that only it has.
+/// Forces a group onto its most advanced replica outside the region. A silent learner stays a member, because writers
+/// may wait for its region when it is back. A learner that was given up does not stay: the group would overwrite the
+/// updates that only it has.
 async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> Result {
     let (from, survivor) = &one.outside[0];
     let stays = |node: &&Node| {

@@ -63,7 +63,7 @@ fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region])
     (fate, users)
 }
 
-/// Older nodes would let a mirror write.
+/// Refuses a read-only region (a mirror) below the level that enforces it: older nodes would let a mirror write.
 fn check_access(access: Access, level: Level) -> Result {
     if access == Access::Read && level < COPIES_LEVEL {
         return Err(Failure::new(

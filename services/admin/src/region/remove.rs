@@ -1,4 +1,8 @@
 //! Takes a region out of the cluster, provided that no file needs it.
+//!
+//! Mounts may still write to the region's bucket while it is checked. So the region is checked, marked as *closing*,
+//! and checked again once its mounts have had time to flush. Only then is it marked as removed. A failure clears the
+//! closing mark.
 
 use std::cell::Cell;
 
@@ -44,6 +48,8 @@ pub async fn run<'a>(
     }
     let host = operator.cluster.host_of_bucket(region);
     let loses_history = Cell::new(false);
+
+    // Fails, with a remedy, if a group, a data policy or a file still needs the region.
     let is_needed = async || {
         let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
         let leave_out = format!("drop it from the policy with `globalfs data set PATH --remove {name}`");
@@ -96,6 +102,8 @@ pub async fn run<'a>(
         let what = format!("region {name} has the only copy of");
         if usage.count > 0 { Err(usage.refuse(operator.progress, &what, remedy)) } else { Ok(()) }
     };
+
+    // Writes the region's marks `closing` and `removed`, in this order of arguments, to the topology.
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut Topology, _| {
             if let Some(node) = next.nodes.iter().find(|node| removed && !node.removed && node.region == name) {
@@ -112,6 +120,7 @@ pub async fn run<'a>(
         };
         topology::change(operator.client, file, mark).await
     };
+
     let remove_if_empty = async || {
         is_needed().await?;
         mark(true, false).await?;
@@ -122,6 +131,7 @@ pub async fn run<'a>(
         is_needed().await?;
         mark(false, true).await.map(drop)
     };
+
     let removing = async {
         let removed = remove_if_empty().await;
         if removed.is_err() {

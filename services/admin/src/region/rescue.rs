@@ -13,7 +13,7 @@ const COPIES_AT_ONCE: usize = 16;
 /// After this many consecutive failures the bucket counts as gone.
 const FAILURES_MAX: usize = 64;
 
-/// Copies blobs into a region's bucket. Returns those that are there now, and the first failure.
+/// Copies blobs into a region's bucket. Returns the blobs that are in that bucket now, and the first failure.
 pub async fn rescue(
     store: &BlobStore,
     blobs: &[StoredBlob],

@@ -1,4 +1,10 @@
 //! Finds the files and groups that would be lost with a region.
+//!
+//! Each group is surveyed for its names and blobs. A file or directory is at risk if its inode or its name is in a
+//! group of which no replica answers outside the region. A blob is at risk if no bucket that outlives the region has a
+//! copy. The rows' record of copies may be wrong in both directions, so it is compared with the buckets.
+//!
+//! The same survey serves a *loss*, where the region fails, and a *departure*, where it leaves its bucket on purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,7 +36,7 @@ use super::confirm::{Doubts, Reliance, Reliances};
 use crate::group::recover::log_end;
 use crate::operator::Operator;
 
-/// A replica that has not heard from its primary for so long is cut off.
+/// A replica that has not heard from its primary for this many seconds is cut off.
 const SILENCE_MIN_S: u64 = 2;
 
 /// A group's replicas on both sides of a region's border, of those that answer.
@@ -55,11 +61,11 @@ pub struct Risk<'a> {
     pub standings: Vec<Standing<'a>>,
     /// All paths of the files and directories, sorted and [`escaped`].
     pub paths: Vec<String>,
-    /// Likewise the topmost ones whose own policy names the region, if they were asked for.
+    /// For a departure, the topmost paths whose own policy names the region, in the same form.
     pub policies: Vec<String>,
-    /// The blobs.
+    /// The blobs that would be lost.
     pub blobs: Vec<StoredBlob>,
-    /// Those of them that only past versions of files need.
+    /// The part of `blobs` that only past versions of files need.
     pub past: PastRisk,
     /// Why the list may be too long or too short.
     pub problems: Vec<String>,
@@ -98,7 +104,8 @@ struct Holders {
 }
 
 impl Standing<'_> {
-    /// The entries that only the region has; `None` if it does not answer, or no other has the group.
+    /// The number of log entries that only the region has; `None` if it does not answer, or no other region has the
+    /// group.
     pub fn behind(&self) -> Option<u64> {
         Some(self.inside.first()?.1.committed_index.saturating_sub(self.outside.first()?.1.applied_index))
     }
@@ -163,7 +170,7 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
         replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
         let (mut outside, mut inside): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|(node, _)| survives(node));
         inside.retain(|(node, _)| node.region == region.name);
-        // One that was only begun, or is removed, has nothing to offer.
+        // A replica that was only begun, or is removed from its group, has no state to continue from.
         outside.retain(|(node, replica)| {
             replica.role == ReplicaRole::Late || replica.members.iter().any(|member| member.node == node.id.0)
         });
@@ -211,6 +218,8 @@ async fn assess_with<'a>(
     // The bucket stays with its host, so only the blobs that are recorded for this region are concerned.
     let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
     let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
+
+    // The groups of which no replica answers outside the region.
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
@@ -221,6 +230,8 @@ async fn assess_with<'a>(
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
         let primary = newest_primary(outside, inside).filter(|_| departs);
         let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else { continue };
+
+        // The moments of a past version, which apply to the next `Held` fact.
         let mut past = None;
         let see = |fact| match fact {
             ScanFact::Past { since, until } => {
@@ -252,6 +263,8 @@ async fn assess_with<'a>(
             .await?;
     }
     endpoint.close().await;
+
+    // A blob whose recorded copies are missing from the other buckets is at risk too.
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
     missing.into_iter().for_each(|reliance| hold(&mut blobs, reliance));
@@ -269,6 +282,7 @@ async fn assess_with<'a>(
         }
     }
     drop(counter);
+
     inodes.extend(blobs.values().flat_map(|(_, holders)| &holders.files));
     let past = past_risk(operator, blobs.values().map(|(_, holders)| holders)).await;
     let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
@@ -293,18 +307,20 @@ async fn assess_with<'a>(
     })
 }
 
+/// Records that a blob is at risk, and which present file or past version needs it.
 fn hold(blobs: &mut BTreeMap<BlobId, (StoredBlob, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
     let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
     holders.files.extend(span.is_none().then_some(file));
     holders.spans.extend(span);
 }
 
+/// Counts the blobs that only past versions need, and names the snapshots that show such a version.
 async fn past_risk(operator: &Operator<'_>, all: impl Iterator<Item = &Holders>) -> PastRisk {
     let past: Vec<&Holders> = all.filter(|holders| holders.files.is_empty()).collect();
     if past.is_empty() {
         return PastRisk::default();
     }
-    // Any replica can name them, also while the global group has no quorum.
+    // Any replica can name the snapshots, also while the global group has no quorum.
     let asked = timeout(operator.timeout, operator.client.query(GroupId::GLOBAL, ReadOp::Snapshots)).await;
     let all = if let Ok(Ok(Ok(ReadAnswer::Snapshots(all)))) = asked { all } else { Vec::new() };
     let is_needed = |moment| past.iter().flat_map(|holders| &holders.spans).any(|span| span.contains(&moment));
@@ -343,7 +359,7 @@ async fn strike_found<T>(
 }
 
 impl Risk<'_> {
-    /// Adds the judge's findings.
+    /// Adds the promises that are not kept now.
     pub async fn with_promises(mut self, operator: &Operator<'_>) -> Self {
         self.promises =
             operator.assess().await.reports().into_iter().filter(|report| !report.reasons.is_empty()).collect();

@@ -36,8 +36,8 @@ pub struct SaveDirectory<'a> {
 }
 
 impl<'a> SaveDirectory<'a> {
-    /// Nobody else may enter the directory: ACLs are not saved, and the owners of directories in it could redirect
-    /// writes.
+    /// Opens the directory, and creates it if it is missing. Nobody else may enter it: ACLs are not saved, and the
+    /// owners of directories in it could redirect writes.
     pub fn open(path: &'a Path, store: &'a BlobStore, key_file: PathBuf) -> Result<SaveDirectory<'a>> {
         let open = || {
             DirBuilder::new().recursive(true).mode(PRIVATE).create(path)?;
@@ -61,11 +61,12 @@ impl<'a> SaveDirectory<'a> {
         inode: &Changed,
         directory: &impl AsyncFn(&[u8]) -> Option<Attr>,
     ) -> anyhow::Result<PathBuf> {
-        // It gets its name when it is whole: after a crash, a part of it would pass for the file.
+        // The file gets its name only when it is whole: after a crash, a part of it would pass for the file.
         let unfinished = tempfile::Builder::new().prefix(".unfinished-").tempfile_in(self.path);
         let mut unfinished = unfinished.context("cannot create a temporary file")?;
         self.fill(unfinished.as_file(), inode).await?;
-        // This file system may refuse the name, and an earlier attempt may have saved other contents under it.
+        // The local file system may refuse the name, and an earlier attempt may have saved other contents under it. The
+        // file is then saved as `inode-N`.
         let own = self.create_parents(path, directory).await.ok().map(|()| self.place_of(path));
         let mut refusal = io::Error::from(io::ErrorKind::AlreadyExists);
         for place in own.into_iter().chain([self.path.join(format!("inode-{}", inode.attr.ino))]) {
@@ -95,7 +96,7 @@ impl<'a> SaveDirectory<'a> {
             }
             DirBuilder::new().mode(PRIVATE).create(&place)?;
             if let Some(attr) = directory(parent).await {
-                // Further files must still get in.
+                // The owner keeps full access, so that further files can be saved in the directory.
                 set_owner_and_mode(&File::open(&place)?, &attr, PRIVATE)?;
             }
         }

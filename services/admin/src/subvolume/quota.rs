@@ -1,4 +1,7 @@
 //! Sets quotas, and repairs their shares.
+//!
+//! A subvolume may span several groups. Each may use its *share* of the quota without asking, and keeps its usage and
+//! share in an *account*. The *ledger*, in `global`, has the quota and all shares.
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use crate::{access, subvolume};
 
-/// Each session's row lists them.
+/// The most subvolumes in a tenant's grant. Each session's row lists them.
 const SUBVOLUMES_MAX: usize = 256;
 
 /// A change of a grant. What it does not mention stays.

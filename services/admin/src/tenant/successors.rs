@@ -11,7 +11,8 @@ use metadata::wire::subvolume::Label;
 use super::{paths, steps_to};
 use crate::access::{self, tenants_of};
 
-/// Each pair is a subvolume and its successor. One that still exists, under whatever name, keeps its tenants.
+/// Moves the tenants' rights from each old subvolume to its successor; the pairs are in that order. An old subvolume
+/// that still exists, under whatever name, keeps its tenants.
 pub(crate) async fn pass_rights(
     client: &Client,
     cluster: &Cluster,

@@ -1,4 +1,5 @@
-//! The step before anything is built: refuses what would take more than was named, and announces what will go.
+//! The checks before a copy of a past tree is built. They refuse a command that would replace more than its paths seem
+//! to name, and announce what the copy will replace.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -46,7 +47,7 @@ impl Job<'_> {
         Ok(source)
     }
 
-    /// Finds out what would go, and refuses or announces it.
+    /// Finds out what the copy would replace at the target, `old`, and refuses or announces that.
     pub(super) async fn survey(&self, past: Past<'_>, source: &Attr, old: &Attr) -> Result<Replaced> {
         let Job { client, cluster, plan, progress, .. } = *self;
         let failed = |error| self.failure(error);

@@ -1,4 +1,8 @@
 //! Chooses the directories that would be better off in another region.
+//!
+//! A region is *far* from a group if its updates there wait for another region. The search goes down from the root to
+//! the highest directories whose updates come mostly from one far region. It then narrows each to the deepest
+//! subdirectory that still has nearly all of those updates.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +11,7 @@ use multicast::ids::GroupId;
 
 /// A move is proposed if one far region makes this percentage of a tree's updates.
 const MAJORITY_PERCENT: u128 = 80;
-/// It is narrowed to a subdirectory that has this percentage of that region's.
+/// A move is narrowed to a subdirectory that has this percentage of that region's updates.
 const CORE_PERCENT: u128 = 90;
 
 /// Updates by their writers' region and their group.
@@ -22,7 +26,7 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// `way` leads from the root to the directory.
+    /// Counts updates for a directory and all its ancestors. `way` leads from the root to the directory.
     pub fn add(&mut self, way: &[InodeId], key: &(String, GroupId), updates: u64) {
         for (at, dir) in way.iter().enumerate() {
             if at > 0 && !self.counts.contains_key(dir) {
@@ -64,7 +68,7 @@ impl Tree {
     }
 }
 
-/// Clients may report any number.
+/// Adds to a count without overflow, because clients may report any number.
 pub(super) fn add<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, updates: u64) {
     let count = counts.entry(key).or_default();
     *count = count.saturating_add(updates);

@@ -28,14 +28,14 @@ use super::auto::own_group;
 use super::estimate::{self, Estimate, NODE_TIMEOUT};
 use crate::spread::vital_region;
 
-/// `status` and the console point out a move that saves so much waiting in an hour.
+/// `status` and the console point out a move that saves this much waiting in an hour.
 pub const NOTABLE_SAVING: Duration = Duration::from_secs(600);
 /// In the lab, a region of three small nodes has the spare processor time to follow about one and a half times this
 /// rate.
 const FOLLOWED_RATE_MAX: f64 = 10_000.0;
 const MOVES_MAX: usize = 20;
 const READS_AT_ONCE: usize = 128;
-/// Parents that were read at different times may form a loop.
+/// The most ancestors that are followed: parents that were read at different times may form a loop.
 const DEPTH_MAX: usize = 4096;
 
 /// What to look at.
