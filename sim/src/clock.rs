@@ -6,15 +6,16 @@ use sim_engine::EPOCH_NS;
 /// Maps the world's time to what a node believes.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeClock {
-    /// The node's time at `since`.
+    /// The node's time at `since_ns`.
     base_ns: u64,
+    /// The virtual time at which the clock was last set.
     since_ns: u64,
     /// Parts per million too fast.
     drift_ppm: i64,
 }
 
 impl NodeClock {
-    /// A clock that is so far ahead.
+    /// A clock that starts `ahead_ns` ahead of the world's.
     #[must_use]
     pub fn new(ahead_ns: u64, drift_ppm: i64) -> NodeClock {
         NodeClock { base_ns: EPOCH_NS + ahead_ns, since_ns: 0, drift_ppm }

@@ -20,8 +20,10 @@ use crate::world::{Address, Event, World};
 /// A replica's full state at one log index.
 #[derive(Debug)]
 pub struct StateCopy {
+    /// The encoded `TransferHeader`, which names the log entry of this state.
     transfer: Bytes,
     store: MemStore,
+    /// The rows of the ordering state, including those that the sender has not flushed.
     order: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -29,6 +31,7 @@ pub struct StateCopy {
 #[derive(Debug)]
 pub struct StateTransfer {
     from: Address,
+    /// The number of the sender's starts. A sender that has restarted since is not told the result.
     life: u64,
     /// The receiving node.
     pub to: ReplicaId,
@@ -37,7 +40,7 @@ pub struct StateTransfer {
 }
 
 impl Replica {
-    /// The state as it is now; none if it cannot be read, or another one is on its way.
+    /// A copy of the current state; `None` if it cannot be read, or this replica is already sending a copy.
     fn copy(&mut self) -> Option<StateCopy> {
         // A diverged state must not spread to a quorum.
         if self.has_diverged() {
@@ -66,6 +69,7 @@ impl Replica {
         live.ordering().check_transfer(transfer.entry.index).map_err(|refused| refused.to_string())?;
         let is_abandoned = ledger.is_abandoned(group, transfer.entry.index, Some(transfer.entry.ballot));
         if self.bug == Some(Bug::CopyWithoutOrder) {
+            // The prefixes of prepared commands and of stored replies.
             order.retain(|key, _| !matches!(key.first(), Some(b'p' | b'r')));
         }
         let mut loaded = OrderState::load(group, order.clone()).map_err(|error| error.to_string())?;
@@ -98,7 +102,7 @@ impl Replica {
         live.flushed = index;
         live.view.cut_off(&mut live.actions);
         if let Err(refused) = live.core.install_transfer(time, order, &mut live.view.header) {
-            // The disk has it already.
+            // The copy is on disk already, so it is too late to refuse it.
             live.actions.push(Action::Violation(format!("a state transfer replaced the state, but {refused}")));
         }
         live.is_outsider = false;
@@ -144,6 +148,8 @@ impl World {
         let now = self.now;
         let target = self.nodes.get(&to.1).filter(|node| node.up).and_then(|node| node.replicas.get(&to.0));
         let is_there = target.is_some_and(|replica| replica.config.incarnation == incarnation);
+        // In a run with crashes, the receiver crashes before the installation (below 100), or after the copy is durable
+        // but before the running replica has switched to it (100 to 299).
         let dice = if self.faulty && self.options.faults.crash > 0 { self.rnd.below(1000) } else { 1000 };
         if !is_there {
             return None;

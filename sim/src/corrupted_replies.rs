@@ -18,6 +18,7 @@ impl World {
             Some(Bug::PromoteUnready) => self.fake_catch_up(from, to, &message),
             _ => Vec::new(),
         };
+        // A forged answer replaces the real one. Requests for votes go to the learners in addition.
         if sent.is_empty() || matches!(message, Message::Campaign { .. } | Message::Probe { .. }) {
             sent.push((from, to, message));
         }

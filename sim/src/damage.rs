@@ -7,7 +7,7 @@ use crate::options::MS;
 use crate::planted::Bug;
 use crate::world::{Node, World};
 
-/// A disk is full, or slow, for so long at most.
+/// A disk is full, or slow, for at most this long.
 const TROUBLE_MS_MAX: u64 = 3_000;
 
 impl Node {
@@ -19,6 +19,7 @@ impl Node {
 }
 
 impl World {
+    /// Draws a node with replicas; `None` if its groups would not survive damage to its disk.
     fn some_node_that_may_go(&mut self) -> Option<ReplicaId> {
         let ids: Vec<ReplicaId> =
             self.nodes.values().filter(|node| !node.replicas.is_empty()).map(|node| node.id).collect();
@@ -26,7 +27,7 @@ impl World {
         self.may_go_bad(id).then_some(id)
     }
 
-    /// True if the node's groups survive it although they do not notice at once.
+    /// True if the node's groups survive damage to its disk, even if that stays unnoticed for a while.
     pub(crate) fn may_go_bad(&self, id: ReplicaId) -> bool {
         let mut groups = self.nodes.get(&id).into_iter().flat_map(|node| node.replicas.keys());
         self.may_lose_a_disk(id) && !groups.any(|&group| self.is_second(group, id))
@@ -79,7 +80,7 @@ impl World {
         }
     }
 
-    /// A disk takes its time for a while.
+    /// A disk flushes slowly for a while.
     pub(crate) fn slow_disk(&mut self) {
         let lasts = self.rnd.range(1, TROUBLE_MS_MAX) * MS;
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();

@@ -1,5 +1,9 @@
 //! Several nodes are lost at once, and an operator forces each group that has no quorum without them, as `globalfs
 //! region failover` and `group recover` do. When the faults end, the nodes return on their old disks.
+//!
+//! To *force* a group is to make it continue from one survivor's log, without the consent of a quorum. Its history then
+//! *forks*: entries that only the lost nodes had are abandoned. The ledger, the checkers' record of the run, notes each
+//! fork.
 
 use std::cmp::Reverse;
 
@@ -30,7 +34,7 @@ impl World {
         let clients: Vec<usize> = (0..self.clients.len()).filter(|_| self.rnd.chance(300)).collect();
         let nodes = disaster.nodes.iter().copied().map(End::Node);
         self.network.isolate(nodes.chain(clients.into_iter().map(End::Client)).collect());
-        // The operator has other things to do from now on.
+        // From now on the operator deletes no replicas of removed members.
         self.operator.removed.clear();
         for &id in disaster.nodes.iter().filter(|_| disaster.is_power_lost) {
             self.crash(id, "a disaster");
@@ -83,6 +87,8 @@ impl World {
         (!has_quorum).then(|| cores.iter().map(|(id, _)| *id).collect())
     }
 
+    /// Forces the group on the first survivor, and records the fork. Does nothing while that replica has a turn or a
+    /// flush pending; `recover` tries again.
     fn force(&mut self, group: GroupId, survivors: &[ReplicaId]) {
         let (now, [id, keep @ ..]) = (self.now, survivors) else { return };
         let Some(node) = self.nodes.get_mut(id) else { return };
@@ -117,6 +123,7 @@ impl World {
         self.faulty = true;
     }
 
+    /// The index and ballot of the last entry that a running replica has applied.
     fn applied_entry(&self, (group, id): Address) -> Option<Position> {
         let node = self.nodes.get(&id)?;
         let index = node.replicas.get(&group)?.live.as_ref()?.ordering().order().applied();
@@ -145,7 +152,8 @@ impl World {
         Ok(true)
     }
 
-    /// Replaces all clients by new ones, which have seen nothing, and do so many operations.
+    /// Replaces all clients by new ones, which have seen nothing. If `is_working`, each does `OPERATIONS_AFTER`
+    /// operations; otherwise it begins none by itself.
     pub(crate) fn remount(&mut self, is_working: bool) {
         for number in 0..self.clients.len() {
             let (session, seed) = (SessionId(self.rnd.next()), self.rnd.next());

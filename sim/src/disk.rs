@@ -20,7 +20,7 @@ pub struct LogImage {
     pub promised: Ballot,
     /// The entries up to here were known to be committed.
     pub committed: LogIndex,
-    /// Entries, dense.
+    /// The entries, without gaps in their indexes.
     pub entries: BTreeMap<LogIndex, Entry>,
 }
 
@@ -29,6 +29,7 @@ pub struct LogImage {
 enum LogRecord {
     Promise(GroupId, Ballot),
     Committed(GroupId, LogIndex),
+    /// Entries from this index on are gone.
     VoidFrom(GroupId, LogIndex),
     Append(GroupId, Entry),
     /// Entries below this index are gone.
@@ -49,11 +50,13 @@ pub struct Disk {
     pub identities: Identities,
     /// The flushes that have finished.
     pub flushes: u64,
+    /// What is certain to survive a crash.
     durable: BTreeMap<GroupId, LogImage>,
     /// The process's view: the durable image plus all later writes.
     written: BTreeMap<GroupId, LogImage>,
+    /// The batches that are written but not yet durable, oldest first.
     waiting: VecDeque<Batch>,
-    /// So many of the waiting batches are covered by the flush under way.
+    /// This many of the waiting batches are covered by the flush under way.
     flushing: usize,
     /// Corrupted durable entries.
     bad: BTreeSet<(GroupId, LogIndex)>,
@@ -174,7 +177,7 @@ impl Disk {
         self.written = self.durable.clone();
     }
 
-    /// The flush is done: the newest durable token of each group.
+    /// Ends the flush under way, and returns the newest durable token of each group.
     pub fn end_flush(&mut self, bug: Option<Bug>) -> BTreeMap<GroupId, u64> {
         self.flushes += 1;
         let mut told = BTreeMap::new();

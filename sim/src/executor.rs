@@ -1,4 +1,7 @@
 //! Applies log entries to a namespace and records them in the ledger. Holds the planted bugs of execution.
+//!
+//! The *ledger* is the checkers' record of the run. Every replica reports each entry that it applies, so that replicas
+//! which disagree are found.
 
 use ::replica::Apply;
 use bytes::Bytes;
@@ -62,6 +65,7 @@ impl Apply for RecordingApplier<'_> {
             return Some(applied);
         }
         let (group, index) = (self.group, applied.index);
+        // A forced group has continued without this entry, so the entry is no part of the history that is checked.
         if self.ledger.is_abandoned(group, index, self.disk.ballot(group, index)) {
             self.ledger.has_lost_entries = true;
             return Some(applied);
@@ -85,7 +89,7 @@ impl Apply for RecordingApplier<'_> {
     }
 }
 
-/// The machine of one replica.
+/// The state machine of one replica: its namespace, wrapped so that planted bugs can alter the inputs.
 struct Executor<'a, 's> {
     namespace: &'a mut Namespace<'s>,
     own_time: Time,

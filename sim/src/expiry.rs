@@ -57,7 +57,7 @@ impl World {
         self.request_unheard((group, primary), Request::CloseSession { group, session });
     }
 
-    /// Hands a replica a request whose reply goes to nobody, unless its node is frozen.
+    /// Hands a replica a request whose reply goes to nobody. Does nothing if its node is frozen.
     fn request_unheard(&mut self, (group, id): Address, request: Request) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.paused_until <= now) else { return };

@@ -1,4 +1,5 @@
-//! Fault injection.
+//! Fault injection. During the fault phase, each enabled kind of fault recurs at random intervals around its mean in
+//! the run's options. The argument of `chance` is in thousandths.
 
 use multicast::ids::{GroupId, ReplicaId};
 
@@ -90,6 +91,8 @@ impl World {
         }
     }
 
+    /// Cuts links for a while: between two nodes or two regions, or between one of them and all other nodes (`alone`).
+    /// Sometimes a client loses its link to a node too.
     fn cut_some(&mut self) {
         let all = self.node_ids();
         let clients = self.clients.len();

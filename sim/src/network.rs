@@ -1,4 +1,6 @@
 //! Links between nodes, and between clients and nodes: delays, jitter, loss, duplication, cuts.
+//!
+//! `faulty` is true during a run's fault phase. Times and delays are in nanoseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +32,7 @@ impl std::fmt::Display for End {
 #[derive(Debug, Default)]
 pub struct Network {
     cuts: BTreeSet<(End, End)>,
+    /// The factor by which each slow link's delay is multiplied.
     slow: BTreeMap<(End, End), u64>,
     ordered: FifoLinks<End>,
     /// These ends reach only each other, whatever else is healed.
@@ -43,7 +46,7 @@ impl Network {
         self.cuts.contains(&(from, to)) || self.is_isolated(from) != self.is_isolated(to)
     }
 
-    /// Separates these ends from all others, in place of those that were.
+    /// Separates these ends from all others, and ends any earlier isolation.
     pub fn isolate(&mut self, ends: BTreeSet<End>) {
         self.isolated = ends;
     }

@@ -1,4 +1,8 @@
 //! Node events: turns, flushes, starts and crashes.
+//!
+//! In a *turn*, a replica handles its pending outputs and committed entries, and the world carries out the resulting
+//! actions. A node's *life* is the number of its starts. Events carry the life in which they were scheduled, so that
+//! those from before a crash are ignored.
 
 use metadata::wire::codec;
 use metadata::wire::protocol::{Reply, Request, ToClient};
@@ -95,7 +99,7 @@ impl World {
         self.trace.event(now, 2, u64::from(id.0), &[]);
     }
 
-    /// A node crashes, and is back soon.
+    /// Crashes a node just after it has promised a ballot, and restarts it soon.
     pub(crate) fn crash_again(&mut self, id: ReplicaId, life: u64) {
         if self.faulty && self.alive(id, life).is_some() {
             self.crash(id, "just after a promise");
@@ -171,6 +175,7 @@ impl World {
         self.alive(id, life)?.replicas.get_mut(&group)?.live.as_mut()
     }
 
+    /// Schedules a timer for the core's next timeout, unless a pending timer goes off no later.
     fn set_timer(&mut self, address: Address, life: u64) {
         let now = self.now;
         let Some(clock) = self.nodes.get(&address.1).map(|node| node.clock) else { return };
@@ -193,6 +198,7 @@ impl World {
         self.turn(id, life, group);
     }
 
+    /// Carries out one action of the replica at `address`.
     fn act(&mut self, address: Address, life: u64, act: Action) {
         let (group, id) = address;
         match act {

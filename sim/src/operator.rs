@@ -1,5 +1,9 @@
 //! Operators: members that come, go and are promoted, primaries that hand over, nodes that are stopped in order, disks
 //! that are replaced.
+//!
+//! Lost data must be the fault of the code under test, so a disk is wiped only if all groups of its node can tolerate
+//! that. An *incarnation* is the number that distinguishes a replica from earlier ones on the same node; a wiped node
+//! gets new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +20,11 @@ use crate::world::{Event, Node, World};
 
 /// The longest that a stopping node waits for other primaries to take over.
 const HAND_OVER_NS: u64 = 300 * MS;
+/// The interval at which a stopping node checks whether it still leads a group.
 const LOOK_AGAIN_NS: u64 = 20 * MS;
 /// The interval of the operator's maintenance.
 const MAINTAIN_NS: u64 = 700 * MS;
-/// A group grows to so many voters at most.
+/// A group grows to at most this many voters.
 const VOTERS_MAX: usize = 5;
 
 /// The simulated operator's state and counters.
@@ -66,6 +71,7 @@ impl World {
             // nodes.
             return self.is_newest(group, core);
         }
+        // With fewer than three voters, the others are no quorum.
         let is_needed = members.member(id).is_some_and(multicast::Member::is_voter) && members.voters().count() < 3;
         let agrees = |live: &VolatileState| live.ordering().membership().version == members.version;
         let has_newer = |node: &Node| {
@@ -140,6 +146,7 @@ impl World {
         self.change_members(group, primary, change);
     }
 
+    /// True if no member is still joining, and each has its registered disk, undamaged.
     fn is_whole(&self, group: GroupId, members: &Membership) -> bool {
         members.members.iter().all(|member| {
             let node = self.nodes.get(&member.replica);
@@ -179,6 +186,7 @@ impl World {
         }
     }
 
+    /// Asks the primary for a change of the membership; true if it accepts.
     pub(crate) fn change_members(&mut self, group: GroupId, primary: ReplicaId, change: MemberChange) -> bool {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&primary) else { return false };

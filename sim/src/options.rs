@@ -9,7 +9,7 @@ pub use sim_engine::{MS, US};
 use crate::outage::Outage;
 use crate::rng::Rnd;
 
-/// No run has so many entries: logs are cut only below what all members have.
+/// No run has this many entries, so with this limit logs are cut only below what all members have.
 const LOG_ENTRIES_MAX: u64 = 1 << 24;
 
 /// The mean interval between faults of one kind; zero disables them.
@@ -38,7 +38,7 @@ pub struct Options {
     pub faults_until_ms: u64,
     /// Timeouts of the cores.
     pub timing: Timing,
-    /// The level at which the groups are founded. Below the newest operators raise it while faults last.
+    /// The level at which the groups are founded. If it is not the newest, operators raise it while faults last.
     pub founding_level: Level,
     /// Bounds of the cores.
     pub limits: Limits,
@@ -79,11 +79,11 @@ pub struct Mix {
     pub lookups: u64,
     /// Opens, closes, locks and releases per thousand updates.
     pub open_files: u64,
-    /// Of a thousand other updates, so many are drawn evenly from all operations, however rare they are in practice.
+    /// Of a thousand other updates, this many are drawn evenly from all operations, however rare in practice.
     pub any_kind: u64,
-    /// Operations that change or read history.
+    /// Operations that change or read history, per thousand.
     pub history: u64,
-    /// Operations that create subvolumes or change their quotas.
+    /// Operations that create subvolumes or change their quotas, per thousand.
     pub subvolumes: u64,
     /// Each operation reaches its directories from the root, instead of remembering them.
     pub walks_paths: bool,
@@ -111,15 +111,15 @@ pub struct Faults {
     pub reordering: bool,
     /// Messages ten times slower, of a thousand.
     pub spikes: u64,
-    /// Delays vary by so many percent.
+    /// Delays vary by up to this many percent.
     pub jitter_percent: u64,
     /// Nodes crash.
     pub crash: EveryMs,
-    /// Nodes crash between two steps of one turn: so many turns of a million.
+    /// Nodes crash in the middle of a turn, before this many of a million actions.
     pub crash_in_turn: u64,
     /// Nodes crash just after they have promised, of a thousand promises: that is when most is at stake.
     pub crash_after_promise: u64,
-    /// Nodes stay down for so long, at most.
+    /// Nodes stay down for at most this long.
     pub down_ms_max: u64,
     /// Nodes are frozen.
     pub pause: EveryMs,
@@ -135,11 +135,11 @@ pub struct Faults {
     pub clock_jump: EveryMs,
     /// The largest jump.
     pub clock_jump_ms_max: u64,
-    /// Clocks start that far apart, at most.
+    /// Clocks start at most this far apart.
     pub clock_skew_ms: u64,
-    /// Clocks drift by so many parts per million, at most.
+    /// Clocks drift by at most this many parts per million.
     pub drift_ppm: u64,
-    /// After a restart the wall clock may be earlier than before by so much.
+    /// After a restart the wall clock may be earlier than before by this much.
     pub clock_back_ms: u64,
     /// Flushes fail, of a million.
     pub flush_failure: u64,
@@ -147,9 +147,9 @@ pub struct Faults {
     pub slow_flush: u64,
     /// Disks are lost, and nodes begin anew on empty ones; never more than their groups survive.
     pub wipe: EveryMs,
-    /// A bit flips in a log; likewise.
+    /// A bit flips in a log, if the node's groups survive the loss of its disk.
     pub flip_log: EveryMs,
-    /// A bit flips in a row of a state; likewise.
+    /// A bit flips in a row of a state, if the node's groups survive the loss of its disk.
     pub flip_row: EveryMs,
     /// A node's disk is cloned, and the clone boots.
     pub clone: EveryMs,
@@ -169,7 +169,7 @@ pub struct Faults {
     pub rot: Option<(GroupId, ReplicaId, LogIndex)>,
     /// More nodes are lost than their groups survive.
     pub disaster: Option<Disaster>,
-    /// That disaster is the death of a region, and lasts.
+    /// Set if `disaster` is the lasting loss of a whole region.
     pub outage: Option<Outage>,
 }
 

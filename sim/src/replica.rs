@@ -1,5 +1,8 @@
 //! One replica: the shipped [`ReplicaCore`] on an in-memory store, with all I/O returned as [`Action`]s. Like a node's
 //! driver, it writes batches, publishes the readers' view and tracks unflushed rows.
+//!
+//! The *world* is the simulator's event loop, which carries out the actions. The *ledger* is the checkers' record of
+//! the run. A replica whose state differs from its group's is *quarantined*, and serves no more reads.
 
 use std::collections::BTreeMap;
 
@@ -56,11 +59,11 @@ pub enum Action {
     CutOff(Link),
     /// Read the log back.
     ReadLog(LogIndex, usize),
-    /// Send a copy of the state to that replica with that disk.
+    /// Send a copy of the state to this replica, if it still has this incarnation.
     SendCopy(ReplicaId, Incarnation),
     /// End the process: its disk is corrupted.
     Damaged(String),
-    /// That replica needs this entry, which was dropped.
+    /// This replica needs the entry at this index, which was trimmed from the log.
     BeyondHelp(ReplicaId, LogIndex),
     /// The group has detected that this replica's state diverged.
     Quarantined(String),
@@ -77,6 +80,7 @@ pub struct DurableState {
     pub store: RowStore,
     /// The ordering state's rows.
     pub order: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The reason, if the replica is quarantined.
     quarantine: Option<String>,
 }
 
@@ -109,9 +113,9 @@ pub struct Replica {
 pub struct VolatileState {
     /// The shipped state machine.
     pub core: ReplicaCore<Ticket>,
-    /// The state.
+    /// The namespace's rows as of the last applied entry.
     pub store: RowStore,
-    /// Its rows that are not on disk.
+    /// The changes to `store` that are not on disk.
     pub unflushed: WriteSet,
     /// Rows of the ordering state that are not on disk.
     pub unflushed_order: WriteSet,
@@ -357,6 +361,7 @@ impl Replica {
     pub fn step(&mut self, time: Time, disk: &Disk, ledger: &mut Ledger) -> Option<Vec<Action>> {
         let (bug, group, has_diverged) = (self.bug, self.group(), self.has_diverged());
         let is_last = self.config.voters().iter().max() == Some(&self.config.replica);
+        // The planted bug `Diverge` affects the voter with the highest id, if the others can outvote it.
         let odd = bug == Some(Bug::Diverge) && self.config.voters().len() > 2 && is_last;
         let diverges_at = self.diverges_at.filter(|_| !has_diverged);
         let live = self.live.as_mut()?;
@@ -364,6 +369,8 @@ impl Replica {
             live.fail(format!("cannot read the state of {group}: {error}"));
         }
         if let Some(why) = live.do_outputs(group, time, bug) {
+            // A quarantine is right only after an injected divergence, or if a forced group has abandoned entries of
+            // this replica.
             if has_diverged || ledger.forks.get(&group).is_some_and(|fork| fork.abandons_any(disk, group)) {
                 live.view.close(&mut live.actions);
                 live.actions.push(Action::Quarantined(why.clone()));
@@ -514,6 +521,7 @@ impl VolatileState {
         self.actions.push(Action::LogEvent(format!("{note:?}")));
     }
 
+    /// Applies one batch of committed entries and publishes the result; false if there was none, or it failed.
     fn apply(&mut self, time: Time, applier: &mut RecordingApplier<'_>, diverges_at: Option<LogIndex>) -> bool {
         let group = applier.group;
         let mut step = match self.core.execute(time, &self.store, applier) {
@@ -525,6 +533,7 @@ impl VolatileState {
             }
         };
         let mut writes = std::mem::take(&mut step.writes);
+        // The injected divergence alters only the stored digest, so that reads stay correct.
         if diverges_at.is_some_and(|at| step.applied >= at) {
             let digest = match writes.get(&keys::digest()) {
                 Some(Some(row)) => row.iter().fold(0, |digest, byte| digest << 8 | u128::from(*byte)),
@@ -541,6 +550,7 @@ impl VolatileState {
         true
     }
 
+    /// Turns the core's messages to clients into actions.
     fn tell(&mut self, bug: Option<Bug>) {
         while let Some(mut told) = self.core.poll_client_message() {
             if let (Some(Bug::InvalidateLate), ClientMessage::Event(link, event)) = (bug, &mut told) {

@@ -1,5 +1,5 @@
 //! One run: a safety phase with faults, then a liveness phase in which everything must finish, then the checks of all
-//! that was written down.
+//! that the ledger has recorded.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -67,7 +67,7 @@ pub struct Outcome {
     pub copies: u64,
     /// Groups that an operator has forced.
     pub forced: u64,
-    /// True if that has lost applied entries.
+    /// True if forcing a group has lost applied entries.
     pub has_lost_entries: bool,
     /// For how long after a disaster some group had no primary, if all got one before the faults ended.
     pub leaderless_ms: Option<u64>,
@@ -141,6 +141,7 @@ fn await_primaries(world: &mut World) -> Result<Option<u64>, Failure> {
     Ok(None)
 }
 
+/// Plays the rest of the fault phase, lets the cluster settle, repairs what a disaster has damaged, and checks.
 fn play(world: &mut World) -> Result<SearchStats, Failure> {
     world.run_until(world.options.faults_until_ms * MS)?;
     settle(world, |world| world.ledger.has_lost_entries)?;
@@ -188,7 +189,8 @@ impl World {
         self.are_clients_done() && self.options.groups.keys().all(|&group| self.is_settled(group))
     }
 
-    /// With history on, some beat is nearly always on its way to some member.
+    /// Sets the time of every replica's next beat, the log record that begins a new moment each second while history is
+    /// on. Unless beats are postponed, one is nearly always on its way to some member, and no group settles.
     fn set_next_beats(&mut self, time: Time) {
         let replicas = self.nodes.values_mut().flat_map(|node| node.replicas.values_mut());
         replicas.filter_map(|replica| replica.live.as_mut()).for_each(|live| live.core.set_next_beat(time));

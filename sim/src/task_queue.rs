@@ -64,7 +64,7 @@ pub enum Answer {
     Uploaded(BlobId),
     /// To [`Ask::Moment`].
     Moment(Moment),
-    /// To a deletion, or to what wants no answer.
+    /// To a deletion, and to the requests that only record something for the checkers.
     Deleted,
 }
 

@@ -1,5 +1,8 @@
 //! A replica's read path: the shipped rules for reading, parking and invalidating, without a node's locks. Bugs are
 //! planted by altering the rules' inputs.
+//!
+//! A read that the replica cannot answer yet, for example because its state is behind the client's clock, is *parked*
+//! until the state advances or the read's deadline passes.
 
 use ::replica::{ClientMessage, Connection, ParkedReads, PendingRead, StateHeader, Subscriptions, Verdict};
 use metadata::wire::protocol::{Reply, ToClient};
@@ -105,6 +108,7 @@ impl View {
         }
     }
 
+    /// Answers or refuses a read; returns the read if it must wait.
     fn answer(
         &mut self,
         store: &RowStore,
@@ -153,6 +157,7 @@ impl View {
         op
     }
 
+    /// The header that reads are checked against: the true one, unless a planted bug alters its locks.
     fn shown(&self) -> StateHeader {
         let mut header = self.header.clone();
         if matches!(self.bug, Some(Bug::ReadPastLocks | Bug::ReadBehindClock)) {

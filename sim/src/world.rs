@@ -1,4 +1,7 @@
 //! The cluster in virtual time: one queue of events, one thread, one seed.
+//!
+//! A run has a fault phase, and then a phase without faults in which all work must finish. Times are in nanoseconds
+//! unless a name says otherwise. The `life` in an event is the number of its node's starts when it was scheduled.
 
 use std::collections::BTreeMap;
 
@@ -58,13 +61,13 @@ pub enum Event {
     Flushed { node: ReplicaId, life: u64 },
     /// A replica's store is flushed.
     StoreFlushed { node: ReplicaId, life: u64, group: GroupId },
-    /// A node tidies up.
+    /// A node does its periodic work: saving memberships, expiry and log trimming.
     Housekeep { node: ReplicaId, life: u64 },
     /// A node's process starts.
     Start { node: ReplicaId },
     /// A node crashes.
     Crash { node: ReplicaId, life: u64 },
-    /// A node that is to stop looks whether others lead.
+    /// A stopping node checks whether it has handed over all groups that it led; at `until` it stops anyway.
     Stopping { node: ReplicaId, life: u64, until: u64 },
     /// An operator looks after disks.
     Maintain,
@@ -151,7 +154,7 @@ pub struct Node {
     pub up: bool,
     /// The end of the current pause.
     pub paused_until: u64,
-    /// Clients' connections.
+    /// The number of each client's current connection.
     pub connections: BTreeMap<usize, u64>,
     /// The typical duration of a flush.
     pub flush_us: u64,
@@ -176,7 +179,7 @@ pub struct World {
     pub nodes: BTreeMap<ReplicaId, Node>,
     /// All clients. The last one is the collector.
     pub clients: Vec<Client>,
-    /// Shared by all clients, also by those after a disaster.
+    /// The labels that were given to subvolumes. All clients share the set, also those after a disaster.
     pub labels: UsedLabels,
     /// The simulated operator.
     pub operator: Operator,
@@ -235,7 +238,7 @@ impl World {
         for client in 0..self.clients.len() {
             self.after(200 * MS, Event::Begin { client });
             self.after(0, Event::KeepAlive { client });
-            // The fifth one is of an older release.
+            // The fifth client acts as one of an older release, which does not report its open files.
             if self.options.holding_every_ms > 0 && client != 4 {
                 self.after(self.options.holding_every_ms * MS, Event::Report { client });
             }

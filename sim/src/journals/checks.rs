@@ -1,5 +1,9 @@
 //! The promises of journals, checked against what the groups have executed. The checks keep their own record of leases
 //! and entries, from operations and outcomes alone.
+//!
+//! An *entry* is an update that a journal has answered before its commit. It is *open* until it is committed or
+//! reported lost. Entries must commit in order, with the results that their callers were told, and only one mount at a
+//! time may hold the lease on an inode.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,11 +45,13 @@ impl Answered {
 
 #[derive(Default)]
 struct Record {
+    /// All entries of the mount, in the order of their answers, also those of its crashed processes.
     entries: Vec<Answered>,
-    /// For each inode, where the mount last got a lease on it.
+    /// For each inode, the log index at which the mount last got a lease on it.
     leased_at: BTreeMap<InodeId, LogIndex>,
-    /// Threads and inodes that have yet to hear of a loss.
+    /// Threads that have lost an entry, and must be stopped before they make another update.
     to_stop: BTreeSet<usize>,
+    /// Inodes that have lost an entry, so that their next `fsync` must fail.
     to_tell: BTreeSet<InodeId>,
     /// Inodes whose entries a crashed process did not know to be committed.
     in_doubt: BTreeSet<InodeId>,
@@ -56,6 +62,7 @@ pub struct Checks {
     pub has_faults: bool,
     pub coverage: Coverage,
     mounts: [Record; MOUNTS],
+    /// The mount that holds each lease.
     leases: BTreeMap<(GroupId, InodeId), usize>,
     changes: BTreeMap<(GroupId, InodeId), Changes>,
 }
@@ -69,6 +76,7 @@ impl Checks {
         self.mounts[mount].entries.len()
     }
 
+    /// Records an entry that a journal has answered with `done`.
     pub fn accept(&mut self, mount: usize, thread: usize, group: GroupId, op: &FsOp, done: &Done) {
         let attr = match done {
             Done::Node { attr, .. } | Done::Removed { attr, .. } | Done::Renamed { attr, .. } => Some((**attr).clone()),
@@ -134,7 +142,8 @@ impl Checks {
         }
     }
 
-    /// The report must end with all that is not committed. It may begin with entries whose reply was lost.
+    /// A mount reports lost entries. They must be its latest ones in that group. The first of them may be committed
+    /// already, if the reply was lost.
     pub fn lost(&mut self, mount: usize, loss: &Loss) -> Checked {
         if !self.has_faults {
             return Err(format!("mount {mount} has lost entries without a fault: {}", loss.why));

@@ -1,4 +1,8 @@
 //! A group as one log: the shipped ordering state and namespace, behind a primary that holds back conflicting commands.
+//!
+//! A command of one group is a single record. A command of both is prepared in both, then committed in each, which
+//! yields that group's *contribution* (its verdict, with the data that the other group needs), and finished in each
+//! once the other's contribution exists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +28,7 @@ use super::{Checked, Event, JournalBug, MOUNTS, MS, Message, World};
 pub struct Group {
     pub order: OrderState,
     pub store: MemStore,
-    /// Each with this group's contribution, once it is committed.
+    /// The prepared commands, each with this group's contribution once the command is committed.
     prepared: BTreeMap<CommandId, (Arc<Command>, Option<Contribution>)>,
     /// The contributions of commands that have finished here, for the other group.
     finished: BTreeMap<CommandId, Contribution>,
@@ -47,6 +51,7 @@ impl Group {
         seen
     }
 
+    /// True if the command conflicts with a prepared one, and so must wait.
     fn holds_back(&self, command: &Command) -> bool {
         let keys = |command: &Command| command.footprint(self.order.group()).unwrap_or_default().to_vec();
         let mut locked = self.prepared.values().flat_map(|(prepared, _)| keys(prepared));
@@ -139,6 +144,7 @@ impl World {
         self.send_by_replica(mount, group, Message::Progress { index, invalidates_all });
     }
 
+    /// Raises a new group to the newest level, and opens the sessions of all mounts.
     pub(super) fn found(&mut self, group: GroupId) -> Checked {
         self.apply(group, &Record::Level { level: Level::NEWEST })?;
         for session in (0..MOUNTS).map(session_of) {
@@ -156,6 +162,7 @@ impl World {
         Ok(())
     }
 
+    /// A command reaches its primary, perhaps not for the first time.
     pub(super) fn arrive(&mut self, command: &Arc<Command>) -> Checked {
         let (id, groups): (_, Vec<GroupId>) = (command.id, command.groups().collect());
         if groups.iter().any(|group| self.group(*group).prepared.contains_key(&id)) {
@@ -195,6 +202,8 @@ impl World {
         Ok(())
     }
 
+    /// Executes a command of both groups in one of them, or tries again later if the other's contribution is missing.
+    /// The group that finishes last replies.
     pub(super) fn finish(&mut self, group: GroupId, id: CommandId) -> Checked {
         let other = GroupId(1 - group.0);
         let finished = self.group(other).finished.get(&id);

@@ -3,6 +3,10 @@
 //!
 //! A group is one log here, without replicas: [`crate::run`] tests those. That leaves the time for what journals add,
 //! which takes seconds of silence and thousands of calls to show.
+//!
+//! A mount's *journal* answers updates from a local copy of the rows and commits them later, in batches of *entries*.
+//! It needs a *lease*, the sole right to change an inode. Others *recall* a lease, and the group *revokes* it if the
+//! holder is silent. Uncommitted entries are then lost, and the mount must report that.
 
 mod checks;
 mod group;
@@ -28,8 +32,9 @@ use mount::Mount;
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 /// All mounts but the last have journals.
 const MOUNTS: usize = 3;
+/// The number of crashes of mounts in a run that has any.
 const CRASHES: u64 = 6;
-/// Calls and faults begin for so long.
+/// New calls and faults begin for this long.
 const BUSY_NS: u64 = 30_000 * MS;
 /// By then every call and every journal must have ended.
 const QUIET_NS: u64 = 90_000 * MS;
@@ -59,7 +64,7 @@ pub enum JournalBug {
     SkipUpload,
     /// The process that follows a crash knows of no lost inodes.
     InheritNoInodes,
-    /// The same for the threads that have lost entries.
+    /// The process that follows a crash does not know which threads have lost entries.
     InheritNoOrigins,
 }
 
@@ -94,7 +99,7 @@ impl std::ops::AddAssign for Coverage {
     }
 }
 
-/// The broken promise, for people.
+/// The result of a check; the error describes the violated guarantee.
 type Checked<T = ()> = Result<T, String>;
 
 #[derive(Debug)]
@@ -163,6 +168,7 @@ enum Message {
 
 struct World {
     now: u64,
+    /// The time after which no new calls begin.
     busy_until: u64,
     /// The share of calls in any mount's directory, in thousandths. With many, hardly anything stays leased.
     sharing: u64,
@@ -247,6 +253,7 @@ impl World {
             3..5 => (link.primary_cut_until, link.replica_cut_until) = (until, until),
             5 => link.replica_cut_until = until,
             6..8 => self.mounts[mount].frozen_until = until.max(self.mounts[mount].frozen_until),
+            // The mount's stream invalidates all that the mount has cached of the group.
             8 => self.tell(mount, group, true),
             _ => self.expire(mount, group)?,
         }

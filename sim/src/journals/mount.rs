@@ -18,7 +18,7 @@ use crate::rng::Rnd;
 
 const THREADS: usize = 3;
 const RESEND_NS: u64 = 700 * MS;
-/// A command is given up after so long. Some cuts last longer.
+/// A command is given up after this long. Some cuts last longer.
 const DEADLINE_NS: u64 = 6000 * MS;
 
 pub fn session_of(mount: usize) -> SessionId {
@@ -40,12 +40,13 @@ pub struct Mount {
     pub frozen_until: u64,
     unanswered: BTreeMap<CommandId, Unanswered>,
     next_sequence: u64,
+    /// The time of the earliest `Poll` event that is scheduled.
     poll_at: Option<u64>,
     /// Above the journal ids of all earlier processes.
     first_id: u64,
-    /// The number of their entries.
+    /// The number of entries that the mount's earlier, crashed processes have accepted.
     earlier_entries: usize,
-    /// The unanswered commands that end their journals.
+    /// The unanswered commands that end the journals of earlier processes.
     closing: BTreeSet<CommandId>,
 }
 
@@ -198,7 +199,8 @@ impl World {
         self.wake(mount)
     }
 
-    /// Updates that were sent fail, though they may still execute. The kernel repeats the other calls.
+    /// A mount with journals crashes, and a new process continues its session. Updates that were sent fail, though they
+    /// may still execute. The kernel repeats the other calls.
     pub(super) fn crash(&mut self) -> Checked {
         let mount = self.rnd.index(MOUNTS - 1);
         let dead = std::mem::replace(&mut self.mounts[mount].journals, new_journals(mount, &mut self.rnd));
@@ -243,6 +245,7 @@ impl World {
     }
 
     pub(super) fn end_upload(&mut self, mount: usize, number: usize, position: Position) -> Checked {
+        // The upload belongs to a process that has crashed.
         if number < self.mounts[mount].earlier_entries {
             return Ok(());
         }

@@ -15,7 +15,7 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
 /// The directories that exist from the start: one per mount and group.
 const SHARED: usize = MOUNTS * GROUPS.len();
-/// A mount works in so many of the directories that it has come across last.
+/// A mount works in this many of the directories that it has come across last.
 const RECENT: usize = 4;
 
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl World {
         self.poll(mount)
     }
 
-    /// True if the call must wait; also for the next two.
+    /// Performs a call's lookup. Like `update` and `sync`, returns true if the call must wait for a batch's answer.
     fn look_up(&mut self, mount: usize, thread: usize, after: Position, dir: NodeRef, name: Bytes) -> Checked<bool> {
         let (op, own) = (ReadOp::Lookup { parent: dir.ino, name: name.clone() }, &mut self.mounts[mount]);
         match own.journals.read(&own.progress, dir.home, &op, after) {
@@ -266,6 +266,7 @@ impl World {
     pub(super) fn handle_outcome(&mut self, mount: usize, thread: usize, outcome: Option<Outcome>) -> Checked {
         let call = self.mounts[mount].threads[thread].call.as_mut();
         match (outcome, call.map(|call| &mut call.stage)) {
+            // A refusal without facts: the update has met a lease, which is being recalled. The thread tries again.
             (Some(Err(OpError::Stale(facts))), _) if facts.is_empty() => {
                 self.checks.coverage.recalls += 1;
                 let pause = self.rnd.range(1, 256) * MS;

@@ -1,5 +1,8 @@
 //! Arbitrary values of any type that can be decoded, so that new requests are covered without a change here. Inodes
 //! and names are mostly ones that exist, or few requests would get past their first check.
+//!
+//! `Arbitrary` is a deserializer without input: it invents each value that a type asks for, guided by the names of the
+//! field and of the type.
 
 use metadata::wire::codec;
 use metadata::wire::op::FsOp;
@@ -19,11 +22,11 @@ const NAMES: [&str; 8] = ["a0", "b0", "c0", "new", "user.a0", "trusted.a", "secu
 
 pub struct Arbitrary<'a> {
     pub rnd: &'a mut Rnd,
-    /// The tenant's own names, and the others. It has guessed those.
+    /// The directory entries to draw from: the tenant's own, and all of the volume, as if it had guessed them.
     pub edges: [&'a [Edge]; 2],
     pub session: SessionId,
     pub moment: Moment,
-    /// The field being filled, and the name that the fields around it describe.
+    /// The name of the field being filled, and the directory entry that the fields around it describe.
     pub context: (&'static str, &'a Edge),
 }
 

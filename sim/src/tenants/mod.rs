@@ -50,7 +50,7 @@ pub struct Coverage {
     pub refused: u64,
     /// Updates that have succeeded.
     pub executed: u64,
-    /// Those of them that went to both groups.
+    /// Successful updates that went to both groups.
     pub across_groups: u64,
     /// Executed entries of the tenant's journal.
     pub journal_entries: u64,
@@ -68,7 +68,7 @@ impl std::ops::AddAssign for Coverage {
     }
 }
 
-/// The broken promise, for people.
+/// The result of a check; the error describes the violated guarantee.
 type Checked<T = ()> = Result<T, String>;
 
 /// The two volumes, and the tenant's session.
@@ -76,8 +76,9 @@ type Checked<T = ()> = Result<T, String>;
 pub struct World {
     volumes: [Volume; 2],
     tenant: Admission,
-    /// The inodes that the tenant may not change, and their state at the start.
+    /// The inodes that the tenant may not change.
     protected: Vec<NodeRef>,
+    /// The state of the protected inodes at the start.
     expected: Vec<ReadResult>,
     bug: Option<TenantBug>,
     coverage: Coverage,
@@ -114,6 +115,7 @@ pub fn run(seed: u64, bug: Option<TenantBug>) -> Result<Coverage, String> {
         let requests = [arbitrary.read().map(read), Request::deserialize(&mut arbitrary)];
         let requests = requests.into_iter().flatten().map(|body| codec::encode_to_node(&ToNode { request: 0, body }));
         for mut bytes in requests.chain(update.iter().map(codec::encode_op)).map(Vec::from) {
+            // One message in ten has corrupted bytes.
             while rnd.chance(100) {
                 let at = rnd.index(bytes.len());
                 bytes[at] = rnd.next() as u8;
@@ -124,6 +126,7 @@ pub fn run(seed: u64, bug: Option<TenantBug>) -> Result<Coverage, String> {
     world.volumes[0].check().map(|()| world.coverage)
 }
 
+/// Admits a tenant that may write the subvolume `OWN` and read `READABLE`; `roots` are their directory entries.
 fn admit(roots: &[Edge], bug: Option<TenantBug>) -> Checked<Admission> {
     let step = |edge: &Edge| PathStep { parent: edge.parent.ino, name: edge.name.clone(), child: edge.child.ino };
     let readable = if bug == Some(TenantBug::WritableReads) { Right::Write } else { Right::Read };
@@ -139,6 +142,7 @@ fn admit(roots: &[Edge], bug: Option<TenantBug>) -> Checked<Admission> {
     access.admit("acme", &Introduction { secret, nonce: 0 }, TimeNs(0)).map_err(|denial| denial.to_string())
 }
 
+/// The reply that both volumes have given; an error if they differ.
 fn same<T: PartialEq + std::fmt::Debug>([one, other]: [Checked<T>; 2]) -> Checked<T> {
     let (one, other) = (one?, other?);
     if one == other { Ok(one) } else { Err(format!("the reply depends on a secret: {one:?} or {other:?}")) }

@@ -20,8 +20,11 @@ use super::Checked;
 
 pub const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+/// The subvolume that the tenant may write.
 pub const OWN: Label = Label(1);
+/// The subvolume that the tenant may only read.
 pub const READABLE: Label = Label(2);
+/// The subvolume that the tenant may not read.
 pub const FOREIGN: Label = Label(3);
 /// A trusted client.
 pub const NEIGHBOUR: SessionId = SessionId(1);
@@ -90,7 +93,7 @@ impl Volume {
         Ok(volume)
     }
 
-    /// Returns one of the new files.
+    /// Creates a directory, a symlink and two files in `dir`, and returns the empty file.
     fn fill(&mut self, dir: NodeRef, secret: u32) -> Checked<NodeRef> {
         let text = Bytes::from(format!("user.a{secret}"));
         self.create(dir, ("a", secret), NewNode::Directory { placement: None }, dir.home)?;
@@ -128,6 +131,7 @@ impl Volume {
         self.execute(&command(NEIGHBOUR, op))?.swap_remove(0).map_err(|error| format!("{op:?} has failed: {error:?}"))
     }
 
+    /// Runs `work` on a group's namespace, and stores the rows that it has written.
     pub fn on<T>(&mut self, group: GroupId, work: impl FnOnce(&mut Namespace<'_>) -> T) -> Checked<T> {
         let store = &mut self.stores[usize::from(group.0)];
         let mut overlay = Overlay::new(&*store).map_err(|error| error.to_string())?;

@@ -1,4 +1,7 @@
 //! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A group has *closed* a moment once
+//! nothing can execute at it. While history is on, a log record, the *beat*, begins a new moment each second.
 
 use metadata::wire::backup::Quiet;
 use metadata::wire::history::{CatalogChange, HistoryStatus};

@@ -1,5 +1,8 @@
 //! A client's workload: random POSIX-like operations on the inodes that it knows. Each looks up, acts, and retries with
 //! the facts from a refusal, as a mount does.
+//!
+//! An inode's *home* is the group that stores it. An operation names the inodes and homes that it expects. If those are
+//! out of date, the group refuses it and returns *facts*: the current entries, parents or attributes.
 
 mod combined;
 mod history;
@@ -33,7 +36,7 @@ const TRIES_MAX: usize = 8;
 const KNOWN_MAX: usize = 24;
 /// One more than a client keeps of a directory.
 const NAMES_ASKED: u32 = 1001;
-/// Blobs of this length.
+/// The length of every blob.
 const BLOB_BYTES: u32 = 1000;
 /// The only extended attribute.
 const XATTR: Bytes = Bytes::from_static(b"user.x");
@@ -217,6 +220,7 @@ impl Application {
         Err(OpError::Errno(metadata::wire::outcome::Errno::Busy))
     }
 
+    /// `None` if the read failed; `Some(None)` if the name does not exist.
     async fn lookup(&self, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
         match self.read(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await {
             Ok(ReadAnswer::Lookup(found)) => {
@@ -480,6 +484,8 @@ impl Application {
         }
     }
 
+    /// The ancestors that a rename must name, so that the groups can check that no directory moves below itself. `None`
+    /// if they cannot be read.
     async fn ancestors(
         &self,
         hints: &RetryHints,
@@ -639,6 +645,7 @@ struct RetryHints {
     names: BTreeMap<(InodeId, Bytes), Option<Dirent>>,
     parents: BTreeMap<InodeId, InodeId>,
     homes: BTreeMap<InodeId, GroupId>,
+    /// A refusal has returned an inode's attributes as a fact.
     attr_refused: bool,
 }
 

@@ -1,4 +1,6 @@
 //! Open files: their locks, and the orphans that they become.
+//!
+//! An *orphan* is an inode without a name that a session may still have open.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -26,6 +26,8 @@ impl Application {
         let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
         let Ok(ReadAnswer::Garbage(mut blobs)) = read else { return };
         // History leaves garbage in the old home of a file that has moved. `buckets` runs the shipped proof.
+        // The groups are asked one after the other, so a moving file could escape one pass. Blobs are deleted only if
+        // as many moves had arrived in the first pass as have departed in the second.
         let Some(Moves { arrived, .. }) = self.keep_unused(&mut blobs).await else { return };
         if self.keep_unused(&mut blobs).await.is_none_or(|moves| moves.departed != arrived) {
             return;
@@ -48,7 +50,7 @@ impl Application {
         blobs.first().map(|_| all)
     }
 
-    /// Moves what some names of two directories stand for in one batch, each inode with the names that were found.
+    /// Moves inodes that are named in two directories to another group in one batch, each with all its names there.
     pub(super) async fn move_inodes(&self) {
         let (to, mut inodes) = (self.some_group(), Vec::<NamedInode>::new());
         for dir in [self.some_dir(), self.some_dir()] {

@@ -1,4 +1,7 @@
 //! Creates subvolumes with tight quotas, changes those, and moves their shares. Rounds overlap and break off.
+//!
+//! A *label* is a subvolume's number. Its *ledger*, in `global`, holds the quota and each group's *share*, the part
+//! that the group may use without asking. A *round* moves shares between groups.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +24,7 @@ use super::Application;
 pub struct UsedLabels(Rc<RefCell<BTreeSet<Label>>>);
 
 impl UsedLabels {
-    /// False if a subvolume has had this label.
+    /// Marks the label as used; false if a subvolume has had it before.
     fn take(&self, label: Label) -> bool {
         self.0.borrow_mut().insert(label)
     }
