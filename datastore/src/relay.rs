@@ -13,7 +13,7 @@ use crate::read::ahead::ReadAhead;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, Cache, Direct, Error, ErrorClass, Region, Result, StoreLimits};
 
-/// Stands for all buckets. Its bytes are verified like theirs.
+/// Takes the place of all buckets. The bytes that it returns are verified like a bucket's.
 #[async_trait]
 pub trait Relay: Send + Sync + 'static {
     /// The whole blob.
@@ -34,7 +34,7 @@ pub trait Relay: Send + Sync + 'static {
 pub enum RelayError {
     /// Another attempt may succeed.
     Unavailable(String),
-    /// None will.
+    /// No further attempt will succeed.
     Failed(String),
     /// See [`Error::Full`].
     Full {
@@ -83,7 +83,8 @@ impl StoreInner {
         self.relayed.get().map(|relayed| &*relayed.relay)
     }
 
-    /// Uses the window of the blobs from this origin, if there is one.
+    /// Calls `work` with the read-ahead window for this origin; `None` if the origin's bucket is unknown. A relayed
+    /// store has one window for all origins.
     pub(crate) fn with_ahead<T>(&self, origin: Region, work: impl FnOnce(&ReadAhead) -> T) -> Option<T> {
         match self.relayed.get() {
             Some(relayed) => Some(work(&relayed.ahead)),
@@ -101,6 +102,7 @@ impl StoreInner {
         if blob.matches(&data) { Ok(data) } else { Err(wrong()) }
     }
 
+    /// Repeats a request with backoff while it fails with `Unavailable`, until the deadline.
     pub(crate) async fn repeat_relayed<T, F>(&self, blob: &BlobRef, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T, RelayError>>,

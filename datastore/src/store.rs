@@ -1,4 +1,7 @@
-//! The view over all regions' buckets, and its puts. The rest of its methods are in `read/`, `write/` and `bucket/`.
+//! The blob store: one process's view of all regions' buckets and of its local caches.
+//!
+//! This file has the store's state, the entry points for reads, and the retry loop of a put. The other methods are in
+//! `read/`, `write/` and `bucket/`. A *backend* is a region's bucket with its circuit breaker and concurrency limits.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -139,19 +142,28 @@ pub(crate) struct StoreInner {
     pub(crate) shared_cache: OnceLock<Arc<dyn SharedCache>>,
     pub(crate) link: Arc<dyn Link>,
     pub(crate) limits: StoreLimits,
+    /// The fetches of whole blobs that are under way.
     pub(crate) flights: Flights,
+    /// The blobs that are being read ahead from the disk cache into memory.
     pub(crate) preloads: Preloads,
+    /// The speculative prefetches that wait for their turn.
     pub(crate) backlog: Mutex<Backlog>,
+    /// The fetches of blocks that are under way.
     pub(crate) block_flights: Mutex<Vec<BlockFlight>>,
     pub(crate) write_behind: WriteBehind,
+    /// How much of the fetched data gets read, which limits speculative prefetches.
     pub(crate) usage: Mutex<Usage>,
     pub(crate) locality: Mutex<Locality>,
+    /// Bounds the memory of fetches. One permit stands for one byte.
     pub(crate) fetch_budget: Semaphore,
     /// The progress of the fetches that hold the budget.
     pub(crate) fetches: Progress,
     pub(crate) memory: Mutex<MemoryCache>,
+    /// The blobs that were recently read in blocks.
     pub(crate) history: History,
+    /// Set if this process has no credentials, and reaches the buckets through other processes.
     pub(crate) relayed: OnceLock<Relayed>,
+    /// Recent puts into other regions' buckets, to be deleted there if their blobs are abandoned.
     pub(crate) offers: Offers,
 }
 
@@ -297,6 +309,7 @@ impl BlobStore {
         BlobRef::of(id, data).filter(|blob| blob.len_bytes <= len_bytes_max).ok_or_else(too_long)
     }
 
+    /// Puts a blob into the local region's bucket, or through the relay. With `is_cached`, also caches it meanwhile.
     pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes, is_cached: bool) -> Result<()> {
         let shared = &self.shared;
         let cache = async {
@@ -354,6 +367,7 @@ impl BlobStore {
     }
 
     /// As [`BlobStore::try_get`], into a buffer that is filled whole or not at all (its content is then undefined).
+    /// This reads only the disk cache's pages in the kernel, and returns false for a blob in the memory cache.
     #[must_use]
     pub fn try_get_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
         // A blob in memory has no pages in the kernel, and asking for them would start a read of the disk.
@@ -379,6 +393,11 @@ impl BlobStore {
 }
 
 impl StoreInner {
+    /// Puts a blob into one bucket, and retries until it succeeds, fails permanently or runs out of time.
+    ///
+    /// A slow network must not fail a put, so two things postpone the deadline: the time in which bytes move, and the
+    /// successes of other puts to the bucket, which compete for the same bandwidth.
+    ///
     /// `is_copy`: the metadata refer to the blob already, so another object of its name is wrong and is replaced.
     pub(crate) async fn put(&self, backend: &Backend, blob: &BlobRef, data: Bytes, is_copy: bool) -> Result<()> {
         let started = Instant::now();
@@ -388,29 +407,38 @@ impl StoreInner {
         let (mut attempts, mut last, mut since) = (0, None, started);
         let progress = Progress::default();
         loop {
-            // Unless the last attempt failed with something other than a timeout, other puts' successes extend the
-            // deadline.
+            // Before the first attempt and after a timeout, this put may only lack bandwidth, so its deadline counts
+            // from the bucket's latest successful put. After any other failure, it counts from the value that `since`
+            // had last.
             let shares = last.as_ref().is_none_or(|failure: &Failure| failure.slow);
             if shares {
                 since = backend.puts.idle_since(started);
             }
+            // A closure, because the deadline moves while this put waits.
             let until = || {
                 let since = if shares { backend.puts.idle_since(started) } else { since };
                 since.max(started + progress.time()) + self.limits.deadline
             };
+
+            // Wait for a permit of the bucket's limit on concurrent puts. Time in which other transfers move meanwhile
+            // counts as this put's progress.
             let turn = progress.record(backend.bucket.transfers().follow(backend.puts.turn(until))).await;
             let deadline = until();
             let attempt = match turn {
                 Some(_) => {
                     let put = self.put_once(backend, &path, blob, &data, &mut state);
+                    // The zero is the number of bytes to read.
                     progress.record(backend.request(deadline, 0, put)).await
                 }
                 None => None,
             };
+            // The deadline has passed without a permit, or with the circuit breaker open.
             let (Some(turn), Some(attempt)) = (turn, attempt) else {
                 let failure = Failure::new(FailureKind::Transient, backend.last_reason());
                 return Err(put_error(blob, backend, attempts, started, failure));
             };
+
+            // Throttling or a timeout lowers the limit on concurrent puts, unless the deadline cut the attempt short.
             match &attempt {
                 Err(failure) if failure.throttled || failure.slow && !failure.cut_short => backend.puts.decrease(turn),
                 _ => backend.puts.increase(turn),
@@ -426,11 +454,14 @@ impl StoreInner {
                 }
                 // Keep the earlier failure: it says more than an attempt cut short by the deadline.
                 Err(failure) if failure.cut_short => last.take().unwrap_or(failure),
+                // A denial after earlier successful puts becomes `Revoked`, which is retried.
                 Err(failure) => failure.after(backend.bucket.has_put()),
             };
+
             let again = match failure.kind {
                 FailureKind::Transient | FailureKind::Unreachable | FailureKind::Revoked => true,
                 FailureKind::Corrupt => attempts < CORRUPT_ATTEMPTS_MAX,
+                // The existing object has other bytes, but the read of it may have been damaged in transit.
                 FailureKind::Exists if state.different < CORRUPT_ATTEMPTS_MAX => true,
                 FailureKind::Exists if is_copy && !state.overwrite => {
                     state.overwrite = true;
@@ -446,6 +477,7 @@ impl StoreInner {
                 | FailureKind::Full
                 | FailureKind::OverQuota => false,
             };
+
             let next = Instant::now() + backoff.next_pause();
             let is_exhausted = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
             if !again || next >= until() || is_exhausted {
@@ -491,7 +523,7 @@ impl StoreInner {
                     }
                     other => other,
                 },
-                // Our own earlier attempt, whose answer was lost, or another blob?
+                // The object is either from an earlier attempt whose answer was lost, or another blob. Compare it.
                 Err(failure) if failure.kind == FailureKind::Exists => {
                     match backend.bucket.read(path, len_bytes, self.limits.stall_timeout).await {
                         Ok(existing) if blob.matches(&existing) => Ok(()),

@@ -71,13 +71,13 @@ pub fn handle() -> Option<&'static Handle> {
     pool.runtime.as_ref().map(Runtime::handle)
 }
 
-/// The workers' runtime, if work on so many bytes belongs there.
+/// The workers' runtime, if work on this many bytes belongs there.
 #[must_use]
 pub fn handle_for(bytes: usize) -> Option<&'static Handle> {
     (bytes >= BYTES_MIN).then(handle).flatten()
 }
 
-/// Starts a task that works on so many bytes.
+/// Starts a task that works on this many bytes.
 pub fn spawn<T: Send + 'static>(bytes: usize, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     match handle_for(bytes) {
         Some(workers) => workers.spawn(work),
@@ -85,7 +85,7 @@ pub fn spawn<T: Send + 'static>(bytes: usize, work: impl Future<Output = T> + Se
     }
 }
 
-/// Awaits work on so many bytes. Dropping this cancels it, as if it ran here.
+/// Awaits work on this many bytes. Dropping the future cancels the work, as if it ran in the caller's task.
 pub async fn run<T: Send + 'static>(bytes: usize, work: impl Future<Output = T> + Send + 'static) -> T {
     struct AbortOnDrop<T>(JoinHandle<T>);
     impl<T> Drop for AbortOnDrop<T> {
@@ -100,7 +100,7 @@ pub async fn run<T: Send + 'static>(bytes: usize, work: impl Future<Output = T> 
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// Polls here, but the sockets and tasks that `work` creates belong to the workers.
+/// Polls `work` in the caller's task, but the sockets and tasks that it creates belong to the workers' runtime.
 pub(crate) async fn with_their_sockets<T>(work: impl Future<Output = T>) -> T {
     let (workers, mut work) = (handle(), pin!(work));
     std::future::poll_fn(|context| {

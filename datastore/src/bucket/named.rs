@@ -19,7 +19,7 @@ use crate::{BlobStore, Owner, Result};
 const NAMED_BYTES_MAX: u64 = 64 << 20;
 
 impl BlobStore {
-    /// Whether any bucket has an object below a folder. Fails if only one that does not answer may have it.
+    /// Whether any bucket has an object below a folder. Fails if none is found and some bucket has not answered.
     pub async fn has_named(&self, folder: &str) -> Result<bool> {
         let backends = self.shared.backends.all();
         let ask = backends.iter().map(|one| self.shared.ask_once(one, "list", 0, one.bucket.has_below(folder)));
@@ -114,7 +114,8 @@ impl Bucket {
         is_visible
     }
 
-    /// By how much this machine's clock differs from the server's, at least. Writes and deletes a small object.
+    /// A lower bound on the difference between this machine's clock and the server's. Writes and deletes a small
+    /// object.
     pub async fn clock_error(&self) -> Result<Duration> {
         let path = Path::from(format!("{}/{:032x}", super::PROBE_FOLDER, rand::random::<u128>()));
         let measure = async || {
@@ -129,7 +130,8 @@ impl Bucket {
         self.check_step("write to it", measure).await
     }
 
-    /// The bucket's epoch. Fails if it has belonged to another region than `successor`, in whichever cluster.
+    /// The bucket's epoch, which each failover raises. Fails if the bucket's stamp names another region than that of
+    /// `successor`, in whichever cluster.
     pub async fn epoch_for(&self, successor: &Owner) -> Result<u64> {
         if let Some(reason) = self.stamp().await?.and_then(|stamp| successor.objection_to_region(&stamp)) {
             return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));

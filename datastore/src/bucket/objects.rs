@@ -1,4 +1,8 @@
 //! Puts and gets of single objects.
+//!
+//! Servers differ in whether they support conditional puts, verify the checksums of uploads, and serve ranges. The code
+//! here finds that out, records it in the bucket's capabilities, and does without what is missing. Except in a local
+//! folder, a slow get or put of a new object may be *hedged*: sent again while the first is still under way.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -25,7 +29,7 @@ use crate::{BlobRef, BlockTable};
 const HEDGE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Damaged puts that a server must refuse in a row. One refusal could be chance.
 const REFUSALS_MIN: u32 = 2;
-/// So many stall timeouts in a row end a download even while others move.
+/// This many stall timeouts in a row end a download even while other transfers move.
 const STALLS_MAX: u32 = 6;
 
 /// How a server has answered a put that tries its checksums.
@@ -92,8 +96,8 @@ impl Bucket {
         options
     }
 
-    /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded. What a
-    /// busy server leaves open is tried again by the next check.
+    /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded with a
+    /// damaged body. Returns `None` if the server was too busy to tell; the bucket's next check then tries again.
     pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) -> Option<()> {
         let Capabilities { checks_crc, checks_uploads, lacks_conditional_put, .. } = &*self.capabilities;
         let mode = if lacks_conditional_put.load(Ordering::Relaxed) { PutMode::Overwrite } else { PutMode::Create };
@@ -125,7 +129,7 @@ impl Bucket {
         Some(())
     }
 
-    /// Leaves no object, and fails only if the server throttles.
+    /// Puts a test object next to `beside`, and deletes it again. Fails only if the server throttles.
     async fn put_on_trial(&self, beside: &Path, content: &Bytes, options: PutOptions) -> Result<Verdict, Failure> {
         // Some stores allow one write a second to each key.
         let path = Path::from(format!("{beside}-{:08x}", rand::random::<u32>()));
@@ -151,7 +155,7 @@ impl Bucket {
         }
     }
 
-    /// Whether the length of the object just put is right, where that is worth a request.
+    /// Checks the length of an object that was just put, unless the server is known to verify uploads itself.
     pub(crate) async fn verify_put(&self, path: &Path, len_bytes: u64) -> Result<(), Failure> {
         if self.capabilities.checks_uploads.get() == Some(&true) {
             return Ok(());
@@ -216,7 +220,8 @@ impl Bucket {
         Ok(Some((table, self.receive(found, range.len() as u64, stall_timeout).await?)))
     }
 
-    /// Awaits the next part of a response. On a full line, TCP lets some connections starve for a while.
+    /// Awaits the next part of a response. On a saturated link, TCP lets some connections starve for a while, so a
+    /// timeout is tolerated while other transfers with the bucket move.
     async fn unless_stalled<T>(&self, stall_timeout: Duration, part: impl Future<Output = T>) -> Result<T, Failure> {
         let began = Instant::now();
         let mut part = std::pin::pin!(part);

@@ -1,6 +1,8 @@
-//! Keys that `object_store` cannot represent: those with an empty component, `.`, `..` or a control character, and the
-//! markers of folders, which end in a slash. One of them would fail its whole listing, so they pass through the library
-//! in disguise.
+//! Handles *odd* keys, which `object_store` cannot represent: those with an empty component, `.`, `..` or a control
+//! character, and the markers of folders, which end in a slash.
+//!
+//! One odd key would make the library fail a whole listing. So the HTTP transport *disguises* an odd component before
+//! the library sees it: it replaces the component with `MARK` and its name in Base64. `revealed` undoes that.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;

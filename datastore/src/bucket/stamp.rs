@@ -1,6 +1,8 @@
-//! The stamp: a small object that names a bucket's owner. It is written when the bucket is first used, and checked
-//! before anything is written or deleted. Other processes cannot find blobs in the wrong bucket, and a cluster deletes
-//! the blobs that it does not know.
+//! The stamp: a small object that names a bucket's owner, which is one region of one cluster.
+//!
+//! A wrong bucket in the configuration would lose data: other processes would not find the blobs that were put there,
+//! and a cluster deletes the blobs that it does not know. So the stamp is written when the bucket is first used, and
+//! checked before anything is written or deleted.
 
 use std::fmt;
 
@@ -14,7 +16,7 @@ pub(crate) const STAMP: &str = "globalfs-bucket";
 pub(crate) const STAMP_LEN_MAX: u64 = 4096;
 /// Version of the bucket layout. Increment it with every change, so that older programs refuse the bucket.
 const LAYOUT: u32 = 1;
-/// So many fingerprints fit into a stamp.
+/// A stamp lists at most this many predecessors.
 const PREDECESSORS_MAX: usize = 32;
 
 /// The region that a bucket is for.
@@ -22,7 +24,7 @@ const PREDECESSORS_MAX: usize = 32;
 pub struct Owner {
     /// The cluster's name.
     pub cluster: String,
-    /// The authority's fingerprint, which distinguishes clusters of the same name.
+    /// The fingerprint of the cluster's certificate authority, which distinguishes clusters of the same name.
     pub authority: String,
     /// The region.
     pub region: Region,
@@ -30,7 +32,8 @@ pub struct Owner {
     pub region_name: String,
     /// Regions that are configured with the same bucket.
     pub shared_with: Vec<Region>,
-    /// Regions for which this machine cannot tell that. Their stamp is accepted, but a copy for them is still owed.
+    /// Regions that may have the same bucket, as far as this machine can tell. Their stamp is accepted, but a blob in
+    /// this bucket does not count as their copy.
     pub perhaps_shared_with: Vec<Region>,
 }
 

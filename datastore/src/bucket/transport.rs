@@ -1,4 +1,5 @@
-//! The HTTP client below `object_store`. It adds to requests and responses what that library has no option for.
+//! The HTTP client below `object_store`. It does what that library has no option for: it adds checksums to uploads,
+//! signs changed requests again, handles keys that the library cannot represent, and notes the region that S3 reports.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -78,6 +79,7 @@ pub(super) struct Connector {
     protocol: Protocol,
     /// The bucket may have any key: see [`odd_keys`].
     is_foreign: bool,
+    /// The HTTP client that was made most recently.
     last: Arc<Mutex<Option<HttpClient>>>,
     reuses_last: bool,
 }
@@ -185,7 +187,8 @@ impl Transport {
         Ok(true)
     }
 
-    /// Tokens need no such step, because they do not depend on the request.
+    /// Renews the signature of a changed request. A bearer token stays valid, because it does not depend on the
+    /// request.
     async fn sign_again(&self, request: &mut HttpRequest) -> Result<(), HttpError> {
         let signature = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let account = signature.strip_prefix("SharedKey ").and_then(|rest| Some(rest.split_once(':')?.0.to_owned()));
@@ -215,7 +218,7 @@ async fn crc_of(request: &HttpRequest, algorithm: CrcAlgorithm) -> Result<u64, H
     Ok(Digest::finalize(&digest))
 }
 
-/// A request that was not sent can be repeated.
+/// Wraps an error from before the request was sent, as a kind that allows a retry.
 fn failure(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
     HttpError::new(HttpErrorKind::Request, error)
 }

@@ -47,10 +47,13 @@ impl Checksums {
     /// Fills `buffer` with the bytes at `offset`, which lie within the blob, and verifies every chunk that they touch.
     pub(super) fn read(&self, file: &File, offset: usize, buffer: &mut [u8], source: Source) -> io::Result<()> {
         let end = offset + buffer.len();
+        // Only whole chunks can be verified, so also read the rest of the first and of the last chunk.
         let mut head = vec![0; offset % self.chunk_bytes];
         let mut tail = vec![0; end.next_multiple_of(self.chunk_bytes).min(self.blob_bytes) - end];
         let start = offset - head.len();
         fill(file, start, &mut [&mut head[..], buffer, &mut tail[..]].map(IoSliceMut::new), source)?;
+
+        // A chunk may span several of the three buffers, so `sum` accumulates until the chunk ends.
         let (mut position, mut sum) = (start, 0);
         for mut part in [&head[..], buffer, &tail[..]] {
             while !part.is_empty() {

@@ -107,7 +107,7 @@ impl Directory {
         Ok(rustix::fs::open(self.path(*part), flags, Mode::empty())?.into())
     }
 
-    /// Writes a part's file, and returns it open for reading. `is_direct`: past the kernel's pages, if possible.
+    /// Writes a part's file, and returns it open for reading. `is_direct`: bypass the page cache, if possible.
     pub(super) fn write(&self, part: &Part, data: &[u8], is_direct: bool) -> io::Result<File> {
         let folder = self.0.join(TEMPORARY);
         let (temporary, path) = (folder.join(format!("{:032x}", rand::random::<u128>())), self.path(*part));
@@ -143,7 +143,8 @@ impl Directory {
     }
 }
 
-/// Returns how many bytes were written. An ordinary write of the rest meets any error of the disk again.
+/// Writes whole pages with direct I/O if `data` is long enough and aligned, and returns how many bytes were written. A
+/// write error is ignored: the caller's ordinary write of the rest meets any error of the disk again.
 fn write_direct(file: &mut File, data: &[u8]) -> io::Result<usize> {
     let is_fit = data.len() >= DIRECT_BYTES_MIN && data.as_ptr().addr().is_multiple_of(PAGE_BYTES);
     if !is_fit || fcntl_setfl(&*file, OFlags::DIRECT).is_err() {

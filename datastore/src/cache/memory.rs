@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::lru::Lru;
 use crate::Part;
 
-/// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
+/// A blob that was fetched and not read to its end is kept for its reader for this long after its last use.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same if the disk has it too.
+/// Replaces `UNREAD_TIMEOUT` if there is a disk cache, from which the reader can get the blob again.
 const UNREAD_TIMEOUT_WITH_DISK: Duration = Duration::from_secs(2);
 
 /// Blobs that wait for their readers, and those that no disk cache has taken. Blobs that no reader needs are evicted first,
@@ -21,7 +21,9 @@ pub(crate) struct MemoryCache {
     blobs: Lru<Part, (Instant, Bytes)>,
     /// Blobs that were read to their end, written by this process, or unused for [`UNREAD_TIMEOUT`].
     read: Lru<Part, Bytes>,
+    /// The total length of the blobs in `blobs` and `read`.
     bytes: usize,
+    /// The total length of the blobs in `read`.
     read_bytes: usize,
     bytes_max: usize,
     unread_timeout: Duration,

@@ -1,4 +1,5 @@
-//! Blobs and single blocks on the local disk, which is not trusted: every read is verified (`checksums.rs`).
+//! The disk cache. It holds *parts*: whole blobs, and single blocks of blobs. The local disk is not trusted, so every
+//! read is verified (`checksums.rs`). `policy.rs` decides what is evicted.
 //!
 //! The index is rebuilt from the files' names (`directory.rs`), so none is stored, and nothing is flushed. A file that
 //! this process has not written is verified as a whole at its first use. One that fails a check is dropped.
@@ -43,8 +44,9 @@ use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 /// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
 
-/// The memory that the index takes for one blob, and the blobs that it lists at least.
+/// The memory that the index takes for one blob.
 const ENTRY_BYTES: usize = 300;
+/// The default of `blobs_max`, which `with_index_memory` never goes below.
 const BLOBS_MIN: usize = 200_000;
 
 /// Alignment of read buffers, in bytes. Allocators put large buffers 16 bytes after a page boundary, where the kernel's
@@ -61,7 +63,7 @@ pub(crate) enum Purpose {
     Soon,
     /// By a later one: the present reader has the bytes in memory, and the kernel would hold them twice.
     Later,
-    /// A user has said so, which outranks all that is older.
+    /// At some time: a user has asked to warm up the cache. The part takes precedence over all older ones.
     Warmup,
 }
 
@@ -132,12 +134,13 @@ pub struct Cache {
 struct CacheInner {
     config: CacheConfig,
     directory: Directory,
-    /// That of the checksums in a full cache.
+    /// The bytes that one checksum covers when the cache is full.
     chunk_bytes: usize,
     index: Mutex<Index>,
     lock: Mutex<LockFile>,
     /// The latest insert has failed.
     is_failing: AtomicBool,
+    /// Reads of the disk that have timed out and not ended yet. While there are any, the disk counts as stalled.
     overdue_reads: AtomicUsize,
 }
 
@@ -278,6 +281,8 @@ impl Cache {
         inserted
     }
 
+    /// Reserves room in the index, writes the file without holding the index's lock, and then adds the entry. Also
+    /// returns `Ok` if the part is cached already, is too large, or is refused by the eviction policy.
     fn insert_once(&self, part: &Part, data: &[u8], purpose: Purpose) -> io::Result<()> {
         let config = &self.shared.config;
         let len = u64::from(footprint(part, config.block_bytes));
@@ -286,6 +291,7 @@ impl Cache {
                 return None;
             }
             index.forget(&part.id(), victims);
+            // The whole blob replaces its cached blocks.
             if part.block.is_none() && has_blocks(data.len()) {
                 index.forget_blocks(part.blob.id, victims);
             }
@@ -525,6 +531,7 @@ impl Index {
         }
     }
 
+    /// Evicts parts until `bytes` are freed or nothing is left to evict.
     fn give_back(&mut self, bytes: u64, victims: &mut Vec<Part>) {
         let target = self.status.bytes.saturating_sub(bytes);
         while self.status.bytes > target && self.evict_for(Queue::Protected, victims) {}

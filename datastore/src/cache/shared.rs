@@ -1,4 +1,5 @@
-//! A cache that several machines share, and warming it or the local one up.
+//! The interface to the shared cache, which *cache nodes* provide for several machines. Also the warm-up: loading,
+//! checking or evicting a blob on request, in the shared cache or the local one.
 
 use std::ops::Range;
 use std::sync::Arc;

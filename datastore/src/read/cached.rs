@@ -1,4 +1,5 @@
-//! The two local caches as one: memory for a blob's first reader and for what the disk does not take, and the disk.
+//! Reads and fills the two local caches as one. Memory holds a blob for its first reader, and whatever the disk cache
+//! does not take. Both hold *parts*: whole blobs, or single blocks.
 
 use std::ops::Range;
 
@@ -105,6 +106,7 @@ impl StoreInner {
             return;
         }
         if blob.len_bytes < self.limits.disk_write_bytes_min {
+            // No reader is waiting for the blob, so it is among the first to be evicted.
             return self.keep_in_memory(blob.into(), data.clone(), false);
         }
         self.cache_blob(blob, data, Purpose::Soon).await;

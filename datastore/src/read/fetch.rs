@@ -1,4 +1,8 @@
-//! Fetches of whole blobs. All readers of a blob share one (singleflight).
+//! Fetches of whole blobs. All concurrent readers of a blob share one fetch, its *flight* (singleflight).
+//!
+//! A fetch first takes the blob's length from the *fetch budget*, a semaphore that bounds the memory of all fetches. It
+//! then asks the relay if this process has one, and otherwise the shared cache and then the buckets. The readers get
+//! the verified bytes before the blob is written to the disk cache.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,8 +32,9 @@ const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A fetch under way, or one whose blob is still being written to the disk cache.
 #[derive(Clone)]
 pub(crate) struct Flight {
+    /// Resolves when the blob has arrived, or the fetch has failed.
     landed: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
-    /// Ends after that write.
+    /// Resolves when the fetch's task has ended, which is after the write to the disk cache.
     stored: SharedFuture<oneshot::Receiver<()>>,
     progress: Progress,
 }
@@ -57,7 +62,7 @@ impl StoreInner {
         self.flights.lock().contains_key(blob)
     }
 
-    /// False if prefetching so many bytes would evict an unread blob from memory.
+    /// False if prefetching this many bytes would evict an unread blob from memory.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let unread = self.memory.lock().unread_bytes();
         let borrowed = if self.cache.is_some() { self.limits.fetch_bytes_max / 2 } else { 0 };
@@ -109,7 +114,8 @@ impl StoreInner {
         flight
     }
 
-    /// A blob that is yet to be cached comes with its share of the budget.
+    /// Fetches a blob within the fetch budget. Also returns the budget's permit if the caller is to cache the blob, so
+    /// that the bytes count until then.
     async fn fetch_budgeted(
         &self,
         blob: &BlobRef,
@@ -209,6 +215,8 @@ impl StoreInner {
                     }
                 }
             }
+
+            // If every circuit breaker was open, wait for the first to admit a request. Otherwise back off.
             let now = Instant::now();
             let next = match wait_until {
                 Some(until) if !asked => until,

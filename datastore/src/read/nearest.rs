@@ -1,6 +1,8 @@
-//! Which far bucket to ask first. A bucket that is nearer than a blob's origin may have a copy, but asking one that has
-//! none costs a round trip. So requests in the background find out which buckets have an origin's blobs, and how fast
-//! they answer.
+//! Decides in which order the buckets are asked for a blob.
+//!
+//! A blob's *origin* is the region whose bucket it was written to. A nearer bucket may have a copy, but asking a bucket
+//! that has none costs a round trip. So requests in the background (*probes*) find out which buckets have an origin's
+//! blobs, and how fast they answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,9 +22,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Where the buckets stand, as seen from this process.
 #[derive(Clone, Debug, Default)]
 pub struct Locality {
-    /// The regions whose buckets are in its cloud.
+    /// The regions whose buckets are in the same cloud as this process.
     pub same_cloud: BTreeSet<Region>,
-    /// Its region uses another one's bucket.
+    /// This process's region uses another region's bucket.
     pub is_bucket_borrowed: bool,
 }
 
@@ -46,6 +48,7 @@ impl Sightings {
         self.0.lock().entry(origin).and_modify(|sighting| sighting.latency = latency);
     }
 
+    /// Returns true if a probe for this origin is due, and then records it as begun.
     fn begin_probe(&self, origin: Region) -> bool {
         let mut all = self.0.lock();
         let is_due = all.get(&origin).is_none_or(|last| last.asked.elapsed() >= PROBE_INTERVAL);

@@ -1,4 +1,7 @@
-//! Fetches blobs before they are read, with the requests and memory that readers leave.
+//! Fetches blobs before they are read, with the requests and memory that readers leave unused.
+//!
+//! A *guess* is a speculative prefetch of a blob that no reader is heading for. Guesses are allowed only if they are
+//! cheap, or while most of what was fetched gets read.
 
 use std::time::Duration;
 
@@ -52,7 +55,7 @@ impl BlobStore {
             return;
         }
 
-        // What can wait on the disk leaves most of the memory to sequential readers.
+        // With a disk cache, a guess can wait there, so it leaves most of the memory to sequential readers.
         let has_disk = self.cache().is_some_and(|cache| !cache.is_failing());
         let reserved = if has_disk { self.shared.limits.fetch_bytes_max / 4 } else { 0 };
         let purpose = match self.shared.has_room(blob.len_bytes as usize + reserved) {

@@ -1,7 +1,10 @@
-//! Reads that fetch only the blocks which they need.
+//! Reads that fetch only the blocks which they need, because a small random read would waste most of a whole blob.
 //!
-//! Each bucket gets one ranged request. Whatever else happens, from a missing table to a wrong byte, is left to the
-//! fetch of the whole blob, which has the retries and the diagnosis.
+//! A *block* is 64 KiB of a blob. It is verified against the blob's *table* of block checksums, which comes with the
+//! bucket's response. A *flight* is a fetch under way, which all readers of its blocks share.
+//!
+//! Each bucket gets at most one ranged request, and the next is asked if the object is missing. Any other problem, from
+//! a missing table to a wrong byte, is left to the fetch of the whole blob, which has the retries and the diagnosis.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -68,7 +71,7 @@ pub(crate) struct History {
 
 #[derive(Default)]
 struct BlobHistory {
-    /// Since the blob was last fetched whole.
+    /// The cache misses at new places in the blob, since their number last led to a fetch of the whole blob.
     misses: u8,
     /// Its object has no valid table.
     lacks_table: bool,
@@ -130,7 +133,8 @@ impl BlobStore {
         may_start
     }
 
-    /// Counts a miss. False if the whole blob is the better choice.
+    /// Counts a miss. False if the whole blob is the better choice: it is short, cached or in flight, has missed often
+    /// or has no table, or more than three quarters of it are needed.
     fn prefers_blocks(&self, blob: &BlobRef, range: &Range<u32>) -> bool {
         if !has_blocks(blob.len_bytes as usize) || !self.lacks(blob) || self.shared.is_fetching(blob) {
             return false;
@@ -141,7 +145,8 @@ impl BlobStore {
             return true;
         }
 
-        // A reader that goes on where it was says nothing about the rest of the blob.
+        // A read next to blocks that are cached or in flight continues an earlier one, and says nothing about the rest
+        // of the blob. So it does not count as a miss.
         let around = widen(blob, &(range.start.saturating_sub(BLOCK_BYTES)..range.end));
         let is_new_place = missing(&around).iter().map(Range::len).sum::<usize>() == around.len();
         let may_guess = self.may_guess(blob);
@@ -240,6 +245,7 @@ impl StoreInner {
 
         let asking = self.fetches.record(self.fetch_shared(blob, Some(blocks.clone())));
         let shared = timeout_at(deadline, asking).await.ok()?;
+        // A cache node does not keep what another cache node has sent: a second copy would waste the shared cache.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let (table, data, whole) = match shared {
             Some(SharedData::Blocks(table, data)) => (table, data, None),

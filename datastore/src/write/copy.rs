@@ -1,5 +1,8 @@
-//! Copies a blob into another region's bucket. A copy counts only if its bucket is provably that region's, and no
-//! object is taken for the blob without a look at its bytes.
+//! Copies a blob into another region's bucket.
+//!
+//! Two rules keep a copy from being counted that does not exist. The target bucket must have the region's *stamp*, the
+//! object that names a bucket's owner. And an existing object counts as the blob only after its bytes have been read
+//! and verified.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -31,6 +34,7 @@ impl BlobStore {
                 Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
                 Err(error) => return Err(error),
             };
+            // `true`: the metadata refer to the blob already, so a different object of its name is replaced.
             shared.put(backend, blob, data, true).await?;
             // A bucket may damage what it stores. From far away, reading it back would double the traffic.
             if target == shared.local && !shared.has(backend, blob).await? {
@@ -51,6 +55,7 @@ impl BlobStore {
             if let Some(relay) = shared.relay() {
                 return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
             }
+            // Remembered, so that the copy is deleted if the blob is abandoned.
             shared.offers.note(blob.id, target);
             let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
             shared.confirm(backend).await?;

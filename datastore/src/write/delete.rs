@@ -83,6 +83,7 @@ impl StoreInner {
             backend.bucket.delete_all(paths.clone()).await
         };
         let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
+        // Single deletions would fail in the same way in these cases.
         if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
             return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }

@@ -1,5 +1,5 @@
-//! Deletes, in the background, the objects that an [`crate::Uploader`] has put and that nothing will refer to. What it
-//! cannot delete is left to the sweep.
+//! Deletes, in the background, the objects that an [`crate::Uploader`] has put and that nothing will refer to. An
+//! object that cannot be deleted is left to the *sweep*, the cluster's periodic search for unreferenced objects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{BlobId, BlobStore, ErrorClass, Region};
 
-/// Deletions are collected for so long, and sent together.
+/// Deletions are collected for this long, and sent together.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a bucket has not answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const QUEUED_MAX: usize = 1 << 16;
 /// Most far puts that are remembered: those of 256 GiB in whole blobs.
 const OFFERS_MAX: usize = 1 << 16;
 
-/// The latest puts into other regions' buckets that were made ahead of an update.
+/// The latest *offers*: puts into other regions' buckets that were made before an update named the blob.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<VecDeque<(BlobId, Region)>>);
 
@@ -56,6 +56,7 @@ pub(crate) struct Discards {
 
 #[derive(Default)]
 struct Queue {
+    /// When each blob is to be deleted from each region's bucket.
     due: BTreeMap<(BlobId, Region), Instant>,
     has_task: bool,
 }

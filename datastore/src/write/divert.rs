@@ -1,4 +1,8 @@
-//! Puts a new blob into another region's bucket while the local one fails. That region is then its origin.
+//! Keeps writes working while the local bucket fails, by *diverting* a new blob to another region's bucket. That region
+//! then is the blob's origin, which is part of its name, so the blob is renamed.
+//!
+//! Diversion starts when the local put has failed, or as soon as the local bucket is known to be down. In the second
+//! case the two puts race, and the first to succeed counts.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -95,7 +99,7 @@ impl BlobStore {
             }
         });
         let diverted = pin!(self.divert(blob, &data, &fallback, targets));
-        // The local put goes on: it is the one that notices the bucket's return.
+        // The local put continues during the diversion, because its retries notice when the bucket works again.
         let (error, diverted) = match select(local, away).await {
             Either::Left((put, _)) => (put, diverted),
             Either::Right(((), local)) => match select(local, diverted).await {
@@ -110,6 +114,8 @@ impl BlobStore {
         }
     }
 
+    /// Tries the fallback regions' buckets in turn, by fewest failures and then by latency. Returns the region that
+    /// took the blob.
     async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback, targets: &Targets) -> Option<Region> {
         let shared = &self.shared;
         let regions = self.further(&fallback().await);

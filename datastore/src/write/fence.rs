@@ -1,6 +1,8 @@
-//! Keeps a region that was given up from deleting. It may only be cut off, and would then collect blobs that the other
-//! regions still refer to. A failover raises the *epoch* in every bucket that it can reach, and whoever deletes
-//! compares it with the epoch that it knows.
+//! Keeps a region that a failover has given up from deleting blobs.
+//!
+//! Such a region may only be cut off and still be running. Its garbage collector would then delete blobs that the other
+//! regions still refer to. So a failover raises the *epoch*, a number stored in each bucket, in every bucket that it
+//! can reach. A deleter first reads the epochs, and deletes nothing if one is later than the epoch that it knows.
 
 use futures::future::join_all;
 use object_store::path::Path;
@@ -51,6 +53,7 @@ impl BlobStore {
             }
         }
         let failed = self.delete_in(ids, &readable).await;
+        // The blobs may still exist in a bucket that was skipped, so all are reported as failed.
         unread.map_or(failed, all_fail)
     }
 }

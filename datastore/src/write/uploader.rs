@@ -1,4 +1,8 @@
-//! Uploading in the background, within a bounded buffer.
+//! Uploads blobs in the background, within a bounded buffer.
+//!
+//! A writer submits a blob, and flushes it before it commits a reference to it. A failed upload keeps its data and its
+//! room in the buffer until a retry succeeds or the blob is abandoned. A blob that is *diverted* to another region's
+//! bucket gets that region as its origin, and so another name than the one under which it was submitted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -15,7 +19,7 @@ use super::divert::{Handling, Targets};
 use crate::progress::{Progress, timeout};
 use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result, workers};
 
-/// So many released names of diverted blobs stay known, for reads that were under way.
+/// This many released names of diverted blobs stay known, for reads that were under way.
 const RELEASED_MAX: usize = 4096;
 
 /// Limits of an [`Uploader`].
@@ -56,7 +60,9 @@ pub struct Uploader {
 struct UploaderInner {
     store: BlobStore,
     config: UploaderConfig,
+    /// One permit for each free byte of the buffer.
     buffer: Arc<Semaphore>,
+    /// One permit for each upload that may run at once.
     parallel: Semaphore,
     progress: Progress,
     uploads: Mutex<BTreeMap<BlobId, Upload>>,
@@ -174,6 +180,7 @@ impl Uploader {
         })
     }
 
+    /// Takes room in the buffer. If there is none, retries the failed uploads and waits. Fails if a bucket is full.
     async fn room(&self, len_bytes: u32) -> Result<Option<OwnedSemaphorePermit>> {
         let buffer = Arc::clone(&self.shared.buffer);
         if let Ok(room) = Arc::clone(&buffer).try_acquire_many_owned(len_bytes) {
@@ -247,6 +254,7 @@ impl Uploader {
                 // Its task deletes it when the put has ended.
                 Some((State::Pending, _)) => {}
                 Some((_, targets)) => self.shared.discard_attempts(id, &targets, None),
+                // The upload has finished already.
                 None => self.shared.discards.add(self.stored_as(id), Duration::ZERO),
             }
         }
@@ -336,6 +344,7 @@ impl Drop for CompletionGuard<'_> {
         let result = self.result.take().unwrap_or(Err(Error::ShuttingDown { id: self.id }));
         let mut uploads = self.shared.uploads.lock();
         let keeper = match (uploads.get(&self.id), result) {
+            // The blob was abandoned, so no bucket is to keep it.
             (None, _) => None,
             // Nothing is deleted yet: a retry uses the same names.
             (Some(upload), Err(error)) => return drop(upload.state.send_replace(State::Failed(error))),
