@@ -54,7 +54,9 @@ pub struct FrameSender {
 #[derive(Debug)]
 struct SenderInner {
     queue: Mutex<Queue>,
+    /// Wakes the writer task.
     work: Notify,
+    /// Wakes the senders that wait for space in the queue.
     space: Notify,
     limits: ChannelLimits,
 }
@@ -65,9 +67,13 @@ struct Queue {
     /// Frames queued or being written.
     frames_held: usize,
     bytes_held: usize,
+    /// The writer task is waiting, so the next sender must wake it.
     writer_idle: bool,
+    /// Senders that have begun to wait for space since the last batch was written.
     waiting: usize,
+    /// The number of `FrameSender` handles.
     senders: usize,
+    /// Why the channel was closed, once it is.
     closed: Option<Arc<str>>,
 }
 
@@ -79,7 +85,7 @@ impl FrameSender {
         FrameSender::spawn_with(std::future::ready(Ok(stream)), first, limits)
     }
 
-    /// Frames are queued until the stream is open.
+    /// Starts the writer task, which sends `first` unframed before all frames. Frames queue until the stream is open.
     pub(crate) fn spawn_with(stream: impl OpenStream, first: Bytes, limits: ChannelLimits) -> Self {
         let queue = Queue {
             frames: Vec::new(),
@@ -274,6 +280,7 @@ fn next_work(shared: &SenderInner, spare: &mut Vec<Bytes>) -> WriterAction {
     WriterAction::Wait
 }
 
+/// Frees the queue's space for a written batch, and returns the emptied vector for reuse.
 fn release(shared: &SenderInner, mut frames: Vec<Bytes>, bytes: usize) -> Vec<Bytes> {
     let mut queue = shared.queue.lock();
     queue.frames_held -= frames.len();

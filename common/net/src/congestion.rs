@@ -1,10 +1,18 @@
 //! Congestion control for lines that lose packets without being full.
 //!
-//! Cubic takes each loss for congestion, so at 140 ms and 1 % of loss it sends about 1 Mbit/s. quinn's BBR has no pacing
-//! of its own, and its estimate never falls. This controller is Cubic with a floor under its window: the bytes that the
-//! path has recently delivered within its shortest round trip. So much fits the path without any queue. The floor
-//! yields when a queue [overflows](overflow), so that Cubic competes with other flows. Alone on a line, Cubic keeps its
-//! queue short: clients' calls wait in it too.
+//! Cubic takes each loss for congestion, so at 140 ms and 1 % of loss it sends about 1 Mbit/s. quinn's BBR has no
+//! pacing of its own, and its estimate never falls. This controller is Cubic with two bounds on its window.
+//!
+//! The *floor* is the least window: the bytes that the path has recently delivered within its shortest round trip. That
+//! much fits the path without any queue. The floor yields when a queue [overflows](overflow), so that Cubic competes
+//! with other flows.
+//!
+//! The *cap* is the most that Cubic gets while this flow is alone on the line. It keeps the queue short, because
+//! clients' calls wait in that queue too. A long queue that persists is another flow's, and lifts the cap for a while
+//! (a *contest*).
+//!
+//! Both bounds are updated after each *round*, which lasts about one round trip. During *startup*, until the path is
+//! first found full, the floor grows quickly and there is no cap.
 
 mod base_rtt;
 #[cfg(test)]
@@ -24,16 +32,18 @@ use quinn_proto::RttEstimator;
 use base_rtt::BaseRtt;
 use overflow::Overflows;
 
-/// The path's rate is the best of so many rounds, one of which probes for more.
+/// The path's rate is the best of this many rounds, one of which probes for more.
 const ROUNDS_PER_PROBE: usize = 8;
+/// The factor by which a probing round raises the floor.
 const PROBE_GAIN: f64 = 1.25;
-/// Until the path is first found full. A round shows only the window of the one before, so it grows by the root of this.
+/// The factor on the floor during startup. A round's rate shows only the window of the round before, so the floor grows
+/// by the square root of this factor per round.
 const STARTUP_GAIN: f64 = 3.0;
-/// The path is full when so many rounds in a row have gained less than a probe offers.
+/// The path is full when this many rounds in a row have gained less than `PROBE_GAIN`.
 const FLAT_ROUNDS_MAX: u32 = 3;
 /// A round that loses more than this share has overrun a queue.
 const LOSS_MAX: f64 = 0.1;
-/// What remains of the floor then.
+/// The share of the best rate that remains after such an overrun, unless the round's own rate was higher.
 const BACKOFF: f64 = 0.7;
 /// Fewer lost bytes in a round can be chance.
 const LOST_BYTES_MIN: u64 = 8 << 10;
@@ -41,7 +51,8 @@ const LOST_BYTES_MIN: u64 = 8 << 10;
 const ALLOWANCE_BYTES: f64 = 16_384.0;
 /// The most that this flow queues, unless others fill the queue anyway.
 const QUEUE_MAX: Duration = Duration::from_millis(50);
-/// A queue that stays so long for so many rounds is another flow's, which would take the whole line if this one yielded.
+/// A queueing delay and a number of rounds. A queue that exceeds both is another flow's, which would take the whole
+/// line if this flow yielded.
 const FOREIGN_QUEUE: (Duration, u32) = (Duration::from_millis(75), 4);
 /// Cubic competes for this long before it looks again whether it is alone.
 const CONTEST: Duration = Duration::from_secs(30);
@@ -101,7 +112,7 @@ impl Controller for FlooredCubic {
     }
 }
 
-/// From one moment until a packet that was sent after it is acknowledged.
+/// The measurements of one round, which lasts until a packet that was sent after its start is acknowledged.
 #[derive(Clone, Debug)]
 struct Round {
     began: Instant,
@@ -132,10 +143,12 @@ impl Round {
 
 #[derive(Clone, Debug)]
 struct Floor {
+    /// The floor, before `overflows` limits it.
     bytes: u64,
     round: Round,
     /// The rates of the latest rounds that tell anything about the path, in bytes per second.
     rates: VecDeque<f64>,
+    /// The rounds that have added to `rates` since the last overrun. It times the probes.
     rounds: usize,
     base_rtt: BaseRtt,
     latest_ack: Instant,
@@ -147,6 +160,7 @@ struct Floor {
     cap: u64,
     /// The latest rounds in a row that have met a long queue.
     queued_rounds: u32,
+    /// Until this time the flow competes with others, and has no cap.
     contest_ends: Instant,
 }
 
@@ -200,6 +214,7 @@ impl Floor {
         self.round.loss_rtt = Some(self.round.loss_rtt.unwrap_or(Duration::MAX).min(self.latest_rtt));
 
         self.round.lost += bytes;
+        // A congestion event without lost bytes is an ECN mark.
         self.round.was_marked |= bytes == 0;
         // Nothing has got through for several round trips, so nothing is known about the path.
         if is_persistent {
@@ -220,7 +235,8 @@ impl Floor {
         let loss = round.lost as f64 / (round.lost + round.acknowledged).max(1) as f64;
         let is_overrun = round.was_marked || (loss > LOSS_MAX && round.lost >= LOST_BYTES_MIN);
 
-        // A round that has waited for the sender says only that the path is at least so fast.
+        // A round is *telling* if its rate is that of the path. A round that has waited for the sender's data gives
+        // only a lower bound.
         let is_filled = round.acknowledged + round.lost >= self.overflows.limit(self.bytes) / 2;
         let is_telling = round.was_limited && length < 2 * rtt && is_filled && self.base_rtt.drain_share().is_none();
 
@@ -234,6 +250,7 @@ impl Floor {
             self.overflows.on_lossy_round(is_full, self.bytes);
         }
 
+        // Update the estimate of the rate. An overrun replaces all earlier samples, and ends startup.
         if is_overrun {
             let remaining =
                 rate.max(self.best_rate() * BACKOFF).min(self.bytes as f64 / self.base_rtt.get().as_secs_f64());
@@ -245,18 +262,24 @@ impl Floor {
         } else {
             return;
         }
+
+        // Begin a contest if a long queue persists.
         let best = self.best_rate();
         let is_queued = is_telling && queue > FOREIGN_QUEUE.0;
         self.queued_rounds = if is_queued && now >= self.contest_ends { self.queued_rounds + 1 } else { 0 };
         if self.queued_rounds > FOREIGN_QUEUE.1 {
             self.contest_ends = now + CONTEST;
         }
+
+        // Startup ends when a long queue appears, or the rate has stopped growing.
         self.startup = match self.startup {
             _ if is_queued => None,
             Some((known, _)) if best >= known * PROBE_GAIN => Some((best, 0)),
             Some((known, flat)) if is_telling => (flat + 1 < FLAT_ROUNDS_MAX).then_some((known, flat + 1)),
             unchanged => unchanged,
         };
+
+        // `held` is the bandwidth-delay product, from which the cap and the floor follow.
         let held = best * self.base_rtt.get().as_secs_f64();
         let is_alone = self.startup.is_none() && now >= self.contest_ends;
         self.cap = if is_alone { (held + best * QUEUE_MAX.as_secs_f64()) as u64 } else { u64::MAX };

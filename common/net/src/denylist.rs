@@ -20,16 +20,16 @@ pub struct Denied {
     pub serials: BTreeSet<Serial>,
     /// Removed nodes: every node certificate with one of these names is refused.
     pub nodes: BTreeSet<String>,
-    /// If set, a certificate alone is not enough.
+    /// If set, a valid certificate is not enough: the peer's key must also be listed here.
     pub unless_listed: Option<Listed>,
 }
 
 /// The keys that a cluster knows, by their [ids](PublicKey::id).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
-    /// Those that may act under each name.
+    /// The keys that may act under each name.
     pub keys: BTreeMap<PeerName, BTreeSet<Serial>>,
-    /// What to tell the holders of some that may not.
+    /// The reason to give the holder of a refused key, where there is a specific one.
     pub refusals: BTreeMap<Serial, String>,
 }
 
@@ -39,7 +39,8 @@ impl Listed {
             (Some(keys), _) if keys.contains(key) => Ok(()),
             // A tenant's machine has a secret of its own.
             _ if peer.role == Role::Tenant => Ok(()),
-            // A listed node has named this one, from which a machine that was away must get the newer list.
+            // This process has dialled a node whose name its list lacks. A listed node has named that node, and a
+            // machine that was away must be able to get the newer list from it.
             (None, Side::Client) => Ok(()),
             _ => Err(self
                 .refusals
@@ -78,7 +79,8 @@ impl Denylist {
         }
     }
 
-    /// Has later changes apply to a connection. The caller checks it afterwards, so that no change is missed.
+    /// Registers a connection, so that later changes of the list apply to it. The caller checks the connection
+    /// afterwards, so that no change is missed.
     pub(crate) fn watch(&self, transport: &Arc<Transport>) {
         let mut open = self.0.open.lock();
         open.retain(|known| known.strong_count() > 0);

@@ -1,4 +1,8 @@
-//! One UDP socket: dials nodes, accepts members of the cluster, hands out channels.
+//! A QUIC endpoint on one UDP socket. It dials nodes, and accepts members of the cluster, with mutual TLS.
+//!
+//! A connection carries *channels*: bidirectional streams of frames, which begin with a *hello* that names the cluster
+//! and the protocol. A *lane* is a one-way stream of lower priority. A connection's *dialect* is the newest protocol
+//! version that both ends know.
 
 mod admission;
 
@@ -143,7 +147,7 @@ pub struct EndpointConfig {
     pub tuning: Tuning,
     /// The endpoint's position in an emulated network, if any.
     pub wan: Option<WanSide>,
-    /// While so many clients are connected, further connections are served by that runtime.
+    /// While this many clients are connected, further connections are served by the given runtime.
     pub overflow: Option<(usize, Handle)>,
 }
 

@@ -14,7 +14,9 @@ const HOSTS_MAX: usize = 8192;
 #[derive(Debug)]
 pub struct HandshakeLimiter {
     hosts: Mutex<HashMap<IpAddr, Host>>,
+    /// The most handshakes under way, of all hosts together.
     busy_max: usize,
+    /// The most handshakes that one host may begin per second.
     per_s_max: f64,
 }
 
