@@ -39,7 +39,8 @@ pub fn request_copies(
     })
 }
 
-/// For a group whose backup ends before the others'.
+/// Skips many inode numbers in a group whose backup ends before the others': they may know of inodes that its lost log
+/// entries have created.
 pub fn skip_inode_numbers(store: &mut dyn BatchStore, group: GroupId) -> Result<(), Error> {
     change(store, group, |namespace| namespace.skip_lost_numbers())
 }

@@ -1,5 +1,9 @@
 //! The verdict on a multi-group command. Every destination computes it with the same function from the same
 //! contributions.
+//!
+//! A destination can check only its own rows, yet the command must execute in all destinations or in none. So each
+//! sends the others a *contribution*: its refusals, and the facts that they need. The command executes if no
+//! destination refuses. Otherwise the refusal whose `Rank` comes first is the outcome everywhere.
 
 use multicast::ids::Level;
 
@@ -24,11 +28,12 @@ impl EarlyExit {
         EarlyExit::Refused(Refusal { rank, error: OpError::Errno(errno) })
     }
 
+    /// The client's expectation was outdated; `fact` corrects it.
     pub(crate) fn stale(fact: Fact) -> Self {
         EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(vec![fact]) })
     }
 
-    /// Not yet: the client asks again.
+    /// The update cannot execute yet. It is refused as `Stale` without a correction, so the client sends it again.
     pub(crate) fn again() -> Self {
         EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) })
     }
@@ -88,6 +93,8 @@ pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Agr
     }
 }
 
+/// The error of the first refusal of this rank. `Stale` refusals are merged, so that the client gets all corrections at
+/// once.
 fn first_of(rank: Rank, refusals: Vec<Refusal>) -> OpError {
     let mut facts = Vec::new();
     for refusal in refusals.into_iter().filter(|refusal| refusal.rank == rank) {

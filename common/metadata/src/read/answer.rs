@@ -49,6 +49,7 @@ pub fn read_as(store: &dyn Store, group: GroupId, op: &ReadOp, viewer: Viewer<'_
     }
 }
 
+/// Answers a read from `store` without checking what its sender may see.
 pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
     let step = match op {
@@ -201,6 +202,8 @@ impl Reader<'_> {
         rows::read(self.store, &keys::inode(ino))
     }
 
+    /// An inode's row. Refuses with `Moved` if the inode has left a forwarding row, and with `StaleHandle` if it is
+    /// unknown.
     fn inode(&self, ino: InodeId) -> Step<InodeRow> {
         if let Some(row) = self.find(ino)? {
             return Ok(row);
@@ -225,6 +228,7 @@ impl Reader<'_> {
         Ok(ReadAnswer::Lookup(Some((row.node, attr))))
     }
 
+    /// The attributes of an entry's inode, if this group stores that inode.
     fn attached(&self, node: Dirent) -> Result<Option<Box<crate::wire::types::Attr>>, Error> {
         if node.home != self.group {
             return Ok(None);
@@ -366,6 +370,7 @@ impl Reader<'_> {
         Ok(ReadAnswer::Xattrs(names.filter(|name| name != POLICY_XATTR).collect()))
     }
 
+    /// The chain from `dir` towards the root, each directory with its parent, as far as this group stores it.
     fn ancestors(&self, dir: InodeId) -> Step<ReadAnswer> {
         let mut row = self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let mut chain = Vec::new();

@@ -1,4 +1,8 @@
 //! The part of a group's rows that a client may read.
+//!
+//! A *tenant* is a client that may use only the subvolumes in its *grant*. Each inode has its subvolume's number, the
+//! *label*, and a read is allowed by the label of the inode that it is about. Above its subvolumes a tenant sees only
+//! the names that lead to them (*steps*).
 
 use multicast::Moment;
 use multicast::ids::GroupId;
@@ -22,9 +26,9 @@ const FORBIDDEN: ReadResult = Err(OpError::Errno(Errno::Forbidden));
 /// The kind of client that reads.
 #[derive(Clone, Copy, Debug)]
 pub enum Viewer<'a> {
-    /// It may read everything.
+    /// A client that may read everything.
     Trusted,
-    /// The same, but its program would take encrypted blobs for a file's bytes.
+    /// A trusted client whose release would take encrypted blobs for a file's bytes, so it is refused their content.
     Outdated,
     /// A tenant with this grant.
     Tenant(&'a Grant),
@@ -78,7 +82,7 @@ impl TenantReader<'_> {
             | ReadOp::Logged { ino }
             | ReadOp::TestLock { ino, .. } => match attr_in(self.store, *ino)? {
                 Some(attr) if !self.grant.may_read(attr.label()) => self.read_outside(attr, op),
-                // Each of these reads begins with that row, and without it only says where the inode went.
+                // Each of these reads begins with the inode's row, and without that row only says where the inode went.
                 _ => unfiltered(),
             },
             ReadOp::Touched { position, .. } if position.first().is_some_and(|kind| *kind != keys::TOUCHES) => {
@@ -118,7 +122,7 @@ impl TenantReader<'_> {
         }
     }
 
-    /// By name.
+    /// The names in `dir` that lead to the tenant's subvolumes, sorted by name.
     fn steps_in(&self, dir: InodeId) -> impl Iterator<Item = &PathStep> {
         self.grant.paths.iter().filter(move |step| step.parent == dir)
     }
@@ -169,7 +173,7 @@ impl TenantReader<'_> {
     /// Removes what belongs to other subvolumes from a list.
     fn filter(&self, op: &ReadOp, mut result: ReadResult) -> Result<ReadResult, Error> {
         match (op, &mut result) {
-            // The positions of a scan are names.
+            // The position of a scan is a row's key, which may contain a name in another subvolume.
             (_, Ok(ReadAnswer::Touched(page))) if page.continues_scan() => {
                 return Ok(Err(OpError::Errno(Errno::OutOfRange)));
             }
@@ -199,7 +203,8 @@ impl TenantReader<'_> {
         Ok(result)
     }
 
-    /// A label never changes, so any version of the inode will do.
+    /// Whether the tenant may read an inode that exists now, or did at `moment` or just before. A label never changes,
+    /// so any version of the inode will do.
     fn was_readable(&self, ino: InodeId, moment: Moment) -> Result<bool, Error> {
         let mut found = attr_in(self.store, ino)?;
         for moment in [moment, moment.previous()] {

@@ -4,6 +4,10 @@
 //! the latest moment that all have closed, and [rewinds](crate::execute::restore::rewind) them to it. That needs the
 //! past rows and blobs of this moment, so the global group keeps the horizon, and deleted snapshots, behind the
 //! [`Backup::point`]. The collector need not know of backups.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups; a group has *closed* it once nothing can
+//! execute at it. The *horizon* is the last moment before the window of kept history. The global group's *calendar*
+//! lists the *beats*, the log records that begin a new moment each second.
 
 use std::collections::BTreeMap;
 
@@ -62,9 +66,9 @@ pub fn set_access(store: &mut dyn StoreMut, access: &Access) -> Result<(), Error
 /// The state to which all groups are rewound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its moment.
+    /// The moment whose state is restored.
     pub moment: Moment,
-    /// The history before it that all groups still have.
+    /// The history before `moment` that all groups still have.
     pub retention: Retention,
 }
 
@@ -112,7 +116,8 @@ impl Target {
         Ok(Some(name))
     }
 
-    /// The moment at which the restored groups begin. The one before it has their cleanup.
+    /// The moment at which the restored groups begin. The rewind's cleanup is recorded between the target and this
+    /// moment.
     #[must_use]
     pub fn founding_moment(&self) -> Moment {
         self.moment.next().next()

@@ -18,13 +18,13 @@ const PAGE_ROWS: usize = 1024;
 /// What has happened to a file since a compactor last looked at it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// The time of that look, or of the first change.
+    /// The time of the compactor's last look, or of the first change.
     pub since: TimeNs,
     /// The time of the latest change.
     pub changed: TimeNs,
     /// The counts that a look resets.
     pub wear: Wear,
-    /// About the file's inline rows, if one of them is a tail; otherwise zero.
+    /// The approximate number of the file's inline rows, if one of them is a tail; otherwise zero.
     pub tails: u32,
 }
 
@@ -37,14 +37,14 @@ pub struct Listed {
     pub candidate: Candidate,
     /// The file's number of pieces; zero if it is deleted.
     pub pieces: u64,
-    /// Their bytes.
+    /// The bytes of the file's pieces.
     pub bytes: u64,
 }
 
 /// One step through a group's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T = Listed> {
-    /// By number.
+    /// The files, by ascending inode number.
     pub files: Vec<T>,
     /// Where the next step begins, unless this is the last.
     pub next: Option<InodeId>,
@@ -78,9 +78,10 @@ pub(crate) fn logged_file(store: &dyn Store, ino: InodeId) -> Result<Option<Logg
     rows::read(store, &keys::of_inode(keys::LOGGED, ino))
 }
 
-/// The regions that lack such files, each with the time of the oldest. The group's bound on tails limits the work.
+/// The regions that lack files whose content is still only in the log, each with the time of the oldest such file. The
+/// group's bound on tails limits the work.
 pub(crate) fn upload_debts(store: &dyn Store) -> Result<BTreeMap<u16, TimeNs>, Error> {
-    // A scan would pass over the deleted rows of all recent files.
+    // Skip the scan if the group counts no tail bytes: it would pass over the deleted rows of all recent files.
     let mut from = store.get(&keys::tail_bytes())?.map(|_| InodeId(0));
     let mut oldest_by_policy = BTreeMap::new();
     while let Some(start) = from {
@@ -125,7 +126,8 @@ fn page<T>(
     Ok(page)
 }
 
-/// A journal's copy of the rows must stay equal to the group's, and truncated pieces must not come back.
+/// True if a file must not be rewritten now. Either a journal has leased it, whose copy of the rows must stay equal to
+/// the group's, or its truncation is unfinished, and truncated pieces must not come back.
 pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
     let leases: Option<LeaseBlock> = rows::read(store, &keys::leases(LeaseBlock::number(ino)))?;
     Ok(leases.is_some_and(|leases| leases.holder(ino).is_some())

@@ -28,9 +28,9 @@ pub struct BlobCopies {
 pub struct RegionCopy {
     /// The region's number.
     pub region: u16,
-    /// Its pending copy; without one it has the blob.
+    /// The place of the pending copy in its queue; `None` if the region has the blob.
     pub slot: Option<Slot>,
-    /// A file's own policy has asked for it, so it stays whatever the group's says.
+    /// A file's own policy has asked for this copy, so it stays whatever the group's policy says.
     pub is_pinned: bool,
 }
 

@@ -359,7 +359,7 @@ pub(crate) fn index() -> Vec<u8> {
     vec![0x31]
 }
 
-/// An inode's newest names come first.
+/// The key of a name row. An inode's newest names come first.
 pub(crate) fn name(ino: InodeId, since: Moment, dir: InodeId, cookie: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(33);
     key.push(NAME);
@@ -459,7 +459,7 @@ pub(crate) fn number_at(key: &[u8], at: usize) -> Option<u64> {
 pub struct Slot {
     /// Its queue.
     pub queue: Queue,
-    /// From then on it can be claimed.
+    /// The time from which a replicator can claim the copy.
     pub due: TimeNs,
     /// The number of its [`CopyTask`](crate::wire::copies::CopyTask).
     pub number: u64,

@@ -48,7 +48,7 @@ pub struct Counters {
     pub garbage_last: u64,
     /// Inodes at home here.
     pub inodes: u64,
-    /// Bytes that they hold.
+    /// The bytes that the inodes of this group hold.
     pub bytes: u64,
 }
 
@@ -197,9 +197,9 @@ pub struct JournalRow {
 pub struct Recall {
     /// The time of the latest.
     pub counted_at: TimeNs,
-    /// Their number since the journal's last batch.
+    /// The number of recalls since the journal's last batch.
     pub since_batch: u8,
-    /// Their number since it began.
+    /// The number of recalls since the journal began.
     pub in_all: u8,
 }
 

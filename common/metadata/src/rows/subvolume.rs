@@ -11,7 +11,7 @@ use crate::wire::subvolume::{ACCOUNTS_MAX, Account, Amount, Label, Ledger, Subvo
 use crate::wire::types::{Attr, InodeId};
 use crate::wire::values::InodeRow;
 
-/// So many removed inodes are examined for [`SubvolumeStatus::is_freeing`].
+/// At most this many removed inodes are examined for [`SubvolumeStatus::is_freeing`].
 const UNDECIDED_MAX: usize = 256;
 
 /// Reads a group's rows of a subvolume.

@@ -1,4 +1,7 @@
 //! The progress of the continuous [backup](crate::rows::backup).
+//!
+//! A *moment* is a logical time that names one consistent state of all groups; a group has *closed* it once nothing can
+//! execute at it. A *beat* begins a new moment each second.
 
 use std::collections::BTreeMap;
 
@@ -13,29 +16,29 @@ use crate::wire::types::TimeNs;
 pub struct Backup {
     /// For each group, the latest closed moment that is in a bucket.
     pub groups: BTreeMap<GroupId, Moment>,
-    /// The earliest of those: a restore reaches at least this moment.
+    /// The earliest moment in `groups`: a restore reaches at least this moment.
     pub point: Moment,
     /// The latest time at which the cluster had that state; `None` until all groups have a backup.
     pub time: Option<TimeNs>,
-    /// The number of beats up to it, or up to the backup's start. The window ends there.
+    /// The number of beats up to `point`, or up to the backup's start. The window of history ends there.
     pub beats: u64,
-    /// The moments of snapshots that were deleted after it, each with the moment of its deletion.
+    /// The moments of snapshots that were deleted after `point`, each with the moment of its deletion.
     pub deleted: Vec<(Moment, Moment)>,
 }
 
 /// The moments after `since`, up to `until`, at which nothing has changed that a restore would keep. It may be empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quiet {
-    /// No change is later.
+    /// No known change is later than this moment.
     pub since: Moment,
-    /// It is unknown what has happened after it.
+    /// It is unknown what has happened after this moment.
     pub until: Moment,
 }
 
 /// Since when the groups are idle, in the global group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
-    /// What each has reported.
+    /// The idle span that each group has reported.
     pub groups: BTreeMap<GroupId, Quiet>,
     /// The latest span in which all were idle, and before which all have their changes in the backup.
     pub backed_up: Quiet,

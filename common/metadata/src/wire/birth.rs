@@ -26,7 +26,7 @@ impl BirthShard {
         BirthShard((hash >> (64 - SHARD_BITS)) as u8)
     }
 
-    /// The shard that comes so many after this one.
+    /// The shard that comes `offset` places after this one, wrapping around.
     pub(crate) fn after(self, offset: u8) -> Self {
         BirthShard(self.0.wrapping_add(offset) % (1 << SHARD_BITS))
     }

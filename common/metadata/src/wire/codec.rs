@@ -38,9 +38,9 @@ pub const OUTCOME_VERSION: u8 = 2;
 pub const CONTRIBUTION_VERSION: u8 = 2;
 /// Version for groups at higher levels, which encode the level, the default ACL, then the contribution.
 pub const LEVELLED_CONTRIBUTION_VERSION: u8 = 3;
-/// The same with a data policy after the default ACL; only where a new inode inherits one.
+/// As version 3, with a data policy after the default ACL; only where a new inode inherits one.
 pub const POLICY_CONTRIBUTION_VERSION: u8 = 4;
-/// The same, followed by the labels of the directories; only where one is in a subvolume.
+/// As version 4, followed by the labels of the directories; only where a directory is in a subvolume.
 pub const LABELLED_CONTRIBUTION_VERSION: u8 = 5;
 /// A corrected time, followed by a contribution of any other version.
 pub const TIMED_CONTRIBUTION_VERSION: u8 = 6;

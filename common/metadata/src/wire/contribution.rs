@@ -1,4 +1,7 @@
 //! What each destination of a multi-group command tells the others: its refusals, and the facts that they need.
+//!
+//! Each destination sees only its own rows. All of them compute the same verdict from all contributions, so the command
+//! executes everywhere or nowhere. A *guess* is what the client expected to find, such as the inode behind a name.
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
@@ -50,13 +53,13 @@ pub(crate) struct Contribution {
     /// The group's level. Encoded separately, see `codec`.
     #[serde(skip)]
     pub(crate) level: Level,
-    /// Encoded separately.
+    /// The xattrs that a new inode inherits from its directory. Encoded separately.
     #[serde(skip)]
     pub(crate) inherited: Inherited,
     /// The group's [corrected time](crate::execute::file_time). Encoded separately.
     #[serde(skip)]
     pub(crate) time: Option<TimeNs>,
-    /// Encoded separately.
+    /// The data policies and pending copies of the inodes involved. Encoded separately.
     #[serde(skip)]
     pub(crate) protection: Protection,
     pub(crate) refusals: Vec<Refusal>,
@@ -66,7 +69,7 @@ pub(crate) struct Contribution {
 /// How the inodes that get a name or a home in another group are protected. From level 8 on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Protection {
-    /// Those that have any copies.
+    /// The inodes that have any copies, each with its policies.
     pub(crate) inodes: Vec<(InodeId, Coverage)>,
     /// When the oldest pending copy of a blob that may move was requested.
     pub(crate) pending_since: Option<TimeNs>,
@@ -90,7 +93,7 @@ impl Protection {
         self.is_overdue |= is_overdue;
     }
 
-    /// That of all destinations.
+    /// Combines the protection that all destinations have contributed.
     pub(crate) fn merged(parts: &[Contribution]) -> Protection {
         let mut all = Protection::default();
         for Contribution { protection, .. } in parts {

@@ -42,7 +42,7 @@ pub struct Policy {
 pub struct InodePolicy {
     /// The regions' numbers, ascending.
     pub regions: Vec<u16>,
-    /// `close` and `fsync` wait until so many of them, other than the writer's, have the file.
+    /// `close` and `fsync` wait until this many of the regions, other than the writer's, have the file.
     pub sync: u8,
 }
 
@@ -106,7 +106,7 @@ impl Places {
     }
 }
 
-/// The way of a copy. Each has its own queues, so that a bucket that is away holds up no other.
+/// The origin and target of a copy. Each direction has its own queues, so that an unreachable bucket holds up no other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Direction {
     /// The region that is to get the copy.
@@ -153,7 +153,7 @@ pub struct PendingCopy {
     pub since: TimeNs,
     /// The number of failed attempts.
     pub failures: u32,
-    /// The reason of the last one. Before the first attempt it is [`BACKFILL`] or empty.
+    /// The reason of the last failure. Before the first attempt it is [`BACKFILL`] or empty.
     pub reason: String,
 }
 
@@ -208,7 +208,7 @@ impl Backlog {
 pub struct Claim {
     /// Most bytes of all tasks. A single task may be longer.
     pub bytes_max: u64,
-    /// For so long nobody else gets them.
+    /// For this long no other replicator gets the claimed tasks.
     pub lasts_ms: u32,
     /// The replicator runs in the target region.
     pub is_in_target: bool,

@@ -10,6 +10,10 @@
 //! | transfer (directory) | how far its entries were copied ahead to another group | steps of its transfer, moves | |
 //! | births (group, shard) | a counter of inode numbers | cross-group creates | |
 //! | topology | the cluster's topology document | its changes | |
+//!
+//! A command's *footprint* is its keys in one group, each with a mode: read, add or write. Two commands conflict if
+//! they share a key, unless both read it or both add to it. So changes of different names in one directory do not wait
+//! for each other. Keys are 64-bit hashes; a collision only causes a needless wait.
 
 use std::collections::BTreeMap;
 
@@ -274,6 +278,7 @@ impl FsOp {
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::Catalog(_) | FsOp::Ledger { .. } => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
+            // These updates have a destination, but no keys.
             FsOp::Collected { home, .. }
             | FsOp::SetData { home, .. }
             | FsOp::Policy { home, .. }

@@ -1,4 +1,9 @@
 //! The settings, snapshots and listed changes of [history](crate::rows::history).
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A *beat* is the log record that begins a
+//! new moment each second, and the global group's *calendar* lists the beats with their times. All moments of the
+//! recent *window* are kept; the *horizon* is the last moment before it. A *past row* is a row as it was before an
+//! update replaced it, and the *pruner* drops those that no kept moment needs.
 
 use bytes::Bytes;
 use multicast::Moment;
@@ -121,7 +126,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The number of the first beat of a window that ends after so many beats.
+    /// The number of the first beat of a window that ends after `beats` beats.
     pub(crate) fn first_kept(&self, beats: u64) -> u64 {
         beats.saturating_sub(u64::from(self.window_s.unwrap_or_default()) + 1)
     }
@@ -163,7 +168,7 @@ pub enum CatalogChange {
         moment: Moment,
         /// Its time, if that is not the present.
         time: Option<TimeNs>,
-        /// It is deleted after so many seconds.
+        /// The snapshot is deleted after this many seconds.
         lifetime_s: Option<u32>,
     },
     /// Deletes a snapshot.

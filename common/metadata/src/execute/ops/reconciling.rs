@@ -1,4 +1,8 @@
 //! Carries out the [repairs](crate::wire::repair) of a running cluster, and those of a restore.
+//!
+//! After a failover or a restore, a command of several groups may have executed in only some of them. A `Repair` lists
+//! what scans have found of one damaged inode: its names, and its *copies*, one for each group that has the inode. The
+//! repair executes only if every group confirms these findings. The last copy in the list survives.
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
@@ -10,7 +14,8 @@ use crate::wire::repair::{Entry, Repair, found_name};
 use crate::wire::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 
 impl Namespace<'_> {
-    /// Confirms this group's part of the findings. Scans of groups are not of one moment, but the contributions are.
+    /// Confirms this group's part of the findings. The groups were scanned at different times, whereas their
+    /// contributions to this command describe one consistent state.
     pub(crate) fn check_repair(&self, repair: &Repair) -> OpResult<()> {
         for Entry { dir, name, node } in repair.names.iter().filter(|entry| entry.dir.home == self.group) {
             self.directory(*dir)?;
@@ -40,10 +45,13 @@ impl Namespace<'_> {
         }
 
         let Some((last, others)) = repair.copies.split_last() else { return Ok(()) };
+
+        // If several groups have the inode, this repair only removes the surplus copies.
         if !others.is_empty() {
             return others.iter().find(|copy| copy.home == group).map_or(Ok(()), |copy| self.give_way(copy, last, now));
         }
 
+        // One copy is left. Its names must point to it, and its parent or link count must agree with its names.
         let node = last.node();
         for entry in kept.iter().filter(|entry| entry.dir.home == group && entry.node != node) {
             self.replace_entry(entry.dir.ino, &entry.name, node, links(node) - links(entry.node), now)?;
@@ -63,7 +71,7 @@ impl Namespace<'_> {
         }
         self.put_inode(&row)?;
 
-        // The directory that it has lost may have been private.
+        // The inode's former directory may have been private, so only the owner keeps access.
         if repair.lost_found_dir.is_some() && node.kind != FileKind::Symlink {
             let private = SetAttr { mode: Some(row.attr.mode & 0o700), ..SetAttr::default() };
             self.set_attr(now, node, &private).map_err(|_| Error::CorruptRow { key: keys::inode(node.ino) })?;
@@ -71,8 +79,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Drops this group's `copy` of an inode. Both may have been written since they parted, so a file with other
-    /// contents stays as a new inode. The next repair gives that a name.
+    /// Drops this group's `copy` of an inode in favour of the copy `kept`. Both may have been written since they
+    /// diverged, so a file with other contents stays as a new inode, to which the next repair gives a name.
     fn give_way(&mut self, copy: &Attr, kept: &Attr, now: TimeNs) -> Result<(), Error> {
         self.finish_deferred(copy.ino)?;
         for flock in [false, true] {
@@ -92,7 +100,7 @@ impl Namespace<'_> {
     }
 }
 
-/// The links that a name gives its directory.
+/// What a name of `node` adds to its directory's link count: one for a subdirectory, otherwise zero.
 fn links(node: NodeRef) -> i32 {
     i32::from(node.kind == FileKind::Directory)
 }

@@ -1,4 +1,12 @@
 //! Saves the rows that updates replace, and drops them when no moment needs them; see [`crate::rows::history`].
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A live row's *stamp* is the moment of
+//! its writing. The first update of a row in a later moment saves the old value as a *past row*; further updates in
+//! that moment save nothing, because only the state at the end of a moment can be read.
+//!
+//! The `Retention` says which moments are kept: the snapshots, and all after the *horizon*. The *pruner* passes over
+//! the past rows in bounded steps, and drops those that no kept moment needs. The `Recorder` row holds the totals of
+//! the past rows and the pruner's progress.
 
 use multicast::Moment;
 use multicast::levels::PAST_REFERENCES_LEVEL;
@@ -26,6 +34,9 @@ impl Namespace<'_> {
             let unsaved = old.as_deref().filter(|_| since >= self.moment);
             self.index_entry(key, unsaved, value.map(|value| (value, since.max(self.moment))))?;
         }
+
+        // An xattr has no stamp, so a new one would seem to have always existed: its absence is saved too. A stamp
+        // later than this command's moment means that the command finishes late; see `amend`.
         if since < self.moment && (old.is_some() || (is_xattr && value.is_some())) {
             let value = old.map(|old| if is_xattr { old } else { rows::unstamped(old) }.into());
             self.add_version(Version { key: key.to_vec(), until: self.moment, row: PastRow { since, value } })?;
@@ -37,7 +48,7 @@ impl Namespace<'_> {
         Ok(since.max(self.moment))
     }
 
-    /// Writes a past row, unless that moment has saved one already.
+    /// Writes a past row, unless the same key has one already that ends at the same moment.
     fn add_version(&mut self, version: Version) -> Result<(), Error> {
         let (key, value) = (past::key(&version.key, version.until), rows::encode(&version.row));
         if self.store.get(&key)?.is_some() {
@@ -45,10 +56,10 @@ impl Namespace<'_> {
         }
         let mut recorder = self.recorder()?;
         if let Some((range, len)) = version.blob()? {
-            // Before the file's reference goes: at zero the blob's copies would be forgotten.
+            // Add this reference before the file's is removed: at a count of zero the blob's copies would be forgotten.
             self.add_past_reference(&key, range.blob, 1)?;
             recorder.content_bytes = recorder.content_bytes.saturating_add(len);
-            // The extent may be escaping both the scan of live extents and that of past ones.
+            // A new data policy is being applied, and the scans of live and of past extents may both miss this extent.
             if copies::policy(self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
                 self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
             }
@@ -60,8 +71,10 @@ impl Namespace<'_> {
         self.put(key, value)
     }
 
-    /// A command of several groups finishes after later ones have changed the same directory, which is possible because
-    /// all of them only add to it. The versions from its moment on get its change too.
+    /// Applies a late change of a directory, from `before` to `after`, to its past rows from the command's moment on.
+    ///
+    /// A command of several groups can finish after commands of later moments have changed the same directory, because
+    /// changes of different entries do not conflict. The versions that those commands have saved lack this change.
     fn amend(&mut self, key: &[u8], before: &InodeRow, after: &InodeRow) -> Result<(), Error> {
         if before.attr.kind != FileKind::Directory {
             return Ok(());
@@ -72,6 +85,8 @@ impl Namespace<'_> {
             let Some(value) = &row.value else { continue };
             let mut dir: InodeRow = rows::decode(key, value)?;
             let since = row.since.max(moment);
+
+            // Split a version that began earlier: the moments before the command's keep the unchanged row.
             if row.since < moment {
                 self.add_version(Version { key: key.to_vec(), until: moment, row })?;
             }
@@ -80,7 +95,7 @@ impl Namespace<'_> {
             if after.cookie_last != before.cookie_last {
                 dir.cookie_last = after.cookie_last;
             }
-            // Listings end at the cookie that these two imply.
+            // Listings end at the cookie that `data_version` and `size` imply.
             dir.attr.data_version = (2 * dir.cookie_last).saturating_sub(2 * COOKIE_RESERVED_MAX + dir.attr.size);
             if after.attr.parent != before.attr.parent {
                 dir.attr.parent = after.attr.parent;
@@ -98,7 +113,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Follows a retention, unless this group has a newer one.
+    /// Adopts a retention that the global group has decided, unless this group has the same or a newer one.
     pub(crate) fn retain(&mut self, retention: &Retention) -> Result<(), Error> {
         let known = history::retention(self.store)?;
         if retention.version <= known.version {
@@ -113,6 +128,8 @@ impl Namespace<'_> {
         }
         recorder.since = retention.is_on.then(|| recorder.since.unwrap_or(self.moment));
         let is_dropped = |moment: &Moment| retention.snapshots.binary_search(moment).is_err();
+
+        // Past rows of any age may have become unneeded, so a pass of the pruner is due at once.
         if !retention.is_on || known.snapshots.iter().any(is_dropped) {
             recorder.note_due(Moment::ZERO);
         }
@@ -156,6 +173,8 @@ impl Namespace<'_> {
             // An xattr has no stamp, but was not valid before its previous version ended.
             let ended = previous.as_ref().filter(|previous| previous.key == version.key).map(|previous| previous.until);
             let earliest = version.row.since.max(ended.unwrap_or_default());
+
+            // Drop a version that spans no kept moment or, with `is_exact`, cannot be seen at any.
             if !retention.keeps_any(earliest, version.until)
                 || (is_exact && !visibility::is_seen(self.store, &retention, &version, earliest)?)
             {
@@ -170,6 +189,7 @@ impl Namespace<'_> {
                     continue;
                 }
             } else {
+                // A version that reaches into the window may be dropped once the horizon has passed it.
                 if version.until.previous() > retention.horizon {
                     recorder.note_due(version.until.previous());
                 }
@@ -179,6 +199,8 @@ impl Namespace<'_> {
             }
             previous = Some(version);
         }
+
+        // After a full page the pass continues at the next key. Otherwise it ends, and a pause begins.
         match page.last().filter(|_| page.len() == self.step_rows) {
             Some((last, _)) => recorder.position = Some([last.as_slice(), &[0]].concat()),
             None => (recorder.pause_beats, recorder.applies_policy) = (recorder.rows / PRUNED_PER_BEAT, false),
@@ -208,6 +230,7 @@ impl Namespace<'_> {
         Ok(history::recorder(self.store)?.unwrap_or_default())
     }
 
+    /// Stores the recorder, or removes its row once history is off and no past row is left.
     pub(super) fn put_recorder(&mut self, recorder: &Recorder) -> Result<(), Error> {
         match recorder.since.is_none() && recorder.rows == 0 {
             true => self.remove(&keys::recorder()),
@@ -217,11 +240,12 @@ impl Namespace<'_> {
 }
 
 impl Recorder {
+    /// Asks for a pass of the pruner no later than when the horizon reaches `moment`.
     pub(super) fn note_due(&mut self, moment: Moment) {
         self.due = Some(self.due.map_or(moment, |due| due.min(moment)));
     }
 
-    /// The pass finds out again when the next one is due.
+    /// Starts a pass at the first past row. Clears `due`, which the pass computes anew from the rows that it keeps.
     pub(super) fn begin_pass(&mut self) {
         (self.position, self.due) = (Some(Vec::new()), None);
     }

@@ -1,4 +1,12 @@
 //! rename(2) and renameat2(2).
+//!
+//! A rename involves the groups of two directories and of up to two inodes, and must execute in all of them or in none.
+//! Each group first checks its own rows against what the client saw, and puts its refusals and the facts that the
+//! others need into its *contribution* (`check_rename`). If no group refuses, each writes its own rows, and learns of
+//! the others' only from the merged facts (`apply_rename`).
+//!
+//! An inode's *home* is the group that stores it. A renamed non-directory may move to the group of its new directory;
+//! its rows then travel in the contribution, as a *bundle*. A directory keeps its home.
 
 use multicast::ids::{GroupId, SessionId};
 use multicast::levels::REPARENT_LEVEL;
@@ -70,7 +78,7 @@ impl<'a> Rename<'a> {
         }
     }
 
-    /// The inode under its new name: the same in every group.
+    /// The attributes of `node` under its new name in `parent`. Every group computes the same ones.
     fn renamed(&self, node: NodeRef, parent: NodeRef, facts: &Facts, touch: Touch) -> Option<Attr> {
         let mut attr = facts.node(node.ino)?.clone();
         touch.changed(&mut attr);
@@ -98,6 +106,7 @@ fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
 }
 
 impl Namespace<'_> {
+    /// Adds this group's refusals and facts to its contribution, `part`.
     pub(crate) fn check_rename(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
         let (Some(rename), Some(chains)) = (Rename::of(op), rename_chains(op)) else { return Ok(()) };
         self.check_from(&rename, part)?;
@@ -108,6 +117,8 @@ impl Namespace<'_> {
         }
         note(&mut part.refusals, rename.check_kinds())?;
         self.check_nodes(&rename, part)?;
+
+        // A non-directory may move to the group of its new name, which must not have that inode already.
         let exchanged = rename.target.filter(|_| rename.exchanges()).map(|target| (target, rename.from_parent));
         for (node, parent) in exchanged.into_iter().chain([(rename.source, rename.to_parent)]) {
             if parent.home == self.group && !is_directory(node) {
@@ -210,6 +221,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// Contributes the rows of a non-directory whose new name is in another group, `to`, if the inode can move in one
+    /// step.
     fn add_bundle(&self, node: NodeRef, to: GroupId, part: &mut Contribution) -> Result<(), Error> {
         if to == self.group || is_directory(node) || !part.refusals.is_empty() {
             return Ok(());
@@ -218,7 +231,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
-    /// Does this group's part. Also says whether nothing had to be done.
+    /// Does this group's part. The flag is true if nothing had to be done, because both names have the same inode.
     pub(crate) fn apply_rename(
         &mut self,
         op: &FsOp,
@@ -259,6 +272,9 @@ impl Namespace<'_> {
             },
             None => None,
         };
+
+        // A subdirectory counts as a link of its parent: `arrives` is the link that changes parents, and `goes` is that
+        // of a replaced directory.
         let arrives = i32::from(is_directory(rename.source) && rename.reparents());
         let goes = i32::from(target.as_ref().is_some_and(|attr| attr.kind == FileKind::Directory));
         if rename.from_parent.home == self.group {
@@ -321,7 +337,8 @@ impl Namespace<'_> {
         Ok(Some(Done::Renamed { attr, target, directories: Vec::new() }))
     }
 
-    /// Writes an inode under its new name, in its home or out of the old into the new one.
+    /// Writes this group's part of a renamed inode. If the inode changes groups, its old home drops it and its new home
+    /// takes in the bundle.
     fn put_renamed(&mut self, node: NodeRef, attr: &Attr, reparents: bool, agreement: &Agreement) -> Result<(), Error> {
         if attr.home != node.home {
             if node.home == self.group {

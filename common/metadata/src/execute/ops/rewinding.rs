@@ -4,6 +4,9 @@
 //! Rows with a history get their versions of that moment. Sessions, and all that they held, are gone. Unfinished deletes
 //! and moves have no history, so their leftovers are recognised by their inodes. Counters of numbers stay, so that none is
 //! issued twice.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. Each group is replayed as far as its own
+//! backup goes, so the groups agree only after all are rewound to the same moment.
 
 use multicast::Moment;
 use multicast::ids::GroupId;
@@ -54,6 +57,8 @@ pub fn rewind(
 ) -> Result<(), Error> {
     let moment = target.moment;
     let mut pass = Pass { store, group, recording_at: None, progress };
+
+    // Bring back the rows that were replaced after the moment, then remove those that were written after it.
     let mut previous = Vec::new();
     pass.each(keys::PAST, |namespace, key, value| namespace.bring_back(key, value, moment, &mut previous))?;
     for kind in [keys::INODE, keys::FORWARD, keys::LOGGED].into_iter().chain(CONTENTS) {
@@ -64,6 +69,8 @@ pub fn rewind(
     }
     pass.remove(keys::NAME, |key| Ok(keys::fields_of_name(key)?.0 > moment))?;
     pass.remove(keys::TOUCHES, |key| Ok(keys::moment_of_touches(key)? > moment))?;
+
+    // No session and no unfinished work survives a restore.
     for kind in TRANSIENT {
         pass.remove(kind, |_| Ok(true))?;
     }
@@ -85,6 +92,8 @@ pub fn rewind(
         let has_tail = namespace.inode(keys::inode_of(key)?)?.is_some_and(|row| row.inline_bytes > 0);
         if has_tail { Ok(()) } else { namespace.remove(key) }
     })?;
+
+    // Totals have no history, so count them anew from the inodes that are left.
     let (mut counted, mut tail_bytes) = (Counters::default(), 0);
     pass.each(keys::INODE, |namespace, key, value| {
         let row: InodeRow = rows::decode(key, value)?;
@@ -112,6 +121,7 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
+    /// Runs `change`, and stores its result in one write.
     fn once(&mut self, change: impl FnOnce(&mut Namespace<'_>) -> Result<(), Error>) -> Result<(), Error> {
         let mut overlay = Overlay::new(&*self.store)?;
         let mut namespace = Namespace::open(self.group, &mut overlay)?;
@@ -122,6 +132,7 @@ impl Pass<'_> {
         self.store.write(writes)
     }
 
+    /// Calls `change` with the key and value of every row of a kind, with one write per page.
     fn each(
         &mut self,
         kind: u8,
@@ -143,7 +154,8 @@ impl Pass<'_> {
 }
 
 impl Namespace<'_> {
-    /// Removes a past row that ends after `moment`. The first of its key decides what the live row is.
+    /// Removes a past row that ends after `moment`. The first such version of a key decides what the live row becomes.
+    /// Calls must come in key order; `previous` is the live key that was last decided.
     fn bring_back(&mut self, key: &[u8], value: &[u8], moment: Moment, previous: &mut Vec<u8>) -> Result<(), Error> {
         let version = Version::decode(key, value)?;
         if version.until <= moment {
@@ -165,6 +177,7 @@ impl Namespace<'_> {
         self.put_recorder(&recorder)
     }
 
+    /// Removes a live row and, if it is an extent in a blob, its reference to that blob.
     fn remove_with_reference(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.remove(key)?;
         let row = PastRow { since: Moment::ZERO, value: Some(value.to_vec().into()) };
@@ -187,6 +200,7 @@ impl Namespace<'_> {
         self.put_inode(&row)
     }
 
+    /// Resets the group-wide rows, which have no history, and begins a pass of the pruner under the target's retention.
     fn rewind_settings(&mut self, target: &Target) -> Result<(), Error> {
         for key in [keys::unfinished(), keys::contested(), keys::moves(), keys::correction()] {
             self.remove(&key)?;
@@ -211,6 +225,7 @@ impl Namespace<'_> {
         if self.group == GroupId::GLOBAL { self.rewind_catalog(target) } else { Ok(()) }
     }
 
+    /// Cuts the global group's calendar of beats, its snapshots and its backup status back to the target.
     fn rewind_catalog(&mut self, target: &Target) -> Result<(), Error> {
         let mut catalog = history::catalog(self.store)?;
         let beats = history::beats_through(self.store, &catalog, target.moment)?;

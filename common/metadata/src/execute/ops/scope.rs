@@ -1,4 +1,8 @@
 //! Keeps the updates of a [tenant](crate::wire::access) inside its subvolumes.
+//!
+//! The node that admits a tenant's request checks only what needs no rows. The subvolume of an inode is known from the
+//! *label* in its row, so the executing group checks that, against the *scope*: the tenant's rights, as stored with its
+//! session. A command without a scope is not a tenant's, and passes all checks here.
 
 use multicast::command::Command;
 use multicast::ids::SessionId;
@@ -23,6 +27,7 @@ impl Namespace<'_> {
         };
         if let (Some(old), Some(new)) = (SessionOwner::decode(&key, &row)?.and_then(|old| old.scope), &mut owner.scope)
         {
+            // A node with an outdated access document must not take back newer rights.
             if new.version <= old.version {
                 return Ok(());
             }
@@ -73,7 +78,7 @@ impl Namespace<'_> {
                 return Ok(Some(errno));
             }
         }
-        // These would leave foreign inodes alone, but invalidate them in all caches.
+        // These updates would not change the inodes of other tenants, but would invalidate them in all caches.
         let listed: Vec<InodeId> = match op {
             FsOp::ReleaseOrphans { inodes, .. } => inodes.clone(),
             FsOp::Accessed { files, .. } => files.iter().map(|(ino, _)| *ino).collect(),
@@ -93,7 +98,8 @@ impl Namespace<'_> {
             || self.inode(ino)?.is_some_and(|row| self.check_change_of(&row.attr, true).is_ok()))
     }
 
-    /// Counts what a tenant's journal entry adds beyond a quota. False if no correct client gets that far.
+    /// Counts what a tenant's journal entry adds beyond a quota. Such entries were answered already, so the quota does
+    /// not refuse them. False if the session's total, its *overdraft*, is more than a correct client can reach.
     pub(super) fn may_overdraw(&mut self, session: SessionId, op: &FsOp) -> Result<bool, Error> {
         let (Some(Scope { overdraft, .. }), Some((node, growth))) = (&self.command.scope, op.growth()) else {
             return Ok(true);

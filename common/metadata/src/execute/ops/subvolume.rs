@@ -1,4 +1,9 @@
 //! The accounts, ledgers and borders of [subvolumes](crate::wire::subvolume).
+//!
+//! One quota must hold over many groups, without a message between them for each write. So each group has an *account*
+//! for each subvolume, with its usage and its *share* of the quota, and refuses growth beyond that share. The *ledger*
+//! in the global group issues the shares. Both sides keep totals that only grow and merge by maximum, so any step can
+//! be repeated. A *label* is a subvolume's number, which each of its inodes has.
 
 use multicast::ids::GroupId;
 
@@ -27,7 +32,8 @@ impl Namespace<'_> {
         self.edit_account(attr.label(), |account| account.add(attr, change))
     }
 
-    /// Changes the share for an inode that comes from another group or goes there.
+    /// Adjusts this group's share when an inode arrives from another group or leaves: the inode takes its part of the
+    /// share along.
     pub(super) fn carry(&mut self, label: Label, change: Amount) -> Result<(), Error> {
         self.edit_account(label, |account| account.carried = account.carried + change)
     }
@@ -38,7 +44,7 @@ impl Namespace<'_> {
         self.put(keys::account(label), rows::encode(&account))
     }
 
-    /// `None` outside subvolumes.
+    /// This group's account of a subvolume; `None` for a label outside subvolumes.
     pub(super) fn account_of(&self, label: Label) -> Result<Option<Account>, Error> {
         if !label.is_subvolume() {
             return Ok(None);
@@ -54,7 +60,8 @@ impl Namespace<'_> {
         }
     }
 
-    /// The directory's group pays for a new inode: the inode's own does not know the label before the verdict.
+    /// Checks the quota for a new inode in its directory's group: the inode's own group does not know the label before
+    /// the verdict.
     pub(super) fn check_room_for_inode(&self, dir: &Attr) -> OpResult<()> {
         self.check_room(self.account_of(dir.label())?, Amount::INODE)
     }
@@ -63,6 +70,7 @@ impl Namespace<'_> {
         Ok(self.account_of(label)?.is_none_or(|account| account.admits(JOURNAL_ROOM)))
     }
 
+    /// Merges the ledger's totals and terms into the account. With `keep`, returns all unused share beyond that amount.
     pub(crate) fn change_share(&mut self, label: Label, change: &ShareChange) -> OpResult<Done> {
         let mut account = self.account_of(label)?.unwrap_or_default();
         account.totals.merge(change.totals);
@@ -108,6 +116,8 @@ impl Namespace<'_> {
     }
 }
 
+/// Raises the groups' shares. Each report has a group, its account, and the unused share that it should get.
+///
 /// Each new total is relative to the reported one, so a repeated or outdated report gains nothing.
 fn issue(ledger: &mut Ledger, reports: &[(GroupId, Account, Amount)]) {
     for (group, account, _) in reports {
@@ -117,6 +127,8 @@ fn issue(ledger: &mut Ledger, reports: &[(GroupId, Account, Amount)]) {
         totals.issued = totals.issued.max(account.totals.issued + account.room().deficit());
         ledger.version = ledger.version.max(account.terms.version);
     }
+
+    // Hand out the rest of the quota in the order of the reports.
     let mut left = ledger.unissued();
     for (group, account, room) in reports {
         let totals = ledger.groups.entry(*group).or_default();

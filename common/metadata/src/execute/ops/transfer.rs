@@ -12,6 +12,9 @@
 //!
 //! An abandoned transfer ends when the directory is removed, when too much of its copy becomes stale, or by a
 //! [`CancelMove`](crate::wire::op::FsOp::CancelMove) from a client that wants to start another.
+//!
+//! An entry's *cookie* is its position in the directory's listing; a new entry gets a higher one than all before it.
+//! The old home records the transfer's progress in a `Departing` row, and the new home in an `Arriving` row.
 
 use multicast::ids::GroupId;
 
@@ -63,6 +66,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// Checks in the old home that the step begins a transfer or continues the recorded one, and reads its entries.
     fn check_departing(&self, stage: Stage) -> OpResult<Chunk> {
         let row = self.directory(stage.dir)?;
         if row.attr.ino == InodeId::ROOT {
@@ -79,6 +83,7 @@ impl Namespace<'_> {
         Ok(self.chunk(stage.dir.ino, stage.after)?)
     }
 
+    /// Checks in the new home that the step begins a transfer or continues the recorded one.
     fn check_arriving(&self, stage: Stage) -> OpResult<()> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, stage.dir.ino))?;
         match arriving {
@@ -129,7 +134,8 @@ impl Namespace<'_> {
         Ok(Some(Done::Staged { upto: chunk.upto, end: chunk.end }))
     }
 
-    /// An entry that may have been copied ahead has changed or gone.
+    /// Notes that the entry with this cookie has changed or gone, if it was copied ahead. Cancels the transfer once the
+    /// corrections exceed one step.
     pub(super) fn note_stale_copy(&mut self, dir: InodeId, cookie: u64) -> Result<(), Error> {
         let key = keys::of_inode(keys::DEPARTING, dir);
         let Some(mut departing) = self.read::<Departing>(&key)? else { return Ok(()) };

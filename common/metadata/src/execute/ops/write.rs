@@ -1,4 +1,9 @@
 //! New content: write(2), fallocate(2), copy_file_range(2).
+//!
+//! A write is a list of changes, each of which replaces a range of the file's *pieces*: extents in blobs, preallocated
+//! zeros, or bytes that are stored *inline* in the metadata. A *tail* is an inline piece that may exceed the volume's
+//! inline limit until it is moved into a blob. A write whose inline bytes do not fit is refused as `Stale` with the
+//! file's attributes, and its client then sends them as a blob.
 
 use multicast::levels::ACCESS_LEVEL;
 
@@ -82,6 +87,8 @@ impl Namespace<'_> {
         if !is_admitted {
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
+
+        // The write must wait if it reaches truncated content that is not deleted yet.
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
         self.check_cut(&row, reach.max().unwrap_or(0).max(size))?;
         let (account, before) = (self.account_of(row.attr.label())?, Amount::of(&row.attr));
@@ -95,7 +102,7 @@ impl Namespace<'_> {
             apply_change(&mut edit, base, change)?;
         }
         let mut row = edit.finish()?;
-        // Tails may have taken the file beyond the volume's limit, so that applies only to changes that it is for.
+        // Tails may have taken the file beyond the volume's limit, so that limit applies only to `Change::Inline`.
         let is_merged = changes.iter().any(|change| matches!(change, Change::Inline { .. }));
         if (is_merged && row.inline_bytes > self.volume.inline_bytes_max)
             || (changes.iter().any(Change::is_tail) && !self.has_room_for_tails(&row)?)
@@ -183,7 +190,8 @@ impl Namespace<'_> {
         }
     }
 
-    /// A blob that nothing refers to may be collected at any moment: too late to refer to it again.
+    /// Refuses a reference to a blob that the collector may delete at any moment: one that has lost its last reference
+    /// here, or is retired. A blob that this group does not know must be `fresh`, that is, uploaded for this update.
     fn check_reference(&self, blob: BlobId, fresh: bool) -> OpResult<()> {
         let usable = match self.read::<BlobRow>(&keys::blob(blob))? {
             None => fresh && !self.is_retired(blob)?,

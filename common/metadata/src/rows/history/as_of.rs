@@ -1,4 +1,8 @@
 //! The rows of a past moment.
+//!
+//! A key's value at a moment is in the first *past row* of that key that was replaced after the moment, or else in the
+//! live row. If that version was itself written after the moment, the key did not exist then. A scan merges the live
+//! rows with the past rows, which sort alike.
 
 use std::collections::VecDeque;
 
@@ -31,6 +35,8 @@ impl Store for AsOf<'_> {
             return Ok(live);
         }
         let live = live.filter(|value| past::since(key, value) <= self.moment);
+
+        // A live row that is old enough is the answer. An xattr has no stamp to tell its age, so its past rows decide.
         if live.is_some() && key[0] != crate::rows::keys::XATTR {
             return Ok(live);
         }
@@ -81,7 +87,8 @@ impl<'a> Replaced<'a> {
         Replaced { of, prefix: past::prefix(prefix), from: Some(past::prefix(start)), found: VecDeque::new() }
     }
 
-    /// Adds the rows up to a key, or all, until there are `limit`. True if that key itself was changed.
+    /// Adds to `rows` the past values of the changed keys up to and including `last` (all if `None`), until there are
+    /// `limit` rows. True if `last` itself was changed, so that its live row does not apply.
     fn take_through(&mut self, last: Option<&[u8]>, rows: &mut Vec<Row>, limit: usize) -> Result<bool, Error> {
         while rows.len() < limit {
             let is_beyond = |from: &Vec<u8>| last.is_some_and(|last| *from > past::key(last, Moment::MAX));

@@ -3,6 +3,9 @@
 //!
 //! A *name row* stands for one version of a directory entry, live or past, so saving an entry costs none. Readers confirm
 //! each in the directory, which makes a surplus one harmless.
+//!
+//! *Touches* list the inodes and names that a moment has changed. For moments without touches, a scan derives the same
+//! items from the rows' *stamps*, the moments at which they were written and replaced.
 
 use bytes::Bytes;
 use multicast::Moment;
@@ -19,9 +22,9 @@ use crate::wire::row_codec::ROW_VERSION;
 use crate::wire::types::InodeId;
 use crate::wire::values::{DirentRow, InodeRow};
 
-/// Of an inode's names, so many of the newest versions are examined.
+/// Of an inode's names, this many of the newest versions are examined.
 pub const NAME_VERSIONS_MAX: usize = 1024;
-/// A page ends once it has so many items, or has scanned so many rows.
+/// A page ends once it has this many items, or has scanned this many rows.
 pub const PAGE_ITEMS: usize = 2048;
 /// Rows of touches that are read together. One may hold a whole batch of a journal.
 const TOUCH_ROWS_AT_ONCE: usize = 4;
@@ -122,7 +125,8 @@ fn read_touches(
     Ok(())
 }
 
-/// A row that differs between two kept moments has a version that ends or begins between them.
+/// Fills a page without touches, from a scan of the `SCANNED` rows. This finds every change, because a row that differs
+/// between two kept moments has a version that ends or begins between them.
 fn scan_stamps(store: &dyn Store, position: &[u8], page: &mut TouchedPage) -> Result<(), Error> {
     let part = SCANNED.iter().rposition(|prefix| *prefix <= position).unwrap_or(0);
     let rows = store.scan(SCANNED[part], position, PAGE_ITEMS)?;

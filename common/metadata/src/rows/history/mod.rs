@@ -26,7 +26,7 @@ use crate::wire::history::{Bookmark, Catalog, HistoryStatus, Recorder, Retention
 use crate::wire::outcome::Errno;
 use crate::wire::types::TimeNs;
 
-/// A row of the calendar.
+/// A row of the global group's *calendar*, which relates moments to times. A beat begins a new moment each second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Beat {
     pub(crate) moment: Moment,
@@ -113,6 +113,8 @@ pub(crate) fn resolve(store: &dyn Store, bookmark: &Bookmark) -> Result<Result<M
         return Ok(Err(Errno::StaleHandle));
     }
     let time = i64::from(second) * 1_000_000_000;
+
+    // The second must lie within the calendar: not after its last beat, nor a second or more before its first.
     let first = find_beat(store, &catalog, |beat| beat.time.0 < time)?;
     if first == beats {
         return Ok(Err(Errno::OutOfRange));

@@ -1,6 +1,9 @@
 //! Tells the references that past rows have to a blob from those of files.
 //!
 //! A [`BlobRow`] counts both, because both keep the blob. Whatever asks who else *uses* it needs only the files'.
+//!
+//! The past rows' references are therefore counted a second time, in a row of their own, and subtracted. Past rows from
+//! before an upgrade lack that count; the *census* is the pass that adds it.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! Decides whether a past row that lasted through a kept moment can also be seen there.
 //!
-//! Its own moments do not tell. An xattr has no stamp, so it seems as old as the volume, and the contents of a removed file
-//! stay until every mount has reported that it is closed. Both are seen only while their inode has a name.
+//! The row's own span does not tell. An xattr has no stamp, so it seems as old as the volume, and the contents of a
+//! removed file stay until every mount has reported that it is closed. Both are seen only while their inode has a name.
 
 use multicast::Moment;
 
@@ -21,14 +21,19 @@ pub(crate) fn is_seen(
     earliest: Moment,
 ) -> Result<bool, Error> {
     let (key, until) = (&version.key, version.until);
+
+    // Only extents and xattrs that ended before the window are examined; all other versions stay.
     if until.previous() > retention.horizon || !matches!(key[0], keys::EXTENT | keys::XATTR) {
         return Ok(true);
     }
     if version.row.value.is_none() && !has_value_after(store, key, until)? {
         return Ok(false);
     }
+
+    // Look for a snapshot within the version's span at which its inode has a name.
     let mut from = earliest;
     while let Some(snapshot) = retention.first_snapshot(from).filter(|snapshot| *snapshot < until) {
+        // An earlier version of the xattr may cover this snapshot, and then hides this version.
         if key[0] == keys::XATTR
             && let Some(earlier) = past::first_after(store, key, snapshot)?.filter(|found| found.until < until)
         {
@@ -45,7 +50,8 @@ pub(crate) fn is_seen(
     Ok(false)
 }
 
-/// The record that an xattr did not exist is only there to hide its next value.
+/// Whether the xattr's next version after `moment` has a value. The record that an xattr did not exist is needed only
+/// to hide such a value.
 fn has_value_after(store: &dyn Store, key: &[u8], moment: Moment) -> Result<bool, Error> {
     Ok(match past::first_after(store, key, moment)? {
         Some(next) => next.row.value.is_some(),

@@ -1,5 +1,10 @@
 //! Who a tenant's client is, and which of its requests a node passes on. The matches are exhaustive, so that each new
 //! request needs a decision.
+//!
+//! A node accepts a client by the secret in its `Introduction`, and derives the client's session id itself, so that no
+//! client can act as another. A client with a machine's secret gets the tenant's *grant*, its rights in subvolumes. A
+//! client with only a *token* gets no rights, and uses the token to join as a machine. Checks that need rows are left
+//! to the groups.
 
 use multicast::Moment;
 use multicast::command::Command;
@@ -20,7 +25,7 @@ use crate::wire::validate::validate;
 /// The first request of a tenant's client. Its certificate, which is part of a token, only names the tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// That of a machine, or of a token.
+    /// The secret of a machine, or of a token.
     pub secret: Secret,
     /// Drawn for each session.
     pub nonce: u64,
@@ -50,7 +55,7 @@ pub enum Denial {
     /// The client's session is from an earlier epoch.
     #[error("the tenant's rights were reduced; mount or connect again")]
     Narrowed,
-    /// Unlike the others, this passes.
+    /// The tenant is at its limit of clients. Unlike the other denials, this one is temporary.
     #[error("the tenant has too many clients; end some, or have the operator run `globalfs tenant set --sessions`")]
     Busy,
 }
@@ -101,8 +106,11 @@ pub struct Admission {
     pub machine: Option<String>,
     /// What the client is told.
     pub welcome: Welcome,
+    /// The version of the access document that has admitted the client.
     version: u64,
+    /// The hash of the secret in the client's introduction.
     presented: SecretHash,
+    /// The key from which the proofs of this session's vouchers are derived.
     voucher_key: Secret,
 }
 
@@ -237,7 +245,8 @@ impl Admission {
 }
 
 impl Welcome {
-    /// Whether the client may store a new blob under this name. The collector would retire another session's writer.
+    /// Whether the client may store a new blob under this name. The name must have the client's own session as its
+    /// writer: otherwise collecting the blob would retire the blob names of another session.
     #[must_use]
     pub fn may_put(&self, blob: BlobId) -> bool {
         blob.writer == self.session.0 && self.grant.check_write(blob.label()).is_ok()

@@ -75,9 +75,9 @@ pub struct KeyVersion {
 pub struct Access {
     /// The time of the last change, or more. A counter would repeat itself after a failover.
     pub version: u64,
-    /// Tenants' sessions and vouchers are derived from it.
+    /// Tenants' sessions and vouchers are derived from this secret.
     pub secret: Secret,
-    /// By name.
+    /// The tenants, by name.
     pub tenants: BTreeMap<String, Tenant>,
     /// The ids of the master keys that have been in use since the cluster's founding. The last one encrypts new blobs.
     pub masters: Vec<u64>,

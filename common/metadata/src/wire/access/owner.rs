@@ -23,10 +23,10 @@ pub struct SessionOwner {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     pub(crate) tenant: String,
-    /// That of the access document, so that a node with an older one takes nothing back.
+    /// The version of the access document, so that a node with an older document takes no right back.
     pub(crate) version: u64,
     pub(crate) rights: BTreeMap<Label, Right>,
-    /// It may change [privileged](super::is_privileged) files.
+    /// The tenant may change [privileged](super::is_privileged) files.
     pub(crate) is_root: bool,
     /// What the session's journal has added beyond quotas.
     pub(crate) overdraft: Amount,
