@@ -38,7 +38,7 @@ pub fn fetch(file: &Cluster, region: &str, number: u64, runtime: &Handle) -> Res
     Ok((topology, Seed { groups, load: Arc::new(load) }))
 }
 
-/// The node's own region comes first.
+/// The backup in each region's bucket, with that of the node's own region first.
 fn archives(cluster: &Cluster, own: &str) -> Result<Vec<Result<Archive>>> {
     let keys = config::load_keys(&cluster.key_file())?;
     let mut regions: Vec<&Region> = cluster.regions.iter().collect();
@@ -48,6 +48,7 @@ fn archives(cluster: &Cluster, own: &str) -> Result<Vec<Result<Archive>>> {
     Ok(regions.into_iter().map(open).collect())
 }
 
+/// Imports a group's restored rows from the first archive that has their checkpoint.
 async fn load(
     archives: &[Archive],
     group: GroupId,

@@ -1,4 +1,7 @@
 //! The periodic work of a node process, as a list of tasks that its main loop runs in turn.
+//!
+//! A task must not wait for the network. So slow work runs in the background, on the runtime or on a thread, and its
+//! task only passes the node's state to it and its results back, through channels.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,12 +41,13 @@ use crate::program;
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a node that misses a peer or a bucket looks for a successor.
+/// How often a node that misses a peer or a bucket looks for a *successor*: a restore or a failover that has continued
+/// without the node.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_secs(15);
 /// The steward and the autopilot run the code of commands, which have a main thread's stack.
 const STEWARD_STACK_BYTES: usize = 8 << 20;
 
-/// All machines fetch a new secret within a few seconds.
+/// The queue must absorb a burst: all machines fetch a new secret within a few seconds.
 const ENROLMENT_QUEUE_LEN: usize = 1024;
 
 /// One step of periodic work. It must not wait for the network, and an error ends the process.
@@ -143,6 +147,7 @@ fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
     let (control, key_file, founding_key) = (node.access_control(), setup.cluster.key_file(), setup.cluster.volume.key);
     let follower = Follower::load(setup.cluster, setup.data)?;
     control.set_services(Arc::new(Services { key_file, founding_key, client: client.clone() }));
+    // `true` lets the follower restore changes of access that a failover has lost.
     setup.runtime.spawn(follower.follow(client, true, Box::new(move |access| control.enforce(access))));
     Ok(())
 }

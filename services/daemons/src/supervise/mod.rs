@@ -183,6 +183,7 @@ async fn drain(tasks: &mut JoinSet<Option<PathBuf>>, failed: &mut Vec<PathBuf>) 
     }
 }
 
+/// True for failures that a restart cannot cure.
 fn is_permanent(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::InvalidInput | ErrorKind::Config | ErrorKind::NotPermitted)
 }

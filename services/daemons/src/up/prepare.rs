@@ -28,6 +28,7 @@ pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
             matrix(wanted, &regions)?;
         }
         let template = init::plan_of_one_machine(&regions, plan.nodes_per_region.unwrap_or(1))?;
+        // `true` marks the nodes for their first start. Otherwise their empty disks would count as lost ones.
         return init::create(&layout.data, &Plan { follow: !plan.no_follow, ..template }, true);
     }
     let mut cluster = Cluster::load(&file)?;

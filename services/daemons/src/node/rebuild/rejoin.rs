@@ -1,4 +1,8 @@
 //! A node that has lost its disk learns from the other nodes which groups it belongs to.
+//!
+//! Memberships may have changed since the configuration was written. So the node polls until each group has a primary,
+//! and then starts or removes its replica. It counts as outside a group only if both the primary's log and the newest
+//! committed membership say so. A node's *directory* lists the committed memberships that it knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -143,7 +147,7 @@ impl Rejoin {
             match done {
                 Ok(()) => {}
                 Err(Refusal::UnknownGroup) if is_member => self.unknown.push(group),
-                // It cannot have a replica of that.
+                // The node cannot have a replica of a group that it does not know, so there is nothing to remove.
                 Err(Refusal::UnknownGroup) => {}
                 Err(why) => {
                     progress.warn(format!("node {name} cannot start or remove its replica of group {group}: {why}"));
