@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 /// The time between two samples.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// This many samples are kept, which span ten seconds.
 const SAMPLES_MAX: usize = 6;
 
 /// What a connection has sent in the last ten seconds or so.

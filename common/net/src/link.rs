@@ -1,4 +1,8 @@
 //! A channel to one node that is kept alive. Sending never blocks; what cannot be sent is dropped and counted.
+//!
+//! A link has one ordered *channel* for small messages, and *lanes* for bulk data: further streams of the same
+//! connection, each with its own order, which yield to the channel. A connection's *dialect* is the protocol version
+//! that its ends have agreed on.
 
 use std::{
     collections::VecDeque,
@@ -24,7 +28,7 @@ use crate::{
     line_meter::{LineMeter, LineUse, SAMPLE_INTERVAL},
 };
 
-/// Lanes in each direction. Keys that differ by a multiple of it share one.
+/// The number of lanes in each direction. Keys that differ by a multiple of this number share a lane.
 const LANES: usize = 16;
 /// The first dialect with lanes.
 const LANES_DIALECT: u16 = 6;
@@ -66,7 +70,7 @@ pub struct LinkStatus {
     pub rtt: Option<Duration>,
     /// The dialect of the connection, if there is one; see [`Connection::dialect`].
     pub dialect: Option<u16>,
-    /// Its recent rate and loss, in the direction to the peer.
+    /// The connection's recent rate and loss, in the direction to the peer.
     pub line: Option<LineUse>,
     /// Connections established so far.
     pub connects: u64,
@@ -122,11 +126,13 @@ struct LinkInner {
 #[derive(Debug, Default)]
 struct State {
     current: Option<(FrameSender, Connection)>,
-    /// Those of the current connection that have been used.
+    /// The lanes of the current connection. Each is opened at its first use.
     lanes: [Option<FrameSender>; LANES],
     meter: LineMeter,
+    /// The frames that wait for a connection, the oldest first.
     backlog: VecDeque<Bytes>,
     backlog_bytes: usize,
+    /// When the current connection was established.
     since: Option<Instant>,
     connects: u64,
     last_error: Option<String>,
@@ -270,7 +276,7 @@ impl LinkReceiver {
     pub async fn recv_many(&mut self, frames: &mut Vec<Bytes>, count_max: usize) -> usize {
         loop {
             let before = frames.len();
-            // All streams are polled, so that none starves the others.
+            // All streams are polled, so that none starves the others. A stream that has ended or failed is dropped.
             let received = poll_fn(|context| {
                 self.streams.retain_mut(|stream| {
                     let room = count_max - (frames.len() - before);
@@ -288,6 +294,7 @@ impl LinkReceiver {
                 biased;
                 () = self.shared.next.notified() => self.streams.append(&mut self.shared.state.lock().receivers),
                 () = received => {
+                    // The first streams may have taken all the room, so another stream is first next time.
                     if frames.len() - before == count_max {
                         self.streams.rotate_left(1);
                     }
@@ -352,6 +359,7 @@ impl LinkInner {
             };
             let mut state = self.state.lock();
             match lane {
+                // This connection is no longer the one in use.
                 _ if state.current.as_ref().is_none_or(|(_, current)| !current.is_same(connection)) => {}
                 None => state.meter.sample(Instant::now(), &connection.stats()),
                 Some(_) if state.unread => {}

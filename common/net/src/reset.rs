@@ -19,6 +19,7 @@ use crate::Identity;
 const ID_LEN: usize = 8;
 const SIGNATURE_LEN: usize = 32;
 
+/// The key from which an endpoint computes its reset tokens.
 pub(crate) struct ResetKey([u8; 32]);
 
 impl ResetKey {

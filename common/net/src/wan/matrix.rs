@@ -196,7 +196,7 @@ impl Matrix {
         self.change(a, b, true, |shape| shape.loss = percent / 100.0)
     }
 
-    /// Limits each way to so many Mbit/s, or with zero not at all.
+    /// Limits each way to this many Mbit/s. Zero removes the limit.
     pub fn set_bandwidth(&mut self, a: &str, b: &str, mbit: f64) -> Result<()> {
         if mbit != 0.0 && !BANDWIDTHS.contains(&mbit) {
             let (least, most) = BANDWIDTHS.into_inner();
