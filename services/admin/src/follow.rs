@@ -1,5 +1,10 @@
 //! Gives a region a replica of each group, so that its mounts read nearby: once by `globalfs region follow`, or
 //! whenever the cluster changes if the region has `follow = true`.
+//!
+//! A region *follows* a group if it has a learner (a replica without a vote) of it. With `follow = "auto"`, the
+//! *planner*, the servers' task that chooses the members of groups, may leave a region out of some groups; such a
+//! region is *selective*. A *promise* is a protection that was asked for. Where it makes writers wait for a region,
+//! that region must follow every group.
 
 use std::time::Duration;
 
@@ -69,7 +74,7 @@ pub async fn add_learners<'a>(
 /// files keep their policy when they leave its tree. Fails only for the learners of `groups`: the planner adds the others
 /// when their groups answer again.
 pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region], groups: &[GroupId]) -> Result {
-    // Also in up to three regions, which may become more.
+    // This includes regions that are not selective yet: a cluster of up to three regions may grow.
     let automatic = regions.iter().filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
     let automatic = Vec::from_iter(automatic.map(|region| &region.name));
     if automatic.is_empty() || operator.cluster.roster.is_none() {
@@ -89,6 +94,7 @@ pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region]
         operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
     }
 
+    // Some learner is missing. Try those of `groups` again, and fail only if one of them cannot be added.
     if let Some(problem) = completion.problem {
         let names = Vec::from_iter(groups.iter().map(|group| operator.cluster.group_name(*group)));
         for region in selective {
@@ -145,7 +151,7 @@ pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a
     complete_regions(operator, &following, waits).await
 }
 
-/// A region or group that is down does not stop the others.
+/// Adds the learners that `regions` lack. A region or group that is down does not stop the others.
 async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], waits: bool) -> Completion<'a> {
     let cluster = operator.cluster;
     let mut completion = Completion::default();
@@ -210,7 +216,7 @@ pub(crate) async fn add_learner<'a>(
     Ok(Some(node))
 }
 
-/// The planner may be adding the same learner.
+/// Adds a learner, and succeeds also if the planner has added the same one meanwhile.
 async fn ensure_learner(operator: &Operator<'_>, group: &Group, node: &Node) -> Result {
     match operator.add(group, node, TargetRole::Learner).await {
         Err(failure) if failure.kind == ErrorKind::Conflict => {

@@ -1,4 +1,7 @@
 //! Compares the blobs that restored states count on with those in the buckets, and queues the copies that are missing.
+//!
+//! The listings of the buckets and the blob references of the groups become *facts*, which can spill to disk and are
+//! joined by blob id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +50,7 @@ struct Joined {
     objects: Vec<(u16, u64)>,
     /// The length of an object that is as long as expected.
     sound: Option<u64>,
+    /// Each region that lacks an object of the expected length, with the group that expects the blob there.
     missing: Vec<(u16, GroupId, StoredBlob)>,
 }
 
@@ -75,6 +79,7 @@ pub(super) struct Inventory(Partitions<Fact, Spill>);
 impl Inventory {
     /// Lists the bucket of these regions. The inner error is the bucket's.
     pub async fn list(&mut self, bucket: &Bucket, regions: &[u16]) -> Result<datastore::Result<()>, Error> {
+        // The store serves only to list this one bucket, so the region's number is arbitrary.
         let only = Region(0);
         let mut objects =
             match BlobStore::new(only, [(only, bucket.clone())], None, Arc::new(Direct), StoreLimits::default()) {

@@ -76,14 +76,14 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
     })
 }
 
-/// After a region has moved: leaves the record that leads a restore from its old bucket to the new one, and waits until
-/// that has a checkpoint of each group that writes to it.
+/// After a region has moved: leaves the record that leads a restore from its old bucket to the new one. Then waits
+/// until the new bucket has a checkpoint of each group that writes to it.
 pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &BucketConfig, progress: &Progress) -> Result {
     let topology = topology::fetch(client).await?;
     if topology.backup_key.is_none() {
         return Ok(());
     }
-    // The nodes write it too, so this machine needs no key file.
+    // The nodes write the record too, so this machine needs no key file.
     for (failed, why) in records::write(&file.clone().with_topology(&topology), &topology).await.unwrap_or_default() {
         progress.warn(format!(
             "the bucket {} cannot be told of the change ({}): if it still exists, never restore with a cluster.toml \
@@ -101,6 +101,8 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
         if objects.iter().all(|name| whole.contains(&name.group)) {
             return Ok(());
         }
+
+        // New parts of checkpoints count as progress and restart the timeout. New log segments do not.
         let rows = objects.iter().filter(|name| name.entries().is_none()).count();
         if rows != known {
             (known, changed) = (rows, Instant::now());
@@ -145,6 +147,8 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
         );
         return Err(Failure::new(ErrorKind::Config, problem));
     }
+
+    // A backup that is already there may be all that is left of a lost cluster.
     for (region, bucket) in buckets(cluster).await? {
         if cluster.backup_key.is_none()
             && bucket.has_named(&names::folder_of(GroupId::GLOBAL)).await.map_err(bucket_failure)?
@@ -204,6 +208,8 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
         progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
     }
     let buckets = buckets(cluster).await?;
+
+    // Nothing is deleted until this cluster has proved that it owns every bucket with a backup.
     let mut doomed = Vec::new();
     for (region, bucket) in &buckets {
         let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
@@ -236,6 +242,7 @@ async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
     try_join_all(cluster.regions.iter().filter(is_wanted).map(open)).await
 }
 
+/// How far the groups' backups have come, according to the global group. `None` if the backup is off.
 async fn progress_of(client: &Client) -> Result<Option<Backup>> {
     history::of_group(client, GroupId::GLOBAL).await?;
     maintenance::backup::progress(client).await

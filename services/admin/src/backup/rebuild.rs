@@ -1,5 +1,9 @@
 //! The plan of a restore: builds the state of the new cluster in a temporary directory, and checks it. `verify` is this
 //! plan and nothing else, so it cannot disagree with `restore`.
+//!
+//! The *lost* cluster is the one that wrote the backup, and `file` is the operator's `cluster.toml`. A *moment* is a
+//! logical time that names one consistent state of all groups. Whatever makes the result older or less complete than it
+//! should be is a *loss*, which is reported and does not end the rebuild.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -106,17 +110,18 @@ pub(super) struct Rebuilt {
     /// The lost cluster's access document, if it had one.
     pub access: Option<Access>,
     pub sources: Sources,
-    /// For how long the lost cluster's writers may be resting, if it still runs.
+    /// For how long the lost cluster, if it still runs, may write no backup segment because it is idle.
     pub pause: Duration,
-    /// The time of its backup's newest state.
+    /// The time of the newest state in the lost cluster's backup.
     pub last_written: SystemTime,
-    /// Its topology, as the backup has it.
+    /// The lost cluster's topology, as the backup has it.
     pub old: Topology,
     pub states: BTreeMap<GroupId, ScratchState>,
-    /// Dropped last.
+    /// The database and the directory that hold `states`. Dropped last.
     _scratch: (Scratch, TempDir),
 }
 
+/// Replays each group's backup, rewinds the groups to the chosen moment, and checks the result. Only reads the buckets.
 pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Rebuilt> {
     let keys = config::load_keys(&plan.key_file(file))?;
     let parent = plan.scratch.clone().unwrap_or_else(std::env::temp_dir);
@@ -126,6 +131,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     counter.set_subject("reading the backup");
     let mut global = scratch.state(GroupId::GLOBAL).map_err(scratch_failure)?;
     let mut sources = Sources::find(file, keys).await?;
+
     // Buckets that the file lacks may have a later state of the global group, with further buckets.
     let (of_global, old) = loop {
         findings.damage.clear();
@@ -141,6 +147,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let missing_keys = key_losses(&lost, access.as_ref(), &sources, plan);
     let lacks_keys = !missing_keys.is_empty();
     findings.losses.extend(missing_keys);
+
+    // Replay the other groups. `ErrorKind::Other` is a failure of this machine, not damage to the backup.
     let (mut states, mut replayed) = (BTreeMap::new(), BTreeMap::from([(GroupId::GLOBAL, of_global)]));
     for group in lost.groups.iter().filter(|group| group.id != GroupId::GLOBAL) {
         let mut state = scratch.state(group.id).map_err(scratch_failure)?;
@@ -156,6 +164,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     }
     states.insert(GroupId::GLOBAL, global.clone());
 
+    // Derive the new cluster. Its restore number is above that of every restore that was ever begun.
     let voters = replayed.iter().filter_map(|(id, Replayed { order, .. })| {
         Some((*id, order.membership()?.voters().map(|voter| voter.replica).collect()))
     });
@@ -170,6 +179,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     topology.groups.iter_mut().for_each(|group| group.level = group.level.max(level.0));
     let cluster = file.clone().with_topology(&topology);
     let configuration = successor::configuration(file, &cluster, number)?;
+
+    // The new epoch is above that of every bucket, which keeps the lost cluster from deleting there.
     for (region, source) in buckets(&cluster, &sources) {
         let epoch = source.archive.bucket().epoch_for(&cluster.owner_under(region, String::new())).await;
         topology.epoch = topology.epoch.max(epoch.map_err(bucket_failure)?);
@@ -183,6 +194,7 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         states.insert(group.id, state);
     }
 
+    // Choose the moment of the restore.
     let groups = Groups { cluster: &cluster, states: &states, replayed: &replayed };
     groups.check_logs(&sources, &mut findings.losses)?;
     let Choice { mut target, uneven_ends, common } = groups.choose(plan.is_one_moment, &mut findings.losses)?;
@@ -195,9 +207,12 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         findings.common_snapshot = target.keep(&mut global, COMMON_SNAPSHOT, moment).map_err(scratch_failure)?;
     }
     (findings.time, findings.snapshots) = (Some(format_time(time.0)), target.retention.snapshots.len());
+
     counter.set_subject("going back to one moment");
     for (&id, state) in &mut states {
         restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
+
+        // The missing end of this group's log may have given out further inode numbers.
         if replayed.get(&id).is_none_or(|found| found.order.moment() < target.moment) {
             restore::skip_inode_numbers(state, id).map_err(scratch_failure)?;
         }
@@ -208,7 +223,10 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         let (group, time) = (cluster.group_name(id), times.remove(&id));
         findings.groups.push(GroupFindings { group, time, inodes, bytes, replayed_entries });
     }
+
     counter.set_subject("checking");
+
+    // Groups that come back at different moments may disagree about names and inodes.
     if let Some(ends) = uneven_ends {
         let reconciled = reconcile::<_, Spill>(&mut states, &ends, &target, time).map_err(scratch_failure)?;
         findings.losses.extend(describe(&reconciled));
@@ -250,6 +268,8 @@ fn bucket_losses(lost: &Cluster, old: &Topology, sources: &Sources) -> Vec<Strin
         let why = source.record.as_ref().err()?.message();
         Some(format!("it is unknown whether region {} has moved to another bucket: {why}", source.region))
     });
+
+    // A bucket's record may have a newer topology than the replayed state of the global group.
     let later = sources.newest_record().filter(|record| record.rank() > (old.restored, old.rank()));
     let pairs = later.into_iter().flat_map(|record| record.topology.regions.iter().zip(&old.regions));
     let moved = pairs.filter(|(then, before)| then.bucket.url != before.bucket.url).map(|(then, _)| {
@@ -275,6 +295,7 @@ fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: 
     needed.filter(|key| sources.keys.ids().all(|id| id != *key)).map(describe).collect()
 }
 
+/// Describes as losses the names that the reconciliation has removed, and the inodes that it has found without a name.
 fn describe(Reconciled { removed, found }: &Reconciled) -> Vec<String> {
     let gone = removed.iter().map(|path| format!("{} is lost: it was in a part of a log that is missing", plain(path)));
     let nameless = found.iter().map(|ino| {
@@ -323,9 +344,10 @@ impl Plan {
     }
 }
 
+/// Writes the initial rows of an empty group into `state`.
 fn found_empty(state: &mut ScratchState, group: GroupId, global: &ScratchState) -> Result {
     let inline_bytes_max = volume(global).map_err(scratch_failure)?.inline_bytes_max;
-    // The rest is only for the root directory.
+    // The other settings matter only for the root directory, which is in the global group.
     let settings = Genesis { inline_bytes_max, uid: 0, gid: 0, mode: 0, time: TimeNs(0), is_encrypted: false };
     let mut overlay = Overlay::new(&*state).map_err(scratch_failure)?;
     genesis(&mut overlay, group, &settings).map_err(scratch_failure)?;

@@ -1,5 +1,8 @@
 //! Loads one group's checkpoint and replays its log. Any bucket's object is as good as another's, so each that cannot be
 //! read is replaced by the next best.
+//!
+//! A *checkpoint* holds all rows of a group at one log index, and its *manifest* is the object that completes it. A
+//! *segment* holds a range of log entries. Each object is paired with the index of its bucket in `Sources::listed`.
 
 use std::pin::pin;
 
@@ -22,10 +25,13 @@ const RECORDS_AT_ONCE: usize = 1024;
 
 /// A group, as far as its backup goes.
 pub(super) struct Replayed {
+    /// Identifies the log that was replayed. A restore or a forced recovery begins a new one.
     pub lineage: Lineage,
+    /// The log index of the checkpoint that was loaded.
     pub checkpoint: u64,
+    /// The ordering state after the last replayed entry.
     pub order: OrderState,
-    /// From its last segment.
+    /// What the group's last segment says about the cluster being idle.
     pub rest: Option<Rest>,
 }
 
@@ -42,6 +48,8 @@ pub(super) async fn group(
         objects.iter().copied().filter(|(name, _)| name.checkpoint().is_some()).collect();
     manifests.sort_unstable();
     let mut first_failure = None;
+
+    // Each round loads the newest checkpoint that has not failed.
     'load: while let Some(&(manifest, source)) = manifests.last() {
         let mut order = match load(sources, (manifest, source), state, counter).await {
             Ok(order) => order,
@@ -52,6 +60,8 @@ pub(super) async fn group(
             }
         };
         let (checkpoint, mut rest) = (order.applied().0, None);
+
+        // Each round chooses, among the objects that have not failed, the segments that continue the state.
         'fetch: loop {
             let fetch = async |(name, source): (Name, usize)| {
                 ((name, source), sources.listed[source].archive.segment(name).await)
@@ -80,7 +90,8 @@ pub(super) async fn group(
     first_failure.map_or(Ok(None), Err)
 }
 
-/// Records an object's failure. One that is not its fault, such as a full scratch directory, is an error.
+/// Adds an object's failure to `damage`. A failure that is not the object's fault, such as a full scratch directory, is
+/// returned as `Err`.
 fn note(failure: Failure, damage: &mut Vec<String>) -> Result<Failure> {
     if failure.kind == ErrorKind::Other {
         return Err(failure);
@@ -89,6 +100,7 @@ fn note(failure: Failure, damage: &mut Vec<String>) -> Result<Failure> {
     Ok(failure)
 }
 
+/// Replaces `state` with a checkpoint, and returns the checkpoint's ordering state.
 async fn load(
     sources: &Sources,
     (manifest, source): (Name, usize),
@@ -104,6 +116,7 @@ async fn load(
     state.install(import).map_err(scratch_failure)
 }
 
+/// Applies the entries of a segment that `state` lacks, and compares the result with the segment's digest, if any.
 fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut OrderState, counter: &Counter) -> Result {
     let failure = |why: &dyn std::fmt::Display| {
         let advice = "restore with the version of globalfs that the nodes ran";

@@ -3,6 +3,10 @@
 //!
 //! Log indexes begin anew, so no process of the lost cluster may ever join. The last step writes the object from which
 //! nodes learn of the restore. Until then they refuse to start, and the backup is untouched, so it can be repeated.
+//!
+//! The lost cluster must really have stopped. A restore refuses to go on if a node answers, or if new objects of the
+//! backup still arrive. Restores are numbered, and each *claims* its number in the buckets, so that only one of several
+//! concurrent restores succeeds.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -78,6 +82,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     if !running.is_empty() {
         return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
     }
+
+    // The backup may name nodes that the file lacks, so ask again once it has been read.
     let rebuilt = rebuild(file, plan, progress).await?;
     let running = predecessor::answering_nodes(&rebuilt).await?;
     if !running.is_empty() {
@@ -98,6 +104,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         };
         return Err(Failure::new(ErrorKind::Damaged, problem));
     }
+
+    // Nodes that cannot be reached from here may still write their backup.
     let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
     let pause = predecessor::idle_pause(&rebuilt).await;
     if !pause.is_zero() {
@@ -106,6 +114,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     if sources.are_written(&rebuilt.lost, pause).await {
         return Err(still_running("new objects of its backup keep arriving"));
     }
+
+    // The new certificates stay in a directory of their own until the buckets are claimed.
     let (number, new_tls) = (topology.restored.unwrap_or_default(), file.tls.with_extension("unfinished"));
     let issued = issue_certificates(file, cluster, &new_tls, &plan.key_file(file));
     issued.and_then(|()| set_documents(&rebuilt)).inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
@@ -126,7 +136,10 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(successor);
         archives.push((region.name.as_str(), Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?));
     }
+
     upload(cluster, &rebuilt, &archives, number, progress).await?;
+
+    // This object completes the restore: nodes can start once it exists.
     for (_, archive) in &archives {
         archive.put_restore(number, topology).await?;
     }
@@ -143,7 +156,7 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     Ok(Restored { findings: rebuilt.findings, cluster: rebuilt.cluster, old_tls, tenants })
 }
 
-/// All restores claim the buckets in one order, so one of them gets all.
+/// Claims restore `number` in each bucket. All restores claim the buckets in the same order, so one of them gets all.
 async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Result {
     let claimant = format!("{:032x}", rand::random::<u128>());
     for (region, source) in rebuild::buckets(cluster, sources) {
@@ -154,7 +167,7 @@ async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Resul
     Ok(())
 }
 
-/// A restore that has begun later takes this one for interrupted, and wins.
+/// Fails if a later restore has begun. Such a restore assumes that this one was interrupted, and wins.
 async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64) -> Result {
     for (region, archive) in archives {
         let owner = cluster.owner_of_bucket(cluster.region(region)?)?;

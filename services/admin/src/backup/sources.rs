@@ -1,4 +1,8 @@
 //! The backup's objects in all buckets. A restored cluster is not the buckets' owner yet, so only the key vouches for them.
+//!
+//! The operator's `cluster.toml` (`file`) may be outdated. Each bucket therefore has a *record* with its own address
+//! (its *place*) and the cluster's topology, which leads to further buckets. The file may also name a *copy* of a
+//! bucket, as in a rehearsal. A copy is recognised because its record has the place of the original.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,17 +18,18 @@ use maintenance::backup::{REST_MAX, SEGMENT_INTERVAL};
 use multicast::ids::GroupId;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// A cluster that still runs writes a segment within this time, unless it rests.
+/// A cluster that still runs writes a backup segment within this time, unless it is idle.
 const QUIET_TIME: Duration = SEGMENT_INTERVAL.saturating_mul(2);
 
 /// One bucket that could be listed.
 pub(super) struct Source {
-    /// The first region that has it.
+    /// The first region that uses the bucket.
     pub region: String,
     pub config: BucketConfig,
     pub archive: Archive,
     pub record: Result<Option<BucketRecord>>,
     place: Place,
+    /// The backup's objects in the bucket when it was listed.
     names: BTreeSet<Name>,
 }
 
@@ -37,7 +42,7 @@ pub(super) struct Sources {
     listed_at: Instant,
     /// The latest restore that was completed; zero if there was none.
     pub restore: u64,
-    /// The latest one that was begun.
+    /// The latest restore that was begun.
     pub restore_begun: u64,
 }
 
@@ -81,12 +86,12 @@ impl Sources {
         Ok(sources)
     }
 
-    /// Lists the further buckets of a topology. False if it has none.
+    /// Lists the buckets of a topology that have not been tried yet. Returns false if there are none.
     pub async fn follow(&mut self, file: &Cluster, topology: &Topology) -> Result<bool> {
         let cluster = file.clone().with_topology(topology);
         let further = self.untried(cluster.regions.iter().filter(|region| region.lost.is_none()));
         let Some(unnamed) = further.first() else { return Ok(false) };
-        // This may be a rehearsal, and that bucket in use by the real cluster.
+        // If the file names a copy, this may be a rehearsal, and the real cluster may still use the unnamed bucket.
         if let Some(copy) = self.listed.iter().find(|source| source.original(&cluster).is_some()) {
             let problem = format!(
                 "{0} names a copy of the bucket of region {1}, but not the bucket of region {2}, which the cluster has \
@@ -111,6 +116,7 @@ impl Sources {
         chosen.filter(|region| places.insert(place_of(&region.bucket))).collect()
     }
 
+    /// Lists the buckets of these regions, and files each as listed or as unreachable.
     async fn add(&mut self, regions: Vec<&Region>) {
         let read = async |region: &Region| {
             let (bucket, listing) = list(&region.bucket).await?;
@@ -135,6 +141,7 @@ impl Sources {
         self.listed_at = Instant::now();
     }
 
+    /// Parses an object's name, and raises `restore` and `restore_begun` to what the name proves.
     fn note(&mut self, name: &str) -> Option<Name> {
         let (object, completed) = (Name::parse(name), names::restore_number(name).unwrap_or_default());
         // Only running nodes write segments. `backup off` may have deleted the object that completed their restore.
@@ -167,7 +174,7 @@ impl Sources {
         all.filter(move |(name, _)| name.group == group && name.lineage.restore == self.restore)
     }
 
-    /// Those of the group's latest log that has a checkpoint.
+    /// The objects of the group's latest log that has a checkpoint.
     pub fn of_group(&self, group: GroupId) -> Vec<(Name, usize)> {
         let lineage = self.objects(group).filter_map(|(name, _)| name.checkpoint().map(|_| name.lineage)).max();
         self.objects(group).filter(|(name, _)| Some(name.lineage) == lineage).collect()
@@ -178,7 +185,7 @@ impl Sources {
         self.objects(group).filter_map(|(name, _)| Some((name.lineage, name.entries()?.1))).max()
     }
 
-    /// Whether none of the buckets with a backup is the one to which that was written.
+    /// Whether every bucket that holds a backup is a copy of the bucket to which the backup was written.
     pub fn are_all_copies(&self, cluster: &Cluster) -> bool {
         self.listed.iter().filter(|source| !source.names.is_empty()).all(|source| source.original(cluster).is_some())
     }
@@ -187,6 +194,8 @@ impl Sources {
     /// that writes its backup to the originals.
     pub async fn are_written(&self, cluster: &Cluster, pause: Duration) -> bool {
         let is_genuine = |source: &Source| matches!(source.record, Ok(Some(_))) && source.original(cluster).is_none();
+
+        // The originals of copies are watched only if some listed bucket is itself an original.
         let originals = self.listed.iter().filter(|_| self.listed.iter().any(is_genuine));
         let grows = async |config: &BucketConfig, before: &BTreeSet<Name>| {
             list_objects(config).await.is_ok_and(|now| !now.is_subset(before))

@@ -1,4 +1,6 @@
 //! The topology and the configuration of the cluster that a restore founds.
+//!
+//! `file` is the operator's `cluster.toml`, `old` is the topology in the backup, and `number` is the restore's number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -38,7 +40,7 @@ pub(super) fn topology(
             // The buckets may have been copied elsewhere.
             entry.bucket = portable(base, &region.bucket);
         }
-        // Its new nodes have nothing to do with those that were given up.
+        // A lost region is in use again if the file gives it nodes: they are not the nodes that were given up.
         entry.lost.take_if(|_| !entry.removed && file.nodes.iter().any(|node| node.region == region.name));
         entry.closing = false;
         // The file may be older than the region's removal.
@@ -46,6 +48,7 @@ pub(super) fn topology(
             node.removed = true;
         }
     }
+
     let present: Vec<_> = next.nodes.iter().filter(|node| !node.removed).collect();
     let Some(first) = present.first() else {
         let problem =
@@ -62,6 +65,9 @@ pub(super) fn topology(
         let of_file = file.group(&group.name).map(|own| own.voters.clone()).unwrap_or_default();
         let edited = Some(&of_file).filter(|own| **own != group.voters);
         let is_whole = |names: &&Vec<String>| !names.is_empty() && names.iter().all(is_present);
+
+        // Take the first list whose nodes are all present: the file's voters if the operator has edited them, then the
+        // group's last voters, then the file's unedited ones.
         let mut voters = edited.into_iter().chain([&last, &of_file]).find(is_whole).cloned().unwrap_or_else(|| {
             // The group should stay in its region, and with as many of its voters as are left.
             let left: Vec<String> = last.iter().filter(|name| is_present(name)).cloned().collect();

@@ -1,4 +1,9 @@
-//! Chooses the moment of a restore, and names all that the groups' backups lack or lose by it.
+//! Chooses the moment of a restore, and describes the losses that follow from the groups' backups and from that choice.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. It is *closed* in a group once nothing
+//! more can execute at it. The groups' backups end at different moments, so a restore normally takes the latest moment
+//! that all have closed. A group that is far behind does not hold the others back: it is *stalled* if its backup ends
+//! early, and *stuck* if it was waiting for another group to finish an update.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,7 +26,7 @@ use super::sources::Sources;
 pub(super) struct Groups<'a> {
     pub cluster: &'a Cluster,
     pub states: &'a BTreeMap<GroupId, ScratchState>,
-    /// Those that have a checkpoint, among them the global one.
+    /// The groups that have a checkpoint, among them the global one.
     pub replayed: &'a BTreeMap<GroupId, Replayed>,
 }
 
@@ -30,12 +35,13 @@ pub(super) struct Choice {
     pub target: Target,
     /// The last moment of each group, if they do not all reach the target's.
     pub uneven_ends: Option<BTreeMap<GroupId, Moment>>,
-    /// In that case the last moment that all have, if they still keep it.
+    /// If a group is stalled or stuck: the last moment that all groups have, if they still keep it.
     pub common: Option<Moment>,
 }
 
 impl Groups<'_> {
-    /// The time of a state. The calendar lacks those before the window, and after the global group's backup.
+    /// The wall-clock time of a moment, from the global group's calendar. The calendar lacks the moments before the
+    /// history window and after that group's backup; for those, the moment's own second is used.
     pub fn time(&self, moment: Moment) -> TimeNs {
         let is_in_calendar = moment <= self.replayed[&GroupId::GLOBAL].order.moment();
         let time = backup::time_of(&self.states[&GroupId::GLOBAL], moment).ok().flatten().filter(|_| is_in_calendar);
@@ -107,10 +113,11 @@ impl Groups<'_> {
             let limits = self.states.iter().map(|(id, state)| (*id, (state, limit(id)))).collect();
             match Target::choose(&limits).map_err(scratch_failure)? {
                 Some(target) => break target,
-                // The others' history begins later.
+                // The other groups' history begins after the oldest group's end, so try again without that limit.
                 None => _ = fates.insert(oldest, Fate::Stalled),
             }
         };
+
         let shown = |moment| format_time(self.time(moment).0);
         for (id, end) in &ends {
             let (name, discarded) = (self.cluster.group_name(*id), self.seconds(target.moment, end.last));
@@ -133,6 +140,7 @@ impl Groups<'_> {
                 Fate::Whole => {}
             }
         }
+
         let is_even = fates.values().all(|fate| *fate == Fate::Whole);
         let closed = |id: &GroupId| ends.get(id).map_or(Moment::MAX, |end| end.closed);
         let common = Target::choose(&self.states.iter().map(|(id, state)| (*id, (state, closed(id)))).collect());

@@ -26,7 +26,7 @@ pub(crate) async fn group_regions(client: &Client, group: GroupId) -> Result<Vec
     Ok(status.and_then(|status| status.policy).unwrap_or_default().regions)
 }
 
-/// The same, or `None` if no policy was ever set.
+/// The regions of a group's policy, or `None` if no policy was ever set.
 async fn stored_regions(client: &Client, group: &Group) -> Result<Option<Vec<u16>>> {
     Ok(copies(client, group).await?.policy.map(|policy| policy.regions))
 }

@@ -61,6 +61,8 @@ pub async fn run<'a>(
         let command = Unfinished::new(client, progress, CommandKind::Data, &words.join(" "), &words).await;
         let command =
             command.option(reads_content, &["--content"]).option(true, &["--from", &findings.next_shard.to_string()]);
+
+        // Keeps the recorded `--from` up to date, so that a repeated command resumes at that shard.
         let note = |findings: &Findings| {
             if let Some(shard) = command.record.borrow_mut().words.last_mut() {
                 *shard = findings.next_shard.min(SHARDS - 1).to_string();
@@ -78,6 +80,7 @@ pub async fn run<'a>(
     Ok(all)
 }
 
+/// Adds to each finding the paths of the files that use its blob.
 async fn name_files(operator: &Operator<'_>, client_options: &ClientOptions, all: &mut [Scrubbed<'_>]) {
     let named = all.iter_mut().flat_map(|one| &mut one.findings.named).filter(|finding| finding.kind != "unknown");
     let named: Vec<(BlobId, &mut Finding)> =

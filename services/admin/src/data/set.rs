@@ -1,4 +1,11 @@
 //! Sets the policy of whole groups, or of a tree's inodes.
+//!
+//! A data *policy* names the regions that keep a copy of each blob. A group has a policy, and an inode may add its own.
+//! Only an inode's policy has `sync`, the number of other regions for which `close` and `fsync` wait.
+//!
+//! A path *stands for whole groups* (`is_whole`) if it is the root, or the top of a tree that is placed on a group.
+//! Then the groups' policies change. For any other path, the policy of each inode at and below it changes. A *unit* is
+//! a directory that a *rule* of `place auto` has placed in its creator's region.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -72,6 +79,7 @@ impl Change {
         regions
     }
 
+    /// The regions of a policy after this change.
     fn of_group(&self, old: &[u16]) -> Vec<u16> {
         match self {
             Change::Replace { regions, .. } => regions.iter().copied().collect(),
@@ -82,8 +90,8 @@ impl Change {
         }
     }
 
-    /// Where the path stands for whole groups, inodes need a policy only to carry `sync`. Any other would outlive the
-    /// group's.
+    /// An inode's own policy after this change. Where the path stands for whole groups, inodes need a policy only to
+    /// hold `sync`. Any other policy of theirs would stay in force after the group's has changed again.
     fn of_inode(&self, old: &InodePolicy, is_whole: bool) -> InodePolicy {
         let regions = self.of_group(&old.regions);
         match self {
@@ -182,6 +190,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let own = change.of_inode(&old, is_whole);
     let enforcer = &Enforcer { client, cluster, progress };
     let intent = enforcer.change(path).await?.intent();
+
+    // For whole groups, the inodes are visited only if they have policies of their own, or are to get some.
     let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
     // A tree may reach into any group.
     for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
@@ -190,6 +200,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
+
+    // With `sync`, the regions that writers wait for need replicas of these groups.
     let mut concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
     let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
     if sync > 0 {
@@ -250,6 +262,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     })
 }
 
+/// Prepares the registry's record of this command, with the arguments that repeat it after an interruption.
 async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<'_>, top: &Attr) -> Unfinished<'a> {
     let lists = [("--regions", plan.regions), ("--add", plan.add), ("--remove", plan.remove)];
     let command =
@@ -302,8 +315,9 @@ async fn set_groups(
     Ok(policies)
 }
 
-/// Units live in other groups than their rule's directory, and are to have that one's regions. So its tree gets as its
-/// own those that its group gains, and those that a group of its units is about to lose.
+/// Units live in other groups than their rule's directory, but are to have the same regions as that directory. So the
+/// directory's tree gets regions in its inodes' own policies: `new` if `group` is the directory's group, and those of
+/// its group's regions that are in `lost` if `group` holds its units. `named` is the path that the command was given.
 async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &[u16], lost: &[u16]) -> Result {
     let client = enforcer.client;
     for rule in &enforcer.cluster.rules {
@@ -393,7 +407,7 @@ async fn other_trees(client: &Client, path: &str, group: &Group) -> Option<Vec<S
     Some(others.map(|one| one.path).collect())
 }
 
-/// Returns the number of different buckets.
+/// Fails if `regions` lack the buckets or the replicas that `sync` needs. Returns the number of their distinct buckets.
 async fn check_sync(
     client: &Client,
     cluster: &Cluster,

@@ -24,6 +24,8 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
     }
+
+    // A removed region's blobs may be in any bucket, so they are all known only if every bucket was listed.
     if missing.is_empty() {
         cluster.removed_regions.iter().for_each(|region| scan.finish_origin(region.number));
     }

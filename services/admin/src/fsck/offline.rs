@@ -68,6 +68,7 @@ pub fn check_offline(
     Ok(report)
 }
 
+/// Checks each replica in itself, and then the groups against each other and against the buckets.
 fn scan(
     cluster: &Cluster,
     replicas: &[(&str, StoppedReplica)],
@@ -79,6 +80,8 @@ fn scan(
     counter.set_total(replicas.iter().map(|(_, replica)| replica.standing.rows).sum());
     let scan = std::sync::Mutex::new(Scan::new(cluster));
     let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);
+
+    // In each group, the most advanced sound replica supplies the facts for the checks across groups.
     let mut newest: BTreeMap<GroupId, (&str, &StoppedReplica)> = BTreeMap::new();
     for (node, replica) in replicas.iter().filter(|(_, replica)| replica.quarantine.is_none()) {
         let known = newest.get(&replica.group).map(|(_, known)| known.standing.index);
@@ -112,6 +115,7 @@ fn scan(
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
         report.missing.push(format!("group {}: no replica is on this machine", group.name));
     }
+
     let is_certain = scan.is_of_one_moment();
     let scanned = scan.conclude()?;
     (report.groups, report.buckets) = (scanned.groups, scanned.buckets);

@@ -29,6 +29,7 @@ use super::scan::Scan;
 use super::{buckets, tree};
 use crate::operator::Operator;
 
+/// A violation that this many scans have found is reported even without a consistent cut.
 const SCANS_MAX: u32 = 5;
 /// Pause between scans.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -89,7 +90,9 @@ pub(super) struct Check<'a> {
 struct Job<'a> {
     group: GroupId,
     node: &'a Node,
+    /// This replica supplies its group's facts for the checks across groups. The others are only checked in themselves.
     facts: bool,
+    /// Limits the concurrent inspections on `node`.
     permits: Arc<Semaphore>,
 }
 
@@ -103,6 +106,9 @@ impl Check<'_> {
         let hosted = statuses.values().flat_map(|status| &status.groups).map(|replica| GroupId(replica.group));
         collect::check_known(self.cluster, hosted)?;
         self.check_replicas(&statuses, report);
+
+        // A violation may only reflect an update in progress, so scan again until a scan is a consistent cut
+        // (`certain`) or no violation is left.
         let mut first = Report::default();
         let (mut certain, mut scanned) = self.scan(&statuses, &mut first).await?;
         report.scans = 1;
@@ -121,6 +127,7 @@ impl Check<'_> {
             later.problems.retain(|problem| !first.problems.contains(problem));
             first.problems.extend(later.problems);
         }
+
         first.missing.sort();
         first.missing.dedup();
         report.missing.extend(first.missing);
@@ -171,6 +178,7 @@ impl Check<'_> {
         let unfinished_ms_max = u64::try_from(self.plan.unfinished_max.as_millis()).unwrap_or(u64::MAX);
         for group in &self.cluster.groups {
             let replicas = || replicas(statuses, group.id);
+            // For each log index and each digest at that index, the nodes that report the digest.
             let mut digests: BTreeMap<u64, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
             for (node, replica) in replicas() {
                 if let Some(why) = &replica.quarantine {
@@ -308,6 +316,8 @@ impl Check<'_> {
         let orphans: Vec<BlobId> = report.buckets.iter().flat_map(|bucket| bucket.orphans.clone()).collect();
         let with_orphans = report.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()).count();
         let of_replicas = report.problems.iter().filter(|problem| !problem.on.is_empty()).count();
+
+        // Each bucket with unreferenced blobs counts as one problem, so this means that there are other kinds.
         if with_orphans + of_replicas < report.problems.len() {
             let others = "only blobs that nothing refers to, replicas that differ from their groups, and names that \
                           disagree with their inodes can be repaired by this command; see docs/troubleshooting.md for \
@@ -330,6 +340,7 @@ impl Check<'_> {
             report.repairs.push(format!("--repair --yes would delete {} blobs that nothing refers to", orphans.len()));
             return Ok(());
         }
+
         let deleter = Deleter::tool(self.cluster, self.client_options.clone(), runtime);
         let mut deleted = 0;
         for batch in orphans.chunks(DELETE_BATCH) {

@@ -87,6 +87,7 @@ impl Check<'_> {
         self.await_copy(group, node).await
     }
 
+    /// Waits until the state transfer has made the replica on `node` a follower again.
     async fn await_copy(&self, group: &Group, node: &Node) -> Result<bool, String> {
         let until = Instant::now() + COPY_TIMEOUT;
         let counter = self.progress.count("%");
@@ -131,6 +132,8 @@ fn may_be_rebuilt(
             leads.name
         ));
     }
+
+    // The other voters that are healthy and nearly up to date must form a quorum.
     let can_stand_in = |voter: &&u32| {
         let found = replicas(statuses, group.id).find(|(status, _)| status.node == **voter);
         let lag = best.lag.get(*voter).copied().unwrap_or_default();

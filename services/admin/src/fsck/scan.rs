@@ -1,4 +1,7 @@
 //! One pass over all groups and buckets.
+//!
+//! Every replica is checked in itself. One replica of each group also supplies *facts*: what the checks across groups
+//! and buckets need to know of its rows. Those checks run at the end, in `Scan::conclude`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +22,15 @@ const PATHS_MAX: usize = 1000;
 /// Accumulates the findings of one pass.
 pub struct Scan<'c> {
     cluster: &'c Cluster,
+    /// Collects the facts for the checks across groups and buckets.
     cross: CrossCheck<Spill>,
     /// Per group: the node whose replica supplied the facts, and that replica's position.
     taken: BTreeMap<GroupId, (String, StatePosition)>,
+    /// Per group: the number of rows of the replica that supplies the facts.
     rows: BTreeMap<GroupId, u64>,
     /// Violations within a group, each with the nodes whose replicas show it.
     wrong: BTreeMap<Violation, Vec<String>>,
+    /// The buckets that were listed completely.
     stored: Vec<BucketSummary>,
 }
 
@@ -41,7 +47,8 @@ impl<'c> Scan<'c> {
         }
     }
 
-    /// Records an item from a node's replica. `facts` must be true for only one replica per group.
+    /// Records an item from a node's replica. `facts` says that this replica supplies its group's facts, and must be
+    /// true for only one replica per group. Of the other replicas, only violations are kept.
     pub fn see(
         &mut self,
         group: GroupId,
@@ -60,7 +67,7 @@ impl<'c> Scan<'c> {
         Ok(())
     }
 
-    /// Marks a group's facts as complete.
+    /// Marks a group's facts as complete. `standing` is the log position of the state that they came from.
     pub fn finish_group(&mut self, group: GroupId, node: &str, standing: StatePosition) {
         self.taken.insert(group, (node.to_owned(), standing));
     }

@@ -1,4 +1,8 @@
 //! Creates and deletes groups.
+//!
+//! Both are changes of the topology. A new group begins with one voter, its *founder*, and gets the others by changes
+//! of membership. A group that is to be deleted is first marked as *closing*, so that nothing more is placed on it. It
+//! is then marked as removed if it is empty, and opened again if not.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,6 +73,7 @@ pub async fn found(
         .iter_mut()
         .find(|known| known.name == name)
     {
+        // An earlier run has added the group: resume.
         Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
             // An interrupted deletion may have left the group closing.
             known.closing = false;
@@ -95,6 +100,7 @@ pub async fn found(
             operator.await_member(group, node, TargetRole::Voter).await?;
         }
     }
+
     data::inherit(operator.client, &cluster, group).await?;
     history::inherit(operator.client, group).await?;
     backup::await_first(operator.client, &cluster, operator.progress).await?;
@@ -102,7 +108,7 @@ pub async fn found(
     for (group, node) in &completion.added {
         operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
     }
-    // The group works without them.
+    // The group works without the missing learners.
     if let Some(problem) = completion.problem {
         operator.progress.warn(problem);
     }
@@ -139,6 +145,8 @@ async fn close(operator: &Operator<'_>, file: &Cluster, group: &Group, check: im
         };
         topology::change(operator.client, file, mark).await
     };
+
+    // Mark the group as closing. Clients may go on placing directories there by a rule until they learn of that.
     if mark(true, false).await?.rules.iter().any(|rule| rule.groups.values().any(|name| *name == group.name)) {
         rules::await_clients(operator.progress).await;
     }
@@ -149,6 +157,7 @@ async fn close(operator: &Operator<'_>, file: &Cluster, group: &Group, check: im
     mark(false, true).await.map(drop)
 }
 
+/// Repairs the quotas, and waits a limited time for the running nodes to delete their replicas of the group.
 async fn await_deletion(operator: &Operator<'_>, remaining: &Cluster, group: &Group) {
     operator.client.forget_groups(&[group.id]);
     quota::repair_or_warn(operator.client, remaining, operator.progress).await;
@@ -173,7 +182,7 @@ async fn await_deletion(operator: &Operator<'_>, remaining: &Cluster, group: &Gr
 async fn move_linked(operator: &Operator<'_>, files: Vec<NamedInode>) -> Result<u64> {
     let mut by_target: BTreeMap<GroupId, Vec<NamedInode>> = BTreeMap::new();
     for file in files {
-        // One of `place set --survive` must stay what it is.
+        // A file with a name in a tree of `place set --survive` must go on surviving, so prefer that tree's group.
         let survives =
             |id: &GroupId| operator.cluster.groups.iter().any(|one| one.id == *id && !one.survives.is_empty());
         if let Some(target) = file.names.iter().map(|(dir, _)| dir.home).max_by_key(survives) {
@@ -204,6 +213,8 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
     let until = Instant::now() + RELEASE_TIMEOUT;
     let usage = loop {
         let mut usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
+
+        // Stop if the group is empty, or has more than hard-linked and removed files, which alone can still go away.
         if usage.count == 0 || usage.linked_count + usage.nameless_count < usage.count {
             break usage;
         }

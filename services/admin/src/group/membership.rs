@@ -1,4 +1,7 @@
 //! Changes a running group's members, one at a time.
+//!
+//! The *planner* is the servers' task that chooses the members of groups. `Operator::pin` takes a group from it, so
+//! that it does not undo the operator's change.
 
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -10,7 +13,7 @@ use crate::operator::{Operator, TargetRole};
 
 /// Adds a member and, if `waits`, waits until it has caught up.
 pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: TargetRole, waits: bool) -> Result {
-    // Before the group is taken from the planner.
+    // This check comes first, so that a refusal leaves the group with the planner.
     operator.check_old_replica(group, node.id).await?;
 
     match wanted {
@@ -24,7 +27,8 @@ pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: Ta
     Ok(())
 }
 
-/// The judge is asked again if another change comes first: two new voters together may give one region the majority.
+/// Adds a voter once the operator has confirmed the promises that this breaks. They are checked again if another change
+/// comes first: two new voters together may give one region the majority.
 async fn add_voter(operator: &Operator<'_>, group: &Group, node: &Node) -> Result {
     let region = operator.cluster.region_number(&node.region);
     let join = |members: &mut Vec<Member>| {

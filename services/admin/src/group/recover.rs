@@ -118,6 +118,8 @@ fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) ->
     found.cloned().ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
 }
 
+/// The members that stay in the group: the `named` ones, or else those that answer with the incarnation that the
+/// survivor knows.
 fn keep<'a>(
     operator: &Operator<'a>,
     named: &[String],
@@ -152,6 +154,7 @@ fn keep<'a>(
     Ok(keep)
 }
 
+/// Describes what the recovery may lose, and names any replica whose log is more advanced than the survivor's.
 fn warning(
     operator: &Operator<'_>,
     group: &Group,

@@ -1,4 +1,7 @@
 //! Makes a group skip a log entry that none of its replicas can execute.
+//!
+//! A replica *halts* at an entry that it cannot execute. The skip is requested from the halted voter with the most
+//! advanced log. It is refused if any replica that answers has executed the entry.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Lists the differences between two states, and the trash.
+//!
+//! The *trash* is not stored. It is computed from the removals within the *window*, the recent time of which history
+//! keeps every *moment* (a consistent state of all groups). The removals of one `rm -r` are folded into one item, with
+//! a second from which the whole tree can be restored.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,7 +21,8 @@ use multicast::Moment;
 use super::past::Past;
 use super::{of_group, snapshots};
 
-/// Removals below a directory count as part of its own if no longer pause lies between them.
+/// Removals below a directory count as part of the directory's removal while the pauses between them are at most this
+/// long.
 const PAUSE_SECONDS_MAX: u32 = 10;
 /// The window slides while the trash is read, so further attempts leave out this much of its beginning.
 const MARGINS_SECONDS: [u64; 4] = [0, 5, 60, 1800];
@@ -105,6 +110,8 @@ pub async fn trash(
     // No path is known without the global group, so the reads wait for that.
     silent.retain(|name| *name != cluster.group_name(GroupId::GLOBAL));
     let without = Vec::from_iter(cluster.groups.iter().filter(|one| silent.contains(&one.name)).map(|one| one.id));
+
+    // `ESTALE` means that `from` has left the window during the read.
     for margin in MARGINS_SECONDS {
         let horizon = of_group(client, GroupId::GLOBAL).await?.retention.horizon;
         let from = horizon.next().after_seconds(margin).max(wanted).min(to);
@@ -132,9 +139,12 @@ async fn second_before(client: &Client, moment: Moment) -> Result<u32> {
     let is_before = async |second: u32| {
         Ok::<_, Failure>(match resolve(client, Bookmark::Second(second)).await? {
             Ok(state) => state < moment,
+            // `StaleHandle` means that the second lies before the window.
             Err(error) => error == OpError::Errno(outcome::Errno::StaleHandle),
         })
     };
+
+    // Try the moment's own second, then search by bisection.
     let (mut first, mut last) = (0, u32::try_from(moment.second()).unwrap_or(u32::MAX));
     if is_before(last).await? {
         return Ok(last);
@@ -146,7 +156,8 @@ async fn second_before(client: &Client, moment: Moment) -> Result<u32> {
     Ok(first)
 }
 
-/// True if the earlier of two states of a directory has all that the later one has.
+/// True if nothing but removals happened below `dir` between two seconds, so that the earlier state has all that the
+/// later one has. `without` lists the groups that do not answer.
 async fn has_only_lost_names(
     client: &Client,
     dir: &Bytes,
@@ -161,7 +172,8 @@ async fn has_only_lost_names(
         for change in client.changes(&dir, (from, to), without, &|| counter.advance(1)).await? {
             let is_removal = match (change.kind, change.file_kind) {
                 (ChangeKind::Removed, _) => true,
-                // A removal changes its directory's time.
+                // A removal changes its directory's time, so compare the other attributes. Reading them could need a
+                // group that does not answer, so they count as unchanged if there is such a group.
                 (ChangeKind::Attributes, FileKind::Directory) => {
                     let path = [&dir[..], b"/", &change.path].concat();
                     !without.is_empty() || settings(client, &path, from).await? == settings(client, &path, to).await?
@@ -191,12 +203,17 @@ async fn settings(client: &Client, path: &[u8], moment: Moment) -> fs_client::Re
     Ok(Some((dir.mode, dir.uid, dir.gid, xattrs)))
 }
 
-/// Makes one entry of each `rm -r`. The removals are the newest first, and a directory goes after its entries. Its entry
-/// reaches back to an earlier second only if `is_continued` from that one to its own: else it would lack later work.
+/// Folds the removals of each `rm -r` into one `Trashed` item. `removals` is sorted newest first, so a directory comes
+/// before the names that were removed from it.
+///
+/// A directory's item absorbs a removal of an earlier second, and then takes that second, only if the pause is short
+/// and `is_continued` confirms that nothing but removals happened in between. Otherwise a restore from the earlier
+/// second would lack the work done since.
 async fn fold(
     removals: Vec<(u32, Removal)>,
     is_continued: impl AsyncFn(&Bytes, (u32, u32)) -> Result<bool>,
 ) -> Result<Vec<Trashed>> {
+    // `dirs` maps each removed directory that can still absorb removals to the index of its item in `all`.
     let (mut all, mut dirs) = (Vec::<Trashed>::new(), BTreeMap::<Bytes, usize>::new());
     for (second, Removal { path, file_kind, bytes, .. }) in removals {
         let mut whole = None;

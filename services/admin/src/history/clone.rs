@@ -4,6 +4,10 @@
 //! where directories of the target stay (`replaced.rs`) is it built in place (`in_place.rs`). The staging directory's
 //! name follows from the target's, so a repeated command removes what an interrupted one has left. A lock keeps two
 //! running commands apart.
+//!
+//! A *moment* names one consistent state of all groups. Unless the user names a snapshot, a temporary one *pins* the
+//! source's moment while the copy is built. A *site* is a directory of the target that stays, and whose contents are
+//! replaced in place.
 
 mod checks;
 mod parents;
@@ -86,6 +90,8 @@ pub struct Report {
 /// Makes the copy. Until it is complete, the target is unchanged.
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
     let mut tried = None;
+
+    // A restore whose parent directories are gone copies the first missing one, with only the way to the target in it.
     while plan.source == plan.target
         && plan.state.is_some()
         && !plan.as_subvolume
@@ -101,6 +107,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     run_along(client, cluster, plan, &[], progress).await
 }
 
+/// Runs the command under the target's lock. If `way` is not empty, only the path of those names below the source is
+/// copied, with all below its end.
 async fn run_along(
     client: &Client,
     cluster: &Cluster,
@@ -134,6 +142,8 @@ async fn run_along(
             tokio::time::sleep(LOCK_PAUSE).await;
         }
     }
+
+    // Record the command line that repeats this command after an interruption.
     let [source, target] = [plan.source, plan.target].map(|path| {
         way.iter()
             .fold(path.to_string_lossy().into_owned(), |path, name| format!("{path}/{}", String::from_utf8_lossy(name)))
@@ -155,7 +165,7 @@ async fn run_along(
         command.option(plan.existing != Existing::Refuse, &["--replace"]).option(plan.as_subvolume, &["--subvolume"]);
     let copied = job.run(&command).await;
     if !is_unavailable(&copied) {
-        // Otherwise the end of the session releases it.
+        // After an outage, the end of the session releases the lock.
         let _ = job.lock(None).await;
     }
     copied
@@ -172,8 +182,9 @@ struct Job<'a> {
     /// The target's directory.
     dir: NodeRef,
     is_in_subvolume: bool,
-    /// Set if that is in a tree of `place set --survive`.
+    /// The group of the tree of `place set --survive` that contains `dir`, if there is one.
     surviving_group: Option<GroupId>,
+    /// The target's name in `dir`.
     name: Bytes,
     /// Identifies the target among all names.
     hash: u64,
@@ -273,7 +284,8 @@ impl Job<'_> {
         moment_of(client, name).await
     }
 
-    /// Also returns the name of the snapshot that has `old`.
+    /// Copies the source over `old`, the existing target if any. Also returns the name of the snapshot that keeps
+    /// `old`.
     async fn copy(&self, past: Past<'_>, old: Option<&Attr>) -> Result<(Totals, Option<String>)> {
         let source = self.find_source(past, old).await?;
         let replaced = match old {
@@ -299,7 +311,8 @@ impl Job<'_> {
         copied
     }
 
-    /// Below the level of the registry: where a copy is to outlive any region, it moves on after it has got its name.
+    /// For clusters whose level has no registry yet: moves a copy that is to outlive any region to its surviving group,
+    /// after the copy has got its name.
     async fn keep_surviving(&self, replaced: &Replaced) -> Result {
         let Job { client, cluster, .. } = *self;
         let around = self.surviving_group.map(|group| (self.plan.target.to_owned(), group));
@@ -324,6 +337,7 @@ impl Job<'_> {
         Ok(())
     }
 
+    /// Builds the copy in the staging directory, and publishes it by a rename or, if the target exists, by an exchange.
     async fn copy_beside(
         &self,
         past: Past<'_>,
@@ -360,6 +374,8 @@ impl Job<'_> {
         published.map(|()| (totals, undo)).map_err(|errno| self.failure(errno.into()))
     }
 
+    /// Builds a copy in a staging directory inside each site, and then exchanges the sites' contents one site at a
+    /// time.
     async fn copy_in_place<'a>(
         &self,
         past: Past<'a>,
@@ -418,12 +434,13 @@ impl Job<'_> {
         Ok((totals, undo))
     }
 
-    /// The session may have expired while this process was stopped.
+    /// Fails if another command has the lock: the session may have expired while this process was stopped.
     async fn check_lock(&self) -> Result {
         if self.lock(Some(LockKind::Write)).await? { Ok(()) } else { Err(self.failure(Errno::ESTALE.into())) }
     }
 
-    /// Names the snapshot at once, because the command may be killed before it can report.
+    /// Takes the snapshot that keeps what is replaced. Tells the user its name at once, because the command may be
+    /// killed before it can report.
     async fn keep_for_undo(&self, replaced: &Replaced) -> Result<Option<String>> {
         if self.plan.existing != Existing::Replace {
             return Ok(None);
@@ -489,7 +506,8 @@ impl Job<'_> {
         Failure::new(ErrorKind::Conflict, problem)
     }
 
-    /// The staging directory goes last, because it tells the next run that something is left.
+    /// Removes the temporary snapshot and the staging directory. The directory goes last, because it tells the next run
+    /// that something is left.
     async fn clean_up(&self) {
         let Job { client, plan, progress, .. } = *self;
         let name = self.snapshot();
@@ -508,7 +526,7 @@ impl Job<'_> {
         }
     }
 
-    /// Removes the one beside the target, and first lowers the quotas that are noted in it.
+    /// Removes the staging directory beside the target, and first lowers the quotas that are noted in it.
     async fn remove_staging_dir(&self) -> fs_client::Result<()> {
         let Job { client, dir, .. } = *self;
         match client.fs().names().lookup(dir, &self.staging_dir()).await {
@@ -518,7 +536,7 @@ impl Job<'_> {
         Ok(remove_tree(client, dir, &self.staging_dir(), &self.progress.count("old entries")).await?)
     }
 
-    /// Removes those in the sites.
+    /// Removes the staging directories in the sites.
     async fn clear(&self, sites: &[Site<'_>]) {
         let counter = self.progress.count("old entries");
         if let Err(error) = in_place::clear(self.client, sites, &self.staging_dir(), &counter).await {
