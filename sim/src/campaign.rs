@@ -1,4 +1,4 @@
-//! Many seeds: a few threads, each playing whole runs; results in any order, a summary at the end.
+//! Runs many seeds on a few threads, each of which plays whole runs. Results arrive in any order, and are summed up.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -68,11 +68,11 @@ pub struct Summary {
     pub changes: u64,
     /// Disks that were replaced by empty ones.
     pub disks: u64,
-    /// Copies of states put in place.
+    /// State transfers that were installed.
     pub copies: u64,
     /// Runs in which an operator has forced a group.
     pub forced: u64,
-    /// Those in which that has lost applied entries. Their histories are not searched.
+    /// Runs in which forcing has lost applied entries. Their histories are not searched.
     pub forced_with_loss: u64,
     /// Histories of clients that the black-box search has decided as a whole.
     pub histories_searched: u64,
@@ -84,7 +84,7 @@ pub struct Summary {
     pub simulated_hours: f64,
     /// Real time.
     pub wall_seconds: f64,
-    /// Virtual hours in an hour.
+    /// Virtual hours per hour of real time.
     pub simulated_hours_per_hour: f64,
 }
 

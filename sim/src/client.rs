@@ -26,7 +26,7 @@ const SILENCE_MAX_MS: u64 = 3_000;
 /// A connection to one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Connection {
-    /// Tells it from earlier ones.
+    /// Distinguishes this connection from earlier ones to the same node.
     pub number: u64,
     /// The node has answered.
     pub up: bool,
@@ -91,11 +91,11 @@ pub struct Client {
     pub requests: BTreeMap<u64, InFlight>,
     /// The next request's number.
     pub next_request: u64,
-    /// Asks under way.
+    /// The *asks* under way: the reads and updates that the applications wait for.
     pub pending: BTreeMap<AskId, Pending>,
     /// The next blob's number.
     pub next_blob: u64,
-    /// Operations that it will still begin.
+    /// The number of operations that the client will still begin.
     pub left: u64,
     /// Requests of its applications, and their answers.
     pub task_queue: Rc<RefCell<TaskQueue>>,

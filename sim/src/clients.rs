@@ -1,4 +1,7 @@
 //! Drives the clients' applications and their calls, and records for the checkers what they asked and saw.
+//!
+//! An *ask* is a request of an application's task. Reads and updates that need a node become *calls*, which make
+//! *attempts* under the production retry rules. All other asks are answered at once.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use crate::task_queue::{Answer, Ask, AskId};
 use crate::world::{Event, World};
 
 impl World {
-    /// A client begins an operation, and thinks about the next.
+    /// A client begins an operation if it has room for one, and schedules the next after a think time.
     pub(crate) fn begin(&mut self, number: usize) {
         let mix = self.options.mix.clone();
         let client = &mut self.clients[number];
@@ -39,6 +42,7 @@ impl World {
 
     /// The collector looks at one group's garbage.
     pub(crate) fn collect(&mut self, group: GroupId) {
+        // The last client is the collector.
         let number = self.clients.len() - 1;
         if self.clients[..number].iter().all(crate::client::Client::is_done) && !self.faulty {
             return;

@@ -1,4 +1,5 @@
-//! The promises about copies.
+//! The invariants on copies of blobs: every referenced blob is in some bucket, every region that a policy names has a
+//! stored or pending copy, and in the end all copies are made and all garbage is collected.
 
 use metadata::MemStore;
 use metadata::rows::compaction;
@@ -12,7 +13,7 @@ use super::groups::{held, live};
 use super::{BucketBug, Checked, GROUPS, REGIONS, World};
 
 impl World {
-    /// After each event.
+    /// Checks the invariants that must hold after each event.
     pub(super) fn check(&self) -> Checked {
         for group in GROUPS {
             let policy =
@@ -46,6 +47,8 @@ impl World {
         }
     }
 
+    /// Compares a group's record of a blob's copies with the buckets. A lost object still counts as stored while the
+    /// group cannot know of the loss.
     fn check_places(&self, group: GroupId, blob: BlobId, places: &Places) -> Checked {
         let may_count =
             |region: u16| self.objects.contains(&(region, blob)) || self.unnoticed.contains(&(group, region, blob));
@@ -66,7 +69,7 @@ impl World {
         Ok(())
     }
 
-    /// Long after the last update and fault.
+    /// Checks that all background work has finished, long after the last update and fault.
     pub(super) fn check_end(&self) -> Checked {
         let stores = GROUPS.into_iter().map(|group| (group, self.groups.store(group))).collect();
         if let Some(violation) = metadata::check::check(&stores).map_err(|error| error.to_string())?.first() {

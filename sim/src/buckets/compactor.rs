@@ -14,7 +14,8 @@ use multicast::ids::GroupId;
 use super::groups::held;
 use super::{BucketBug, Checked, Event, REGIONS, World};
 
-/// Stands for the value of a byte: where a user has written it, or `None` and its value if that was inline.
+/// Identifies the content of a byte across rewrites: the blob and offset to which a user wrote it, or `None` and its
+/// value if it was written inline.
 pub type Byte = (Option<BlobId>, u32);
 
 impl World {
@@ -47,9 +48,10 @@ impl World {
         let reached: Vec<u16> = batch.places.iter().copied().filter(|region| self.is_there(*region)).collect();
         self.objects.extend(reached.iter().map(|region| (*region, id)));
         if !self.has(BucketBug::RewriteBeforeCopies) {
-            // The group must notice that by itself.
+            // Name only the regions that were reached. The group must notice by itself that others are missing.
             rewrite.places = reached;
         }
+        // Sometimes the compactor dies between its upload and its update.
         if !(self.is_busy() && self.rnd.chance(100)) {
             self.soon_or_late(Event::Rewrite(rewrite));
         }

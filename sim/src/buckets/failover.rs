@@ -1,6 +1,9 @@
-//! A region that leads all groups is cut off and given up. The others go on from the mirror's states, while its nodes
-//! keep running, reach all buckets, and collect what only they take for garbage. Equivalents of `globalfs region
-//! failover` and `region return`.
+//! Simulates `globalfs region failover` and `region return`. A region that leads all groups is cut off and given up.
+//! The other regions continue from the mirror's states, which may lag. The old region's nodes keep running and reach
+//! all buckets, so their collector could delete blobs that the other side still refers to.
+//!
+//! To prevent that, a failover first *fences* the buckets by raising their epoch: a collector that knows only an
+//! earlier epoch deletes nothing. The new side's collector pauses until the region returns.
 
 use std::mem::swap;
 
@@ -19,11 +22,15 @@ const LAST_BEGIN_NS: u64 = 200 * SECOND;
 /// The steps of a failover, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
+    /// The mirror stops following the groups.
     Cut,
+    /// The reachable buckets get the new epoch.
     Fence,
+    /// The groups continue from the mirror's states.
     Force,
     /// The topology gets the new epoch, and says that the region is lost.
     Mark,
+    /// The region returns, and its own states are discarded.
     Return,
 }
 
@@ -131,6 +138,7 @@ impl World {
         Ok(())
     }
 
+    /// Exchanges the cluster's state with the given-up region's, so that the same drivers can run on either.
     fn swap_sides(&mut self, region: &mut GivenUp) {
         swap(&mut self.groups, &mut region.groups);
         swap(&mut self.files, &mut region.files);

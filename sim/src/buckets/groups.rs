@@ -1,4 +1,5 @@
-//! The shipped namespaces, with all updates in one order.
+//! The metadata groups of the bucket simulation. Each is one in-memory store on which the production namespace code
+//! runs. There are no logs or replicas: an update executes at once in all its groups, so all updates have one order.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,9 @@ pub struct Groups {
     pub stores: Vec<MemStore>,
     pub now: u64,
     pub moment: Moment,
+    /// The budget of rows for one step of long work. A small value spreads such work over many steps.
     step_rows: usize,
+    /// The sequence number of the last command.
     sequence: u64,
 }
 
@@ -83,6 +86,7 @@ impl Groups {
         &self.stores[usize::from(group.0)]
     }
 
+    /// Runs `act` on a group's namespace, and applies its writes to the store.
     pub fn on<T>(&mut self, group: GroupId, act: impl FnOnce(&mut Namespace<'_>) -> T) -> Checked<T> {
         let store = &mut self.stores[usize::from(group.0)];
         let mut overlay = Overlay::new(&*store).map_err(text)?;
@@ -98,6 +102,7 @@ impl Groups {
         Ok(result)
     }
 
+    /// Executes an update in all its groups, after gathering their contributions if there are several.
     pub fn submit(&mut self, op: &FsOp) -> Checked<Outcome> {
         (self.sequence, self.now) = (self.sequence + 1, self.now + 1);
         let command = Command {

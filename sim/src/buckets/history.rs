@@ -1,5 +1,8 @@
-//! History and the backup: beats, snapshots, a group that hears of the retention late, and backups that stall. Whatever
-//! can be read or restored must have its blobs.
+//! Simulates history and the backup: snapshots, a group that learns the retention late, and backups that stall. Every
+//! state that can still be read or restored must have its blobs.
+//!
+//! A *moment* names one consistent state of all groups, and a *beat* begins the next moment. The *retention* says which
+//! moments are kept. A *tail* is a small write that stays inline until it is *folded* into a blob.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// The catalog may refuse it, for example because a name is taken.
+    /// Submits a change of the catalog. A refusal, for example because a name is taken, is ignored.
     fn change(&mut self, change: CatalogChange) -> Checked {
         self.groups.submit(&FsOp::Catalog(change)).map(drop)
     }
@@ -82,6 +85,7 @@ impl World {
         history::retention(self.groups.store(GroupId::GLOBAL)).map_err(text)
     }
 
+    /// Passes the global group's retention on to the other group.
     fn distribute(&mut self) -> Checked {
         let mut retention = self.retention()?;
         if self.has(BucketBug::PrunePastHorizon) {
@@ -126,7 +130,7 @@ impl World {
         Ok(())
     }
 
-    /// As if all nodes were lost now.
+    /// Now and then restores from the backups, as if all nodes were lost now, and checks the result.
     fn check_restore(&mut self, past: &History) -> Checked {
         let progress = backup::status(self.groups.store(GroupId::GLOBAL)).map_err(text)?;
         let Some(progress) = progress.filter(|progress| progress.time.is_some() && self.rnd.chance(150)) else {

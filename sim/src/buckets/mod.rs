@@ -1,9 +1,9 @@
-//! Copies of blobs in virtual time: the shipped namespaces, collector and compactor, with a bucket per region, under
-//! changing policies, moves, replicators that die or come late, buckets that are unreachable or lose objects, a mirror that
-//! lags, failovers to it, and snapshots and backups that hold blobs.
+//! Simulates the copies of blobs in virtual time. The production namespaces, collector and compactor run with a bucket
+//! per region. Meanwhile policies change, files move, replicators die or come late, buckets are unreachable or lose
+//! objects, a mirror lags and is failed over to, and snapshots and backups hold blobs.
 //!
-//! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
-//! grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
+//! A group is one state here, without a log: [`crate::run`] tests logs. That leaves the time for replicators' claims,
+//! pauses and grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
 
 mod checks;
 mod collector;
@@ -35,9 +35,9 @@ use history::History;
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 const REGIONS: [u16; 3] = [0, 1, 2];
 const SECOND: u64 = 1000 * MS;
-/// Updates and faults begin for so long.
+/// New updates and faults begin for this long.
 const BUSY_NS: u64 = 120 * SECOND;
-/// By then every copy must be made, and all garbage collected.
+/// The end of a run. By then every copy must be made, and all garbage collected.
 const QUIET_NS: u64 = 600 * SECOND;
 
 /// A bug that is planted in the drivers, so that the checks can be seen to fail.
@@ -139,7 +139,7 @@ impl std::ops::AddAssign for Coverage {
     }
 }
 
-/// The broken promise, for people.
+/// An error describes the violated invariant.
 type Checked<T = ()> = Result<T, String>;
 
 /// A claimed task, with its group and direction.
@@ -152,6 +152,7 @@ enum Event {
     /// Groups tick, replicators claim, the mirror follows, and compactor and collector look.
     Round,
     Copy(Work),
+    /// A replicator reports on a task; true if it says that the copy was made.
     Report(Work, bool),
     Rewrite(Rewrite),
     Scrub(u16),
@@ -166,7 +167,7 @@ enum Event {
 struct Mirror {
     stores: Vec<MemStore>,
     files: Vec<File>,
-    /// The time at which they were so.
+    /// The time at which the mirror last caught up.
     as_of: u64,
 }
 
@@ -189,6 +190,7 @@ struct World {
     rewritten: BTreeMap<BlobId, Vec<compactor::Byte>>,
     /// Each region with the blobs in its bucket.
     objects: BTreeSet<(u16, BlobId)>,
+    /// The time until which each region's bucket is unreachable.
     away_until: [u64; REGIONS.len()],
     /// Objects that a bucket has lost, with each group that cannot know it yet.
     unnoticed: BTreeSet<(GroupId, u16, BlobId)>,
@@ -249,6 +251,7 @@ impl World {
         self.now < BUSY_NS
     }
 
+    /// Schedules an event after a random delay of at most `most` nanoseconds.
     fn within(&mut self, most: u64, event: Event) {
         let delay = self.rnd.range(MS, most);
         self.queue.push(self.now + delay, event);

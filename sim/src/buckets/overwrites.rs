@@ -1,8 +1,9 @@
 //! A file under a policy with `sync` is overwritten in place, while regions die with their buckets and replicas. The
 //! writer runs the shipped [decisions](client_core::copies) on the shipped namespace.
 //!
-//! A log is its length here, and the prefix that each region has. After each event, every further loss that the policy
-//! promises to outlive is tried out.
+//! A policy with `sync` promises to survive the loss of that many regions: no entry that `fsync` has acknowledged is
+//! lost, and the surviving log refers only to surviving blobs. After each event, every such loss is tried out. A log is
+//! modelled by its length and by the prefix that each region has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ const BUCKETS: Buckets<'_> = Buckets { local: LOCAL, are_same: &|one, other| one
 const HOME: usize = 0;
 const OTHER: usize = 1;
 const RUN_NS: u64 = 20 * SECOND;
-/// The longest way of a put or an entry.
+/// The longest delay of a put or a log entry.
 const DELAY_MAX_NS: u64 = 400 * MS;
 const DEADLINE_NS: u64 = 3 * SECOND;
 
@@ -57,7 +58,7 @@ struct Log {
     voters: Vec<u16>,
     len: usize,
     prefixes: [usize; REGIONS.len()],
-    /// What `fsync` has acknowledged.
+    /// The log index up to which `fsync` has acknowledged entries.
     promised: usize,
 }
 
@@ -66,6 +67,7 @@ struct World {
     queue: EventQueue<Event>,
     rnd: Rnd,
     bug: Option<BucketBug>,
+    /// The file is under `place set --survive`, so `fsync` must not time out after another region's death.
     survives: bool,
     groups: Groups,
     file: NodeRef,
@@ -248,6 +250,7 @@ impl World {
         Ok(())
     }
 
+    /// Commits a write that refers to the blob.
     fn name(&mut self, blob: BlobId) -> Checked {
         let source = BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
         let (offset, len) = (self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
@@ -295,7 +298,7 @@ impl World {
         if self.rnd.chance(500) {
             return self.rest();
         }
-        // It may have read the other group in any region.
+        // The writer may have read the other group in any region.
         let read = self.logs[OTHER].prefixes[self.rnd.index(REGIONS.len())];
         self.wait = Wait::Logs(self.now, [self.logs[HOME].len, read]);
     }
@@ -341,6 +344,7 @@ impl World {
 
     /// After the loss of any regions that the policy is to outlive, each group goes on from its best replica.
     fn check(&self) -> Checked {
+        // Each set of lost regions is a bit mask. It must include the regions that are dead already.
         let losses = (0..1_u32 << REGIONS.len()).filter(|set| set.count_ones() <= self.policy.sync.into());
         for set in losses.filter(|set| self.dead.iter().all(|region| set >> region & 1 == 1)) {
             let (lost, left): (Vec<u16>, Vec<u16>) = REGIONS.iter().partition(|region| set >> **region & 1 == 1);

@@ -1,4 +1,5 @@
-//! Equivalents of replicators, scrubs and a mirror's replicas.
+//! Simulated replicators, scrubs and a mirror's replicas. A replicator *claims* pending copies from a group for a
+//! limited time, makes them, and reports the results. A scrub reports the objects that a bucket has lost.
 
 use metadata::wire::copies::{Claim, CopyReport, StoredBlob};
 use metadata::wire::op::FsOp;
@@ -56,6 +57,7 @@ impl World {
         self.within(most, event);
     }
 
+    /// True if the region's bucket is reachable.
     pub(super) fn is_there(&self, region: u16) -> bool {
         self.now >= self.away_until[usize::from(region)]
     }
@@ -69,6 +71,7 @@ impl World {
             self.unnoticed.retain(|(_, region, lost)| (*region, *lost) != (target, blob));
         }
         *(if is_copied { &mut self.coverage.copied } else { &mut self.coverage.failed }) += 1;
+        // Sometimes the replicator dies before it reports.
         if self.is_busy() && self.rnd.chance(100) {
             self.coverage.unreported += u64::from(is_copied);
         } else {
@@ -89,7 +92,7 @@ impl World {
         self.groups.submit(&FsOp::Replicate { home, direction, reports, claim: None }).map(drop)
     }
 
-    /// Its report arrives later, when the files may have changed.
+    /// Looks for lost objects in a region's bucket. The report arrives later, when the files may have changed.
     pub(super) fn scrub(&mut self, region: u16) -> Checked {
         self.within(if self.is_busy() { 20 * SECOND } else { 100 * SECOND }, Event::Scrub(region));
         if !self.is_there(region) {

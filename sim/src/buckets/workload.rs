@@ -1,4 +1,4 @@
-//! What users, operators and faults do.
+//! The random updates and faults of the bucket simulation.
 
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
@@ -24,7 +24,7 @@ impl World {
         Ok(())
     }
 
-    /// Groups may refuse these, for example while a truncation goes on.
+    /// Submits a random update. The group may refuse it, for example while a truncation goes on.
     pub(super) fn update(&mut self) -> Checked {
         let number = self.rnd.index(FILES);
         let (node, offset, len) = (self.files[number].node, self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
@@ -93,7 +93,7 @@ impl World {
             0 => self.away_until[usize::from(region)] = until,
             1 => self.mirror_cut_until = until,
             _ => {
-                // Nothing survives the loss of its last copy.
+                // The bucket loses an object, but never a blob's last copy, which nothing could repair.
                 let has_two =
                     |blob: &BlobId| REGIONS.iter().filter(|any| self.objects.contains(&(**any, *blob))).count() > 1;
                 let here = self.objects.iter().filter(|(holder, blob)| *holder == region && has_two(blob));

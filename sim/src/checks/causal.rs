@@ -1,5 +1,10 @@
 //! Checks causal consistency: reads are monotonic, miss no write in their causal past, and return a state that existed.
 //! A client's past grows through its replies and reads, and through each command's dependencies in all its groups.
+//!
+//! The check replays the clients' observations in order of time. A replica's answer names the log index that was read.
+//! A cached answer names none, so it passes if it was correct in some *span* of indexes that misses nothing in the
+//! client's past. A *stream* carries a group's invalidations to a client, and its *position* is the index that it has
+//! reached. Commands are identified by their numbers in the `History`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,7 +27,7 @@ struct StreamRead<'a> {
     position: u64,
 }
 
-/// A set of commands.
+/// A set of commands, as a bitmap indexed by command number.
 #[derive(Clone, Debug, Default)]
 struct Past(Vec<u64>);
 
@@ -65,6 +70,7 @@ struct Causes<'a> {
     saw: Vec<Vec<usize>>,
     /// The causal past of each command's client at the first submission.
     knew: HashMap<usize, Past>,
+    /// The memoised results of `close`: each command with its transitive causes.
     closed: HashMap<usize, Past>,
     changes: Changes,
 }
@@ -76,8 +82,11 @@ struct Causes<'a> {
 pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut causes = Causes::new(ledger, history);
     let mut pasts: BTreeMap<usize, Past> = BTreeMap::new();
+    // The client's past at the start of each read, by client and read number.
     let mut asked: HashMap<(usize, u64), Past> = HashMap::new();
+    // The time and command of each reply of a group, for the check of linearizable reads.
     let mut acknowledged: BTreeMap<GroupId, Vec<(u64, usize)>> = BTreeMap::new();
+    // The span in which each page of a listing was correct, by client and read number.
     let mut listed_at: HashMap<(usize, u64), Span> = HashMap::new();
     let mut announced: HashMap<usize, Vec<AnnouncedAttr>> = HashMap::new();
     // Each client's own commands of several groups, with the files in their outcomes.
@@ -201,7 +210,7 @@ impl<'a> Causes<'a> {
         let mut saw = vec![Vec::new(); history.ids.len()];
         let mut changes = Changes::new();
         for &group in ledger.executed.keys() {
-            // Since the last command that depended on the key: earlier ones are causes of that one.
+            // The changes of each key since its last write, that write included. Earlier ones are causes of the write.
             let mut news: HashMap<Key, Vec<usize>> = HashMap::new();
             for execution in ledger.decided(group) {
                 let number = history.numbers[&execution.command.id];
@@ -223,7 +232,7 @@ impl<'a> Causes<'a> {
         Causes { history, saw, knew: HashMap::new(), closed: HashMap::new(), changes }
     }
 
-    /// A command with all its causes.
+    /// The transitive closure: a command with all its direct and indirect causes.
     fn close(&mut self, number: usize) -> Past {
         let mut open = vec![number];
         while let Some(&next) = open.last() {

@@ -1,4 +1,5 @@
-//! The changes between two kept moments turn a copy of the earlier tree into the later one.
+//! Checks the change feed: applying its changes between two kept moments to a copy of the earlier tree must give the
+//! later tree. A *moment* is a logical time that names one consistent state of all groups.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use super::model::Model;
 /// Spans that are compared in each run, beside the whole one.
 const SPANS: usize = 5;
 
-/// The inodes of a tree by their paths, each with the attributes that a feed reports on.
+/// The inodes of a tree by their paths, each with the attributes that a feed reports on: number, mode, uid, gid, the
+/// count of xattrs, and for a file its size and data version.
 type Tree = BTreeMap<Vec<u8>, (InodeId, u16, u32, u32, usize, Option<(u64, u64)>)>;
 
 struct Stores<'a>(&'a BTreeMap<GroupId, MemStore>);
@@ -121,6 +123,7 @@ fn apply(old: &Tree, changes: &[Change], new: &Tree) -> Result<Tree, String> {
         return Err(format!("{} did not exist", path.escape_ascii()));
     }
     for (path, inode) in old {
+        // In reverse order of paths, the first match is the deepest renamed or removed ancestor, or the path itself.
         match moves.iter().rev().find_map(|(from, to)| Some((rest(path, from)?, to))) {
             None => _ = copy.insert(path.clone(), *inode),
             Some((rest, Some(to))) => _ = copy.insert([to, rest].concat(), *inode),

@@ -1,5 +1,9 @@
 //! Translates updates, as their clients see them, into conditions and effects on registers for the linearizability
-//! search.
+//! search in `linear.rs`. These are not the footprints of keys by which the protocol orders commands.
+//!
+//! An inode is *known* if some client has received its number in the reply to its creation. The registers of a known
+//! inode hold nothing until that creation takes effect. The search cannot tell when any other inode was created, so its
+//! registers start with a value that matches any condition. `told` names the attributes in a reply.
 
 use std::collections::BTreeSet;
 
@@ -111,8 +115,8 @@ impl Operation {
 }
 
 impl Condition {
-    /// True if the condition can hold; binds an unknown value accordingly. [`Value::Something`] never matches a `known`
-    /// inode.
+    /// True if the condition can hold; binds an unknown value accordingly. `known` has the inodes whose creation a
+    /// client saw. [`Value::Something`] stems from an unanswered creation, so it never matches one of those.
     pub fn bind(&self, value: &mut Value, known: &BTreeSet<u64>) -> bool {
         match (*value, self.test) {
             (Value::Any, Test::Is(wanted)) => {
@@ -195,6 +199,8 @@ fn is_dir(node: &NodeRef) -> bool {
 }
 
 impl Operation {
+    /// Adds the conditions and effects of a successful update. Without `done` the update was unanswered, and these
+    /// apply if the search lets it take effect.
     fn done(&mut self, op: &FsOp, done: Option<&Done>) {
         let told = match done {
             Some(Done::Node { attr, .. } | Done::Removed { attr, .. } | Done::Renamed { attr, .. }) => Some(&**attr),
@@ -286,18 +292,22 @@ impl Operation {
 
     fn publish(&mut self, publish @ Publish { parent, name, .. }: &Publish, told: Option<&Attr>) {
         let value = match (&publish.file, publish.nameless(), told) {
+            // A removal. If nothing is replaced either, `name_appears` below adds the entry back to the count.
             (None, ..) => {
                 self.does(Register::Entries(parent.ino), Effect::Add(-1));
                 Value::Nothing
             }
+            // An existing nameless file gets the name.
             (_, Some(node), _) => {
                 self.gains_name(node.ino);
                 Value::Is(node.ino.0)
             }
+            // A new file, whose number the reply gives.
             (_, None, Some(attr)) => {
                 self.create(*parent, attr, u64::from(parent.home.0));
                 Value::Is(attr.ino.0)
             }
+            // A new file, whose number no client has received.
             (_, None, None) => Value::Something,
         };
         let Some(replaced) = publish.replaced else { return self.name_appears(*parent, name, value) };
@@ -306,6 +316,7 @@ impl Operation {
         self.loses_name(&replaced.node);
     }
 
+    /// A file can be linked if it has a name, or was created nameless and has never had one.
     fn gains_name(&mut self, ino: InodeId) {
         let either = [Register::Links(ino), Register::Nameless(ino)];
         self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
@@ -412,6 +423,7 @@ impl Operation {
         }
     }
 
+    /// A refusal changes nothing, but reveals a part of the state. Adds that part as preconditions.
     fn refused(&mut self, op: &FsOp, error: &OpError) {
         match error {
             OpError::Exists(dirent) => {
@@ -426,7 +438,8 @@ impl Operation {
                     self.needs(Register::Name(parent, name.clone()), is(dirent.ino));
                 }
             }
-            // These attributes are of a file that was never created, whose number the next one gets.
+            // A publication with too many inline bytes is refused with the attributes of the file that it would have
+            // created. The next new file gets that number, so these attributes must not constrain any register.
             OpError::Stale(facts) if matches!((op, &facts[..]), (FsOp::Publish(_), [Fact::Attr(_)])) => {}
             OpError::Stale(facts) => {
                 for fact in facts.iter() {

@@ -1,4 +1,6 @@
-//! Forced memberships. A group's history forks at the end of its survivor's log, and the checkers follow the survivor.
+//! Checks runs in which an operator has *forced* a group: made it continue from the log of one replica, the *survivor*,
+//! without a quorum. The group's history forks at the end of that log, and the checkers follow the survivor. If applied
+//! entries were lost, no single history explains what clients saw, so the weaker checks of this file apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,6 +99,8 @@ pub fn check(world: &World) -> Result<(), String> {
 pub fn check_tree(world: &World) -> Result<(), String> {
     let Some(outage) = world.options.faults.outage else { return check_repaired(world) };
 
+    // A group's stake is what the loss of its part of a command costs. With the learners cut off, commands do not wait
+    // for mere agreement, so only parts that take over data must have survived.
     let kept = if outage.are_learners_cut { Stake::Takeover } else { Stake::Agreement };
     let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
     let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));

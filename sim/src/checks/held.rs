@@ -1,4 +1,7 @@
 //! Checks what sessions hold in a group, after each entry of its log: orphans and byte-range locks.
+//!
+//! An *orphan* is an inode without a name that a session may still have open. It must not be deleted while it is open,
+//! and must be deleted once no session holds it. A lock must be granted only if no other owner's lock conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -183,7 +186,8 @@ fn check_release(execution: &Execution, state: &dyn Store) -> Result<(), String>
     kept.map_or(Ok(()), |ino| Err(format!("session {session} holds inode {ino} after its release")))
 }
 
-/// No orphan goes between a command's contribution, which has found it, and that command's end.
+/// A multi-group command relies on the inodes that its contribution has found. Checks that no such orphan is deleted
+/// before the command ends.
 fn check_relied_on(
     orphans: impl Iterator<Item = InodeId>,
     order: &OrderState,

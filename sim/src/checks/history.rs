@@ -1,4 +1,6 @@
-//! Exactly once, all or nothing, and one order: the executions of all groups together with what clients saw of time.
+//! Checks that each command executes exactly once, in all of its groups or in none, and that one serial order explains
+//! all groups. That order is a topological sort of a graph of commands. Its edges come from conflicting accesses to a
+//! key within a group, and from real time as clients saw it. A cycle is a violation.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};
@@ -127,6 +129,8 @@ impl<'a> History<'a> {
         })
     }
 
+    /// Adds an edge to each of a group's commands from the earlier ones that conflict with it on a key. Reads commute
+    /// with reads, and adds with adds.
     fn add_conflicts(&self, graph: &mut Graph, executed: &[&Execution]) {
         let mut touched: BTreeMap<Key, KeyAccesses> = BTreeMap::new();
         for execution in executed {
@@ -194,6 +198,7 @@ impl<'a> History<'a> {
     }
 }
 
+/// The last command that wrote a key, and the commands that have accessed the key since.
 #[derive(Default)]
 struct KeyAccesses {
     /// The command that created the inode. Earlier commands that named it had to retry, so they imply no order.

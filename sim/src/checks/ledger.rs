@@ -1,4 +1,8 @@
-//! The record of replicas' executions and clients' observations. Replicas are compared as entries are recorded.
+//! The record of replicas' executions and clients' observations, from which the checkers work. It is unrelated to the
+//! ledger of a quota.
+//!
+//! Replicas are compared as entries are recorded: the first replica to apply a log index sets the expected record and
+//! digests, and every later one must match them.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -247,8 +251,8 @@ impl Ledger {
         }
     }
 
-    /// A group's executions in the order in which they were decided. A command of several groups that is refused is so
-    /// at its contribution: a batch, which waits for no lock, may change the same keys before that command ends.
+    /// A group's executions in the order in which they were decided. A refused multi-group command counts at the index
+    /// of its contribution: a batch, which waits for no lock, may change the same keys before that command ends.
     #[must_use]
     pub fn decided(&self, group: GroupId) -> Vec<&Execution> {
         let mut executed: Vec<&Execution> = self.executed.get(&group).into_iter().flatten().collect();
@@ -293,7 +297,7 @@ impl Ledger {
         self.records.get(&(group, index)).copied()
     }
 
-    /// A replica has taken over another one's state.
+    /// A replica has installed a state transfer. Its digests must match those recorded for that index.
     pub fn installed(&mut self, group: GroupId, index: LogIndex, digest: u128, order_digest: u64) {
         if let Some(&known) = self.digests.get(&(group, index)) {
             self.expect(known == digest, || format!("a state transfer of {group} at {index} has different rows"));
@@ -322,6 +326,7 @@ impl Ledger {
             *self.succeeded.entry(OpKind::of(&op)).or_default() += 1;
         }
         let op = entry_op.unwrap_or(op);
+        // Record the correct answer to each read that the update may have changed, to judge clients' reads by.
         for question in touched(&op, &outcome) {
             if let Ok(answer) = metadata::read::answer::read(state, entry.group, &question) {
                 let versions = self.versions.entry(query_key(entry.group, &question)).or_default();

@@ -13,9 +13,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::footprint::{Condition, Effect, Operation, Register, Value, initial_value, operation};
 use super::ledger::{Ledger, Observation};
 
-/// Tries of one search.
+/// A search gives up after visiting this many states.
 const TRIES_MAX: usize = 20_000;
-/// Pieces of one history.
+/// At most this many pieces of one history are searched.
 const PIECES_MAX: usize = 80;
 
 /// The coverage of the search on one history.
@@ -154,15 +154,21 @@ struct Search<'a> {
     known: BTreeSet<u64>,
     placed: Vec<bool>,
     values: Vec<Value>,
+    /// The fingerprints of the states that were visited already.
     tried: HashSet<u128>,
+    /// How many more states may be visited.
     left: usize,
+    /// For the failure message: the most steps that were placed, and the candidates for the next one.
     deepest: (usize, String),
 }
 
 impl Search<'_> {
-    /// Places the rest; none if it took too long.
+    /// Tries to order the remaining steps after the `count` that are placed. Returns whether that is possible, or
+    /// `None` if the search has given up.
     fn go_on(&mut self, count: usize) -> Option<bool> {
         let open = || self.steps.iter().zip(&self.placed).filter(|(_, placed)| !**placed);
+        // Only an operation that was called before the earliest outstanding return can come next. If no return is
+        // outstanding, the remaining operations are unanswered and need not take effect.
         let Some(deadline) = open().filter_map(|(step, _)| step.operation.ended).min() else { return Some(true) };
         if !self.tried.insert(self.fingerprint()) {
             return Some(false);

@@ -1,4 +1,5 @@
-//! Checkers that watch from outside.
+//! The checkers of a simulated run. They judge the ledger (the record of what replicas executed and clients saw), the
+//! disks and the final states.
 
 pub mod availability;
 mod causal;
@@ -37,6 +38,7 @@ pub fn finish(world: &World) -> Result<SearchStats, Failure> {
 fn check_all(world: &World) -> Result<SearchStats, String> {
     let ledger = &world.ledger;
     quorum::check(world)?;
+    // A forced group has dropped applied entries, so no single history explains what clients saw.
     if ledger.has_lost_entries {
         fork::check(world)?;
         return fork::check_tree(world).map(|()| SearchStats::default());

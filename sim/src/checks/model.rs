@@ -1,5 +1,5 @@
-//! The namespace as one sequential program would have it: names, kinds, links, sizes. Every executed command is played
-//! here in the one order that was found; what it answered must be what this model answers.
+//! A sequential model of the namespace: names, kinds, links and sizes. All executed commands are replayed on it in the
+//! serial order that `history.rs` has found, and each real outcome must be one that the model allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::replica::INLINE_BYTES_MAX;
 pub struct Node {
     /// The file type.
     pub kind: FileKind,
-    /// Names that stand for it; for a directory one or, when removed, none.
+    /// The number of directory entries that refer to the inode; for a directory one or, when removed, none.
     pub names: u32,
     /// A file's length.
     pub size: u64,
@@ -43,6 +43,7 @@ pub struct Model {
     topology: u64,
     /// The versions of the access document that have been replaced.
     replaced_access: BTreeSet<u64>,
+    /// The versions that successful changes of the registry have expected. Each can be replaced only once.
     replaced_records: BTreeSet<Option<u64>>,
 }
 
@@ -97,6 +98,7 @@ impl Model {
         self.entries.range((dir, Bytes::new())..).next().is_none_or(|((parent, _), _)| *parent != dir)
     }
 
+    /// True if `dir` is `above` or a descendant of it, or if the chain of parents has a cycle.
     fn lies_in(&self, dir: InodeId, above: InodeId) -> bool {
         let (mut at, mut steps) = (dir, 0);
         while steps <= self.nodes.len() {
@@ -346,6 +348,7 @@ impl Model {
         expect(same_size(file, attr), "a write returned a wrong size")
     }
 
+    /// Checks that the model's state justifies a refusal. Refusals for reasons that are not modelled pass.
     fn play_refused(&self, op: &FsOp, error: &OpError) -> CheckResult {
         // The catalog changes with beats too, which are no commands. Its rules have direct tests.
         if let (FsOp::Catalog(_), OpError::Errno(errno)) = (op, error) {

@@ -1,4 +1,5 @@
-//! Moments follow causality, and each kept one shows exactly the commands up to it, for ever.
+//! Checks *moments*, the logical times that name consistent states of all groups. The moments of commands must follow
+//! causality. Reading a kept moment must show exactly the commands up to it, and the answer must never change.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

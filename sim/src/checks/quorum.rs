@@ -40,6 +40,7 @@ impl World {
         if let Some(of) = entry {
             let has = |image: &LogImage| {
                 let first = image.entries.first_key_value().map(|(&index, _)| index);
+                // A log that has been trimmed past the entry counts as having it.
                 let is_dropped = first.is_some_and(|first| first > committed);
                 is_dropped || image.entries.get(&committed).is_some_and(|entry| entry.ballot == of)
             };

@@ -1,5 +1,8 @@
 //! Checks after each command that shares stay within their quota, and groups within their shares. All simulated
 //! subvolumes have both limits.
+//!
+//! A *share* is the part of a subvolume's quota that one group may use without asking. The subvolume's *ledger* has the
+//! quota and all shares, and each group's *account* has its own usage and share.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,7 @@ impl Quotas {
             }
         }
         let before = self.accounts.remove(&group).unwrap_or_default();
-        // A row may have rotted.
+        // A fault may have corrupted a row.
         let Ok(accounts) = subvolume::accounts(state, Label::NONE) else { return Ok(()) };
         let is_exempt = matches!(op, FsOp::Batch(_) | FsOp::Create { node: NewNode::Subvolume { .. }, .. });
         for (label, account) in accounts.iter().filter(|_| !is_exempt && op.destinations().len() == 1) {

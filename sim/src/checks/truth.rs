@@ -1,4 +1,5 @@
-//! The correct answers to reads at each log index.
+//! The correct answers to reads at each log index, against which clients' answers are judged. The ledger records a new
+//! *version* of an answer whenever an update changes it. `told` names a client's answer, and `was` a recorded one.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +15,9 @@ use crate::task_queue::Listing;
 /// An inclusive range of a group's log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The first.
+    /// The first index.
     pub from: u64,
-    /// The last.
+    /// The last index.
     pub until: u64,
 }
 
