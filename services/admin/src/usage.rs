@@ -149,8 +149,12 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                 count += 1;
                 found.extend(ino.filter(|_| found.len() < PATHS_MAX));
             }
+
+            // The names of all groups are kept, to resolve inodes to paths at the end.
             if matches!(seen, ScanFact::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
         };
+
+        // `true` asks for the facts that `see` needs, and not only for problems.
         let looked = inspect::ask(&connection, group.id, true, &mut see, |_| ()).await;
         looked.map_err(|failed| unseen(&failed.why))?;
     }

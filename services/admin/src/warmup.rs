@@ -122,6 +122,7 @@ fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
     Ok(files)
 }
 
+/// Applies `action` to all files. Each thread takes one file at a time, and works through it in steps.
 fn pass(files: &[(PathBuf, u64)], action: Warm, threads: u16, progress: &Progress) -> Tally {
     let total = files.iter().map(|(_, len)| *len).fold(0, u64::saturating_add);
     let counter = progress.count("bytes");
@@ -155,11 +156,13 @@ fn pass(files: &[(PathBuf, u64)], action: Warm, threads: u16, progress: &Progres
     tally.into_inner()
 }
 
+/// Has the mount apply `action` to a file from `offset` on, by reading a special extended attribute. The reply has the
+/// offset of the next step, if there is one.
 fn step(path: &Path, action: Warm, offset: u64) -> std::result::Result<Warmed, String> {
     let mut value = [0; WARMED_BYTES_MAX];
     match rustix::fs::getxattr(path, Warmed::attribute(action, offset), &mut value[..]) {
         Ok(len) => Warmed::decode(&value[..len]).ok_or_else(|| "the mount sent an invalid reply".into()),
-        // It was removed meanwhile.
+        // The file was removed meanwhile.
         Err(Errno::NOENT | Errno::STALE) => Ok(Warmed::default()),
         Err(Errno::NODATA) => Err("the mount runs an older version of globalfs: remount it".into()),
         Err(errno) => Err(errno.to_string()),
