@@ -1,4 +1,11 @@
 //! The names of a backup's objects, which of them continue each other, and which may be deleted.
+//!
+//! A group's backup consists of *checkpoints* and *segments*. A checkpoint has all rows as of one log index, in several
+//! *parts*, and counts only once its *manifest* exists. A segment has consecutive log entries. A restore loads a
+//! checkpoint and replays the segments after it; together they are a *chain*.
+//!
+//! A restore or a forced change of members can give an index to another entry. Each therefore begins a new *lineage*,
+//! and objects continue each other only within one lineage.
 
 use std::fmt;
 
@@ -8,9 +15,10 @@ use multicast::ids::GroupId;
 pub const FOLDER: &str = "meta";
 /// The object that says where a bucket is, and which buckets its cluster has.
 pub const BUCKET_RECORD: &str = "meta/buckets";
-/// A checkpoint is not renewed before the log after it has cost this much.
+/// A checkpoint is not renewed before the log after it has cost this many bytes.
 const LOG_COST_MIN: u64 = 32 << 20;
-/// A request is worth about so many bytes, so an idle group's segments do not pile up either.
+/// The least cost of a segment, in bytes. It stands for the request, so that an idle group's tiny segments do not pile
+/// up.
 const REQUEST_COST: u64 = 64 << 10;
 
 /// A sequence of log entries. Within one, an index always has the same entry.
@@ -32,7 +40,7 @@ pub enum Content {
     },
     /// Rows of a checkpoint.
     Part {
-        /// That of its manifest.
+        /// The index of the checkpoint's manifest.
         index: u64,
         /// A random number: replicas store the same state in different rows.
         attempt: u64,
@@ -141,7 +149,7 @@ impl Name {
 /// because a deposed primary writes the same entries as its successor.
 pub fn cover<T: Copy>(objects: impl IntoIterator<Item = (Name, T)>, mut after: u64) -> Vec<(Name, T)> {
     let mut segments: Vec<_> = objects.into_iter().filter_map(|object| Some((object.0.entries()?, object))).collect();
-    // Of equal ones the last is chosen below, and that should be the caller's first.
+    // Among equal segments `max_by_key` chooses the last. After the reversal, that is the first in `objects`.
     segments.reverse();
     segments.sort_by_key(|(entries, _)| *entries);
     let (mut segments, mut chosen) = (segments.into_iter().peekable(), Vec::new());

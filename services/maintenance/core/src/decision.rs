@@ -1,4 +1,15 @@
 //! The decision on one batch of blobs.
+//!
+//! Each group counts only its own references to a blob. A file can move between groups, and a client can refer to an
+//! uploaded blob late, so one read of all groups does not prove a blob unused. A decision therefore has three steps:
+//!
+//! 1. The groups *retire* the blobs: a group without a reference promises to refuse new ones.
+//! 2. All groups are asked for their references. From now on, a group can only gain one with a file that moves there.
+//! 3. Each group keeps two *sums*: checksums of the files that have departed and of those that have arrived. If the
+//!    departures now equal the arrivals of step 2, no file was moving, and the unreferenced blobs are free for ever.
+//!
+//! The blobs in question are either *garbage*, which a group lists after their last reference there has gone, or
+//! *strays*, which were found in a bucket. `common/metadata/src/execute/ops/collect.rs` has the proof.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -121,7 +132,7 @@ enum Stage {
 #[derive(Debug, Default)]
 struct Answers {
     used: BTreeSet<BlobId>,
-    /// Each with the first other group that lists it.
+    /// The blobs that a group other than `garbage_of` lists as garbage, each with the first such group.
     garbage: BTreeMap<BlobId, GroupId>,
     moves: Moves,
     quiet: BTreeSet<GroupId>,
@@ -196,6 +207,7 @@ impl<'a> Decision<'a> {
         }
     }
 
+    /// Merges the answer to the first queued request. Returns a verdict only if the decision must be given up.
     fn record(&mut self, answer: Answer) -> Option<Verdict> {
         let ClusterView { groups, deleted_groups, .. } = &mut self.cluster;
         match (self.requests.pop_front(), answer) {
@@ -235,6 +247,7 @@ impl<'a> Decision<'a> {
                 Stage::Filter
             }
             Stage::Filter => {
+                // Of several groups that list a blob as garbage, the one with the lowest number deletes it.
                 let is_below = |blob: &BlobId| {
                     answers.garbage.get(blob).zip(self.garbage_of).is_some_and(|(other, own)| *other < own)
                 };
@@ -272,6 +285,7 @@ impl<'a> Decision<'a> {
                 Stage::Remeasure { before, difference }
             }
             Stage::Remeasure { before, difference } => {
+                // All groups were quiet and the sums have not changed, so their difference is permanent.
                 if answers.moves == before {
                     self.imbalance.store(before.departed.wrapping_sub(before.arrived), Ordering::Relaxed);
                 }
@@ -281,6 +295,7 @@ impl<'a> Decision<'a> {
         None
     }
 
+    /// Permits the deletion only if the measured `difference` of the sums is the permanent one, so that no file moved.
     fn conclude(&mut self, difference: u64) -> Verdict {
         if difference == self.imbalance.load(Ordering::Relaxed) { self.delete() } else { Verdict::FilesMoved }
     }

@@ -2,6 +2,9 @@
 //!
 //! It is not if the nodes were put back from an old image of their disks: they then give the same indexes to other
 //! entries. The bucket has what they have lost, so its objects and their blobs must stay until an operator decides.
+//!
+//! Such a divergence is a *fork*. A *lineage* is a log within which an index must always have the same entry; a restore
+//! or a forced change of members begins a new one.
 
 use multicast::Moment;
 
@@ -49,9 +52,9 @@ pub enum Comparison {
     Beyond,
     /// The replica has the same entry.
     Same,
-    /// It has another.
+    /// The replica has a different entry at that index.
     Different,
-    /// The replica's log begins later.
+    /// The replica's log begins after that index, so only times can be compared.
     Trimmed {
         /// The last beat in the bucket.
         stored: Moment,
@@ -67,6 +70,7 @@ impl Comparison {
         match self {
             Comparison::Beyond | Comparison::Different => true,
             Comparison::Same => false,
+            // A bucket that is far ahead of all that the cluster remembers was written in a past that it has lost.
             Comparison::Trimmed { stored, reported } => {
                 reported > Moment::ZERO && stored > reported.after_seconds(UNREPORTED_MAX_S)
             }

@@ -1,4 +1,8 @@
 //! Decides how far each group is restored, when their backups end at different times.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A restore aims at the latest moment that
+//! all backups have, the *common moment*. One group that lags must not cost all others their recent updates, so a group
+//! that would set the common moment back by more than `LOSS_MAX_S` is treated separately: see `Fate`.
 
 use std::collections::BTreeMap;
 

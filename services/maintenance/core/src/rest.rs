@@ -12,7 +12,8 @@ use multicast::{Moment, Record};
 
 use crate::recovery_point::{End, LOSS_MAX_S};
 
-/// Writers go on for so long after a change. A backup that lacks the change then ends too early to pass for whole.
+/// Writers go on for this many seconds after a change. A backup that lacks the change then ends so long before the
+/// others that a restore does not take it for whole.
 const AWAKE_S: u64 = LOSS_MAX_S + 2;
 
 /// False for the records of an idle group. A restore discards what they do, or its cluster does it again.
