@@ -35,7 +35,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const OLD_PAGES: usize = 8;
 /// The pause before a file that could not be compacted is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// An idle compactor keeps its session for so long.
+/// An idle compactor keeps its session for this long.
 const LINGER: Duration = Duration::from_secs(10);
 /// The memory of the compactor's client, which bounds the blobs in flight.
 const MEMORY: ByteSize = ByteSize(64 << 20);
@@ -50,13 +50,13 @@ pub struct Compactor {
     pace: Pace,
     /// Where the next page of each group's candidates begins.
     positions: BTreeMap<GroupId, InodeId>,
-    /// The same for the files that went to the log first.
+    /// Where the next page of each group's files that went to the log first begins.
     logged_positions: BTreeMap<GroupId, InodeId>,
-    /// The same for the pass over all files; `None` once that has ended.
+    /// Where each group's pass over all files continues; `None` once the pass has ended.
     old_positions: BTreeMap<GroupId, Option<InodeId>>,
-    /// Files that are left alone until then.
+    /// Files that could not be compacted, each with the time of its next attempt.
     postponed: BTreeMap<InodeId, Instant>,
-    /// With the time of its last use.
+    /// The client and its store while they are connected, with the time of their last use.
     client: Option<(Client, BlobStore, Instant)>,
     status: watch::Sender<CompactorStatus>,
 }
@@ -106,7 +106,7 @@ impl Compactor {
         }
     }
 
-    /// What it has done, and why it waits.
+    /// What the compactor has done, and why it waits.
     pub fn status(&self) -> watch::Receiver<CompactorStatus> {
         self.status.subscribe()
     }
@@ -134,6 +134,8 @@ impl Compactor {
         }
     }
 
+    /// Looks at one page of the new files whose contents were committed inline, in the log, and uploads those that
+    /// their mounts have abandoned.
     async fn upload_logged(&mut self, group: &LedGroup) {
         let from = self.logged_positions.remove(&group.id).unwrap_or(InodeId(0));
         let Some(page) = group.read(|store| compaction::logged_files(store, from)) else { return };
@@ -155,6 +157,7 @@ impl Compactor {
         }
     }
 
+    /// Moves the inline contents of `files`, which were written in region `origin`, into blobs.
     async fn fold(&mut self, cluster: &Cluster, home: GroupId, files: Vec<NodeRef>, origin: u16) {
         let client = match self.connected(cluster) {
             Ok(client) => client,
@@ -173,6 +176,7 @@ impl Compactor {
         }
     }
 
+    /// Compacts the due files in one page of the marked ones, and reports those that are done to their group.
     async fn compact_marked(&mut self, group: &LedGroup) {
         let from = self.positions.remove(&group.id).unwrap_or(InodeId(0));
         let Some(page) = group.read(|store| compaction::candidates(store, from)) else { return };

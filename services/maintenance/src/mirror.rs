@@ -1,4 +1,7 @@
 //! A node of a read-only region holds removed files for the region's mounts, which have no sessions.
+//!
+//! An *orphan* is a file without a name that may still be open. Its group waits only for sessions before it deletes the
+//! file, so the node stands in for these mounts.
 
 use std::time::Duration;
 

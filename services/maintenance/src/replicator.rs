@@ -2,6 +2,10 @@
 //!
 //! One worker per group and direction claims tasks, copies them, and reports with its next claim. A worker that dies
 //! leaves nothing behind but claims, which expire.
+//!
+//! A *task* is one blob that a region's bucket lacks, and a *claim* reserves some tasks for one worker for a limited
+//! time. The replicators of the target region normally make the copies. Another region's replicator *stands in* while
+//! those are absent.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,17 +34,18 @@ use crate::pace::Pace;
 /// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
 const BYTES_AT_ONCE: usize = 32 << 20;
-/// A claim is for so much of the allowed rate, and at most for so many bytes.
+/// A claim covers this many seconds of the allowed rate, and at most `CLAIM_BYTES_MAX` bytes.
 const CLAIM_SECONDS: u64 = 4;
 const CLAIM_BYTES_MAX: u64 = 64 << 20;
 const CLAIM_LASTS_MAX: Duration = Duration::from_secs(120);
-/// A worker without tasks keeps its session for so long. An open session delays the removal of unlinked files.
+/// A worker without tasks keeps its session for this long. An open session delays the removal of unlinked files.
 const LINGER: Duration = Duration::from_secs(10);
 /// The pauses of a worker whose copies all fail.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A region's own replicators count as absent if none has claimed for so long while a copy has been due for so long.
+/// A region's own replicators count as absent if none has claimed a task for this long.
 const ABSENT: Duration = Duration::from_secs(60);
+/// Another region's replicator stands in only once a copy has been due for this long.
 const OVERDUE: Duration = Duration::from_secs(3);
 
 /// The workers of one process.
@@ -146,6 +151,8 @@ impl Replicator {
         Ok(client)
     }
 
+    /// Claims and copies tasks until none has come for `LINGER`, or the worker is relieved. One update both reports the
+    /// previous copies and makes the next claim.
     async fn work(
         &self,
         cluster: &Cluster,
@@ -163,6 +170,7 @@ impl Replicator {
         };
         let (mut reports, mut pause): (Vec<CopyReport>, _) = (Vec::new(), PAUSE_FIRST);
         loop {
+            // If all copies of the last round have failed, the worker reports them without a new claim, and pauses.
             let failure = reports.first().and_then(|first| first.failure.clone());
             let failure = failure.filter(|_| reports.iter().all(|report| report.failure.is_some()));
             let is_relieved = worker.is_relieved.load(Ordering::Relaxed);

@@ -40,7 +40,8 @@ pub async fn distribute(client: Client, cluster: watch::Receiver<Cluster>, led: 
         if behind.is_empty() {
             continue;
         }
-        // Read again through the client, which thus learns the moment: after a wrong clock, others catch up only so.
+        // The retention is read again through the client, which thus learns the global group's moment and passes it on.
+        // After a wrong clock, the other groups catch up only in this way.
         let Ok(Some(status)) = client.history(GroupId::GLOBAL).await else { continue };
         let results = join_all(behind.iter().map(|&home| send(&client, home, &status.retention))).await;
         for (group, result) in behind.into_iter().zip(results) {

@@ -3,6 +3,9 @@
 //! The rows are read first and the bucket is listed later, while files change. So a difference is only a suspicion: the
 //! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at
 //! its shard, with no conclusion.
+//!
+//! A *shard* is one of the 256 sub-folders over which a bucket's blobs are spread. To *trim* is to delete a copy that
+//! no policy wants in this bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -40,7 +43,7 @@ const NAMED_MAX: usize = 1000;
 pub struct Scrub<'a> {
     /// The cluster, with its current topology.
     pub cluster: &'a Cluster,
-    /// Its reads must be linearizable.
+    /// A client whose reads are linearizable.
     pub client: &'a Client,
     /// The options with which `client` was connected.
     pub client_options: &'a ClientOptions,
@@ -56,7 +59,7 @@ pub struct Scrub<'a> {
     pub counter: Counter,
 }
 
-/// What a scrub has found so far. It goes on from here.
+/// What a scrub has found so far. An interrupted scrub resumes from this state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Findings {
     /// The first shard that is not done.
@@ -76,7 +79,7 @@ pub struct Findings {
     pub unknown: u64,
     /// Files refer to them, and no policy wants them in this bucket.
     pub unwanted: u64,
-    /// Those of them that were deleted.
+    /// The unwanted copies that were deleted.
     pub trimmed: u64,
     /// Objects among the blobs that are not named like one.
     pub foreign: u64,
@@ -122,6 +125,8 @@ impl Scrub<'_> {
         self.counter.set_total(SHARDS.into());
         for shard in findings.next_shard..SHARDS {
             self.counter.set_done(shard.into());
+
+            // The shard is counted in a copy, so that a failure leaves no partial counts.
             let (mut next, shard) = (findings.clone(), shard as u8);
             self.compare(shard, BTreeSet::from_iter(spill.records(shard.into())?), &mut next).await?;
             *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
@@ -134,7 +139,8 @@ impl Scrub<'_> {
         datastore::Region(self.region.number)
     }
 
-    /// A blob that is in no bucket any more stays lost for each that should have it.
+    /// Whether this bucket should have a blob. A blob that is in no bucket any more stays lost for each that should
+    /// have it.
     fn expects(&self, places: &Places) -> bool {
         let own = self.region.number;
         places.stored.contains(&own) || (places.stored.is_empty() && places.wanted().any(|region| region == own))
@@ -179,6 +185,7 @@ impl Scrub<'_> {
         Ok(spill)
     }
 
+    /// Lists one shard. Expected blobs that are suspect go to `repair`, and unexpected objects to `classify`.
     async fn compare(&self, shard: u8, expected: BTreeSet<StoredBlob>, findings: &mut Findings) -> Result {
         let mut listed = Listing::new();
         let mut objects = self.store.list(self.bucket(), Some(shard));
@@ -207,6 +214,7 @@ impl Scrub<'_> {
         Ok(())
     }
 
+    /// Reads the suspects, and reports the bad ones to the groups that still expect them, which request new copies.
     async fn repair(&self, suspects: &[StoredBlob], listed: &Listing, findings: &mut Findings) -> Result {
         let verify = |blob: StoredBlob| async move { (blob, self.store.verify(&blob_ref(blob), self.bucket()).await) };
         let mut verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
@@ -298,7 +306,7 @@ impl Scrub<'_> {
         };
         let mut is_elsewhere = false;
         for region in known.values().flat_map(|places| &places.stored).copied().map(datastore::Region) {
-            // Without its own stamp it may be this very bucket under another spelling.
+            // Unless the other bucket has its own stamp, it may be this very bucket under another spelling.
             is_elsewhere = is_elsewhere
                 || (self.store.confirm(region).await.is_ok()
                     && self.store.are_separate(region, self.bucket()).await
@@ -312,7 +320,7 @@ impl Scrub<'_> {
         {
             return Err(Failure::new(ErrorKind::Other, error));
         }
-        // A new policy may have taken the object for a seed just now.
+        // A new policy may just have counted the deleted object as its copy. The copy is then requested again.
         for (group, places) in self.places(&[id]).await?.into_values().flatten() {
             if places.wanted().any(|region| region == self.region.number) {
                 self.report_missing(group, vec![StoredBlob { id, len, crc32c: here.crc32c }]).await?;

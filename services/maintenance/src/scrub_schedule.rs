@@ -68,6 +68,8 @@ impl Schedule {
             fs::read(&self.file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         loop {
             let cluster = self.cluster.borrow().clone();
+
+            // A node also scrubs the buckets whose warden it is, that is, which it probes and samples.
             let is_guarded = |region: &Region| {
                 region.is_in_use() && reports.borrow().get(&region.number).is_some_and(|report| report.is_warden)
             };
@@ -109,6 +111,7 @@ impl Schedule {
     }
 
     async fn scrub(&self, cluster: &Cluster, region: &Region, requested: Option<&RequestedScrub>, saved: &mut Saved) {
+        // A requested scrub begins anew; a scheduled one resumes.
         let mut findings = saved[&region.name].running.clone().filter(|_| requested.is_none()).unwrap_or_default();
         let done = self.go_on(cluster, region, requested, &mut findings, saved).await;
         let bucket = saved.entry(region.name.clone()).or_default();

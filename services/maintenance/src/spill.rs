@@ -1,4 +1,6 @@
 //! Storage for the facts of a check: each part's latest in memory, the others in a temporary file.
+//!
+//! A *part* is a numbered list of records that is read back as a whole.
 
 use std::collections::BTreeMap;
 use std::fs::File;

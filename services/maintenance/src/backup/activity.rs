@@ -1,4 +1,8 @@
 //! Tells the global group since when a group is idle, and its writers whether all are: see [`maintenance_core::rest`].
+//!
+//! The backup's writers *rest*, that is, write segments only rarely, while all groups are idle. Each primary reports
+//! its group's *quiet span*: the moments between which its log has had no change. It then fetches the state of all
+//! groups, and passes that to its writers as `News`.
 
 use std::time::Duration;
 
@@ -27,14 +31,14 @@ use super::writer::{DISK_POLL, SEGMENT_INTERVAL};
 
 /// The time between two reports while writers may be resting. It delays the backup of the next change.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An idle group logs far less between two reports.
+/// The most bytes of the log that are examined. An idle group logs far less between two reports.
 const IDLE_BYTES_MAX: usize = 1 << 20;
 
 /// What the global group has last answered.
 #[derive(Clone, Default)]
 pub(super) struct News {
     pub activity: Activity,
-    /// When its quiet span last grew.
+    /// When the quiet span of the cluster, `activity.backed_up`, last grew.
     advanced: Option<Instant>,
 }
 
@@ -65,17 +69,19 @@ pub(super) async fn watch(
     is_current: watch::Receiver<bool>,
     news: watch::Sender<News>,
 ) {
+    // `before` has the position and the snapshots of the previous round, and `since` begins the quiet span.
+    // `is_understood` is true while the global group accepts reports, which it cannot before its upgrade.
     let (mut before, mut since, mut is_understood) = (None::<(LogPosition, _)>, Moment::ZERO, false);
     while let Some(position) = group.position().await {
         let began = Instant::now();
-        // Beats take the scheduled snapshots.
+        // Scheduled snapshots are taken by beats, which count as idle records, so the snapshots are compared too.
         let snapshots = group.read(|store| history::retention(store)).map(|retention| retention.snapshots);
         let is_idle = match &before {
             Some((before, kept)) if *kept == snapshots => is_idle_between(&group, before, &position).await,
             _ => false,
         };
         if !is_idle || !*is_current.borrow() {
-            // The snapshots were read after the position.
+            // The span begins anew. The position is read again, because the snapshots were read after `position`.
             since = group.position().await.map_or(position.moment, |later| later.moment);
         }
         if is_understood {
@@ -91,13 +97,15 @@ pub(super) async fn watch(
         } else {
             is_understood = matches!(fetch(&client).await, Ok(Some(_)));
         }
+
+        // No writer rests soon after a change, so the reports can then be rarer.
         let is_busy = news.borrow().activity.last_change().after_seconds(LOSS_MAX_S / 2) > position.moment;
         before = Some((position, snapshots));
         sleep_until(began + if is_busy || !is_understood { SEGMENT_INTERVAL } else { INTERVAL }).await;
     }
 }
 
-/// In doubt it is not.
+/// True if the log has no change between two positions. False also if that cannot be determined.
 async fn is_idle_between(group: &LedGroup, before: &LogPosition, now: &LogPosition) -> bool {
     if before.has_unfinished || now.has_unfinished || before.times_forced != now.times_forced {
         return false;

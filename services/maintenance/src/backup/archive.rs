@@ -195,11 +195,13 @@ impl Archive {
         let exported = exported.await.map_err(anyhow::Error::from)?.map_err(|why| Failure::new(ErrorKind::Other, why));
         match uploaded.and_then(|bytes| exported.map(|()| bytes)) {
             Ok(bytes) => {
+                // The manifest comes last: it makes the checkpoint count.
                 let manifest = Name { group, lineage, content: Content::Manifest { index } };
                 self.put(manifest.to_string(), Manifest { attempt, parts }).await.map(|_| bytes)
             }
             Err(failure) => {
-                // In a full bucket they would keep the next attempt from succeeding. Any that stay become obsolete.
+                // In a full bucket the uploaded parts would keep the next attempt from succeeding. Any that stay become
+                // obsolete.
                 let _ = self.delete((0..parts).map(part)).await;
                 Err(failure)
             }

@@ -38,8 +38,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// A writer's task, which ends when this is dropped.
 struct Running {
+    /// The bucket, the keys, and the id of the key for new objects. A change of any restarts the writer.
     settings: (BucketConfig, Keyring, String),
-    /// The last [`loss_of`] its bucket that it knows.
+    /// The result of [`loss_of`] for the bucket when the writer started. A later loss restarts the writer.
     loss: Option<u64>,
     state: watch::Receiver<State>,
     task: JoinHandle<()>,
@@ -75,6 +76,8 @@ pub async fn run(
         let (key_file, key) = (present.borrow().key_file(), present.borrow().backup_key.clone());
         let keys = config::load_keys(&key_file);
         let ids: Vec<String> = keys.iter().flat_map(Keyring::ids).map(|id| id.to_string()).collect();
+
+        // Writers that are still wanted move back into `running`. The others end when `previous` is dropped.
         let (mut previous, mut problems) = (std::mem::take(&mut running), Vec::new());
         match (&key, keys) {
             (None, _) => {}
@@ -84,6 +87,8 @@ pub async fn run(
             }
             (Some(key), Ok(keys)) => {
                 let (cluster, groups) = (present.borrow().clone(), led.borrow().clone());
+
+                // Writers rest only to save the cost of requests, so without a cloud bucket no group is watched.
                 let has_cloud = cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder());
                 for group in groups {
                     let Watcher { news, is_current, task } = watchers.entry(group.id).or_default();
@@ -101,7 +106,8 @@ pub async fn run(
                     for region in targets(&cluster, &group, &registry).await {
                         let place = (group.id, region.name.clone());
                         let settings = (region.bucket.clone(), keys.clone(), key.clone());
-                        // A new writer first lists what is left of the backup.
+                        // After a loss in the bucket the writer is replaced, because a new one first lists what is
+                        // left.
                         let loss = loss_of(region, &registry);
                         let kept = previous.remove(&place).filter(|one| {
                             one.settings == settings && (loss.is_none() || one.loss == loss) && !one.task.is_finished()
@@ -133,6 +139,8 @@ pub async fn run(
         }
         drop(previous);
         watchers.retain(|id, _| running.keys().any(|(group, _)| group == id));
+
+        // Only the node that backs up the global group writes the buckets' records.
         if running.keys().all(|(group, _)| *group != GroupId::GLOBAL) {
             recorder = JoinSet::new();
         } else if recorder.is_empty() {

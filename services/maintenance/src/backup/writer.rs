@@ -1,4 +1,14 @@
 //! Writes one group's backup into one bucket.
+//!
+//! Every few seconds the writer uploads the group's new log entries as a *segment*. Now and then it uploads all rows as
+//! a *checkpoint*, and deletes what that makes obsolete. A checkpoint and the segments that continue it without a gap
+//! are a *chain*. Once its chain has a checkpoint, the writer reports its progress to the global group.
+//!
+//! Before it writes, the writer checks that the bucket's log is the past of this replica's log. If not, there is a
+//! *fork*: the bucket may have updates that the cluster has lost. The group's writers on this node, its *siblings*,
+//! then all stop writing and reporting. A *lineage* is the log since the last restore or forced change of members.
+//!
+//! While the whole cluster is idle, the writer of a cloud bucket *rests*: it writes segments only rarely.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -39,7 +49,7 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 pub(super) const DISK_POLL: Duration = Duration::from_millis(10);
 /// A longer log is split into several segments.
 const SEGMENT_BYTES: usize = 4 << 20;
-/// The bucket is listed again after so many times `timeouts.lag`, in case it has lost objects.
+/// The bucket is listed again after this many times `timeouts.lag`, in case it has lost objects.
 const LAGS_PER_LISTING: u32 = 5;
 
 /// Bounds the memory of a node that leads many groups. With two, one slow bucket holds up no other.
@@ -49,7 +59,7 @@ const CHECKPOINTS_MAX: usize = 2;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Unchecked,
-    /// It is this replica's past, or the bucket fails.
+    /// The bucket's log is this replica's past, or the bucket cannot be listed.
     Clear,
     Forked,
 }
@@ -69,7 +79,7 @@ impl Default for Siblings {
     }
 }
 
-/// It ends with its writer.
+/// A writer's standing, which disappears when the writer ends.
 type WeakStanding = Weak<Mutex<Standing>>;
 
 impl Siblings {
@@ -154,6 +164,8 @@ impl Writer {
         while let Some(position) = self.group.position().await {
             let began = Instant::now();
             let written = self.write(&position).await;
+
+            // A round that has found a fork (`Conflict`) is not retried sooner than one that has succeeded.
             let is_settled =
                 written.as_ref().map_or_else(|failure| failure.kind == ErrorKind::Conflict, |whole| *whole);
             let pause = if is_settled && self.rest.is_none() { SEGMENT_INTERVAL } else { SHORT_PAUSE };
@@ -184,6 +196,8 @@ impl Writer {
         let (news, pause) = (self.news.borrow().clone(), REST_MAX.min(self.present.borrow().timeouts.lag * 3 / 2));
         let costs_money = !self.region.bucket.is_folder();
         let (span, rests) = (news.activity.backed_up, costs_money && is_whole(self) && news.may_rest(position.closed));
+
+        // The rest that the last segment has announced still lasts, so no segment is due.
         if rests
             && self.rest.is_some_and(|(at, since)| since == span.since && at.elapsed() < pause.max(SEGMENT_INTERVAL))
         {
@@ -211,6 +225,8 @@ impl Writer {
                 *standing = Standing::Clear;
             }
         })?;
+
+        // Only entries after those that this writer already knows in the bucket need a comparison.
         let written = self.chain.filter(|(known, _)| *known == lineage).map_or(0, |(_, chain)| chain.end);
         let mut is_intact = true;
         let (is_fork, mark) = loop {
@@ -220,7 +236,7 @@ impl Writer {
                     match self.compare(index, segment, position).await {
                         Ok(Some(comparison)) => break (comparison.is_fork(), Some(Content::Fork { index })),
                         Ok(None) => return Ok(false),
-                        // The segment before it must tell.
+                        // The last segment is unreadable, so the one before it is compared instead.
                         Err(failure) if failure.kind == ErrorKind::Damaged => {
                             listing.retain(|(name, _)| Some(*name) != segment);
                             is_intact = false;
@@ -242,6 +258,8 @@ impl Writer {
         }
         listing.retain(|(name, _)| name.lineage == lineage);
         self.listed_at = Instant::now();
+
+        // Without a checkpoint, or after a damaged segment, a new chain begins at the present position.
         self.begin(lineage, Chain::find(&listing).filter(|_| is_intact).unwrap_or(Chain::after(position.applied.0)));
         Ok(true)
     }
@@ -250,7 +268,8 @@ impl Writer {
     /// [`ErrorKind::Damaged`] if the segment is unreadable.
     async fn compare(&self, index: u64, segment: Option<Name>, position: &LogPosition) -> Result<Option<Comparison>> {
         if index > position.applied.0 {
-            // This replica may be deposed, or not have caught up with its predecessor.
+            // This replica may be deposed, or not have caught up with its predecessor. The read is linearizable, and
+            // brings the client's clock up to all that the group has acknowledged.
             self.client.history(self.group.id).await.map_err(client_failure)?;
             return Ok((index > self.client.clock().index(self.group.id).0).then_some(Comparison::Beyond));
         }
@@ -294,12 +313,13 @@ impl Writer {
         Err(Failure::new(ErrorKind::TimedOut, "the node's disk lags behind its log"))
     }
 
-    /// A checkpoint under way is of no use to another chain.
+    /// Continues with `chain`. Aborts a checkpoint under way, which is of no use to another chain.
     fn begin(&mut self, lineage: Lineage, chain: Chain) {
         self.rest.take_if(|_| self.chain.is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end)));
         (self.chain, self.checkpoint) = (Some((lineage, chain)), JoinSet::new());
     }
 
+    /// Uploads the entries up to `position` as segments. Begins a new chain if the replica no longer has them.
     async fn extend(&mut self, position: &LogPosition, rest: Rest) -> Result {
         while let Some((lineage, mut chain)) = self.chain.filter(|(_, chain)| chain.end < position.applied.0) {
             let first = chain.end + 1;
@@ -317,6 +337,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Takes the result of a finished checkpoint and starts the deletion of obsolete objects, or starts a checkpoint
+    /// that is due. Waits for neither.
     fn renew_checkpoint(&mut self) {
         let Some((lineage, chain)) = &mut self.chain else { return };
         let (group, archive, lineage) = (self.group.clone(), self.archive.clone(), *lineage);
@@ -349,7 +371,8 @@ impl Writer {
         }
     }
 
-    /// Tells the global group, which may then let go of older history. A lost report only delays that.
+    /// Tells the global group that the backup has reached `moment`, so that older history may go. A lost report only
+    /// delays that.
     fn report(&mut self, moment: Moment) {
         self.report.try_join_next();
         if self.report.is_empty() {

@@ -3,6 +3,9 @@
 //! Nodes that were founded anew, or put back from old disks, know less than the backup in their buckets. Its writers
 //! then [stop](maintenance_core::fork), which holds the window of history, and with it all blobs that these nodes do
 //! know. What remains are strays, and a cluster that does not know of the backup at all.
+//!
+//! A *stray* is a blob in a bucket that no group knows. Strays are deleted only while the cluster's own backup
+//! advances. A cluster whose backup is off deletes no blob at all if it finds a backup in its buckets.
 
 use std::time::Duration;
 

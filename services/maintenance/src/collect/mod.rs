@@ -2,6 +2,10 @@
 //! blobs that were never referenced (`sweep.rs`).
 //!
 //! `maintenance_core` decides which blobs may be deleted, and `driver.rs` makes its requests.
+//!
+//! *Garbage* is a blob whose last reference in a group has gone; a *stray* is a blob that no group knows. A decision to
+//! delete is not enough: the buckets must also be proven to be this cluster's, no backup may need the blobs, and no
+//! bucket may have a later *epoch*, which would show a failover that this node has missed.
 
 mod backup_guard;
 mod clone_detection;
@@ -57,6 +61,7 @@ pub struct Deleter {
     data: Option<PathBuf>,
     client_options: ClientOptions,
     runtime: Handle,
+    /// The number of strays that the sweep has deleted.
     strays: AtomicU64,
     /// See [`Decision::new`].
     imbalance: AtomicU64,
@@ -65,6 +70,7 @@ pub struct Deleter {
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
     guard: BackupGuard,
+    /// Proves before a deletion that the buckets belong to this cluster.
     claims: Claims,
     clone_detector: parking_lot::Mutex<CloneDetector>,
 }
@@ -148,7 +154,8 @@ impl Deleter {
                 true => self.guard.stalled_backup(&client).await,
                 false => Ok(None),
             };
-            // After the decision and through its client, so that it covers the nodes that have answered.
+            // The ownership of the buckets is proven after the decision and through the same client, so that the proof
+            // covers the nodes that have answered.
             let proven = match has_free {
                 true => self.claims.prove(&client, cluster, &store).await,
                 false => Ok(Proven::Everywhere),
@@ -167,6 +174,7 @@ impl Deleter {
                 Verdict::Delete { free, handed_over, epoch } => {
                     let mut outcome = match proven {
                         Ok(Proven::Everywhere) => delete(&store, &free, epoch, &cluster.removed_regions).await,
+                        // A bucket could not be examined. The others are cleared now, but no blob counts as gone.
                         Ok(Proven::Only(store, failure)) => {
                             let names: Vec<_> = free.iter().copied().map(blob_ids::object_id).collect();
                             store.delete_fenced(&names, None, epoch).await;
@@ -174,6 +182,8 @@ impl Deleter {
                         }
                         Err(failure) => postponed(&failure),
                     };
+
+                    // Another group deletes these blobs, so this group only drops its rows for them.
                     outcome.gone.extend(handed_over);
                     Ok(outcome)
                 }

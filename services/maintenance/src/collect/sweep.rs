@@ -1,4 +1,9 @@
 //! The sweep: finds and deletes strays, the blobs that a mount has uploaded and that no update has named.
+//!
+//! No group knows a stray, so only a listing of the bucket finds it. A *pass* lists the bucket's 256 *shards*
+//! (sub-folders), and gives every blob that is older than `timeouts.stray` to the collector's decision. The next shard
+//! is saved in the node's data folder. It is a node's *turn* to sweep a bucket while no node answers that comes before
+//! it in `sweepers`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,11 +31,12 @@ use super::{Deleter, STATUS_TIMEOUT};
 const BATCH: u32 = 256;
 /// Objects per second, unless a rate is configured or a pass would take longer than `timeouts.stray`.
 const RATE_MIN: u32 = 100;
-/// The most that a large bucket raises that to.
+/// The highest rate, in objects per second, that is chosen for a large bucket.
 const RATE_MAX: u32 = 16 * BATCH;
 /// The shortest pause between passes is `timeouts.stray` divided by this.
 const PASSES_PER_STRAY_AGE: u32 = 60;
-/// Each thousand blobs cost a request, so the pause is once more as long for so many of them, up to [`PAUSES_MAX`].
+/// Listing costs a request per thousand blobs, so the pause grows by its shortest length for every this many blobs, up
+/// to [`PAUSES_MAX`] times that length.
 const BLOBS_PER_PAUSE: u64 = 10_000;
 const PAUSES_MAX: u64 = 15;
 /// The longest pause before the first pass, and between two checks of whose turn it is during a pass.
@@ -124,8 +130,11 @@ impl Sweep {
             return Ok(());
         }
         let (store, bucket) = (self.deleter.store(cluster, cluster.watch_wan()?)?, Region(region.number));
-        // Not by position, because some stores list in no order.
+        // The blobs and bytes of each shard. They are counted by each blob's own shard, and not by the listing's
+        // position, because some stores list in no order.
         let mut totals: BTreeMap<u8, (u64, u64)> = (first..=u8::MAX).map(|shard| (shard, (0, 0))).collect();
+
+        // Publishes the totals of the shards up to `last`, and saves the next shard as the place to resume.
         let finish = |totals: &BTreeMap<u8, (u64, u64)>, last: u8| {
             let done = totals.range(..=last).map(|(shard, found)| (*shard, *found));
             self.census.send_modify(|census| census.0.entry(region.name.clone()).or_default().extend(done));
@@ -143,6 +152,8 @@ impl Sweep {
                     if old.len() >= rate.min(RATE_MAX).next_multiple_of(BATCH) as usize {
                         self.delete(&store, bucket, &std::mem::take(&mut old)).await?;
                     }
+
+                    // The saved position must not pass a blob that still waits for its decision.
                     if id.shard() > shard && old.is_empty() {
                         shard = id.shard();
                         finish(&totals, shard - 1);
