@@ -53,6 +53,7 @@ impl Follower {
                         let _ = fs::remove_file(self.folder.join(FILE_NAME));
                     }
                 }
+                // The cluster's document is older than this copy, so it has lost changes.
                 Ok(Ok(Some(_older))) if may_restore => {
                     let restore = FsOp::Access(Box::new(AccessChange::Restore(self.known.clone())));
                     let _next_time = timeout(POLL_TIMEOUT, client.update(restore)).await;

@@ -63,7 +63,7 @@ struct Server {
     for_nodes: Semaphore,
     usage: Mutex<Usage>,
     for_tenants: Semaphore,
-    /// That of the requests which have their turn.
+    /// The progress of the requests that are being answered. Waiting requests report it as their own.
     progress: Progress,
     tenants: Arc<Tenants>,
 }
@@ -212,6 +212,8 @@ async fn report_progress<T>(connection: &Connection, sender: &FrameSender, work:
 }
 
 impl Server {
+    /// Answers one request. A tenant's request first waits for a `turn`, one of that tenant's own permits. Every
+    /// admitted request then waits for a `room`, a permit of its peer's role, which bounds the replies in memory.
     async fn serve(self: Arc<Self>, Incoming { peer, kind, sender, mut receiver, connection }: Incoming) {
         if kind != CACHE_CHANNEL {
             return connection.close("this is a cache node");

@@ -43,7 +43,7 @@ const FILES: [(&str, &str, &str); 6] = [
     ("/views.js", "text/javascript; charset=utf-8", include_str!("views.js")),
 ];
 
-/// A document with the time at which it was made.
+/// A cached JSON document, with the time at which it was made.
 type Kept = Mutex<Option<(Instant, Bytes)>>;
 
 /// The names of the nodes and groups that a client knows, and the certificates that it has.
@@ -123,6 +123,8 @@ impl Console {
         }
     }
 
+    /// Returns the cached document if it is younger than `lasts`, and otherwise makes and caches a new one. The lock is
+    /// held meanwhile, so concurrent requests share one query. A failure is cached too, as a `problem`.
     async fn kept(
         &self,
         kept: &Kept,
@@ -142,6 +144,7 @@ impl Console {
         kept.insert((Instant::now(), document.to_string().into())).1.clone()
     }
 
+    /// The console's client. It is replaced when the nodes, the groups or the certificates have changed.
     async fn client(&self, cluster: &Cluster) -> Result<Client> {
         let nodes = cluster.nodes.iter().map(|node| format!("{} {}", node.name, node.address));
         let names: Vec<String> = nodes.chain(cluster.groups.iter().map(|group| group.name.clone())).collect();

@@ -1,4 +1,7 @@
 //! Creates, expands, snapshots and deletes volumes. What a mount cannot do, a client of the same cluster does.
+//!
+//! A volume is a subvolume with a quota or, where there can be none, a plain directory. Its ID is its path. Kubernetes
+//! repeats calls, so each call must accept what an earlier attempt has left.
 
 use std::os::fd::OwnedFd;
 use std::process::Command;
@@ -35,7 +38,7 @@ const CAPACITY: &str = "trusted.globalfs.capacity";
 /// Tenants cannot set trusted attributes.
 const TENANT_CAPACITY: &str = "user.globalfs.capacity";
 const PARENT_DEFAULT: &str = "/kubernetes";
-/// The interface's limit.
+/// The longest volume ID that the Container Storage Interface allows.
 const ID_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 64;
 /// Begins the names of the snapshots that the driver takes, and may delete.
@@ -153,6 +156,8 @@ impl Volumes {
             }
         }
         let directory = self.find(&id)?;
+
+        // A directory with a capacity is a finished volume. An empty one without a capacity becomes one now.
         let capacity_bytes = match self.capacity(&directory)? {
             Some(has) if range.contains(has) => has,
             Some(has) => {
@@ -176,7 +181,7 @@ impl Volumes {
         if let Some(group) = asked.parameters.get("group")
             && let Err(refusal) = self.place(&id, group)
         {
-            // After this code Kubernetes never deletes the volume.
+            // After `InvalidArgument` Kubernetes never deletes the volume, so the driver must.
             if is_new && refusal.code() == Code::InvalidArgument {
                 self.remove(&id)?;
             }

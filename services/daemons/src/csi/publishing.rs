@@ -51,7 +51,8 @@ impl Volumes {
             return Ok(Empty {});
         }
         let directory = self.find(id)?;
-        // Kubernetes orders a pod after its predecessor, of which the file system knows nothing.
+        // Kubernetes starts a pod after its predecessor, perhaps on another machine. The file system does not know of
+        // that order, so the mount must catch up with the predecessor's writes.
         if !is_read_only {
             catch_up(&directory).map_err(failed(id))?;
         }

@@ -32,6 +32,7 @@ pub struct Volumes {
     busy: Mutex<BTreeSet<String>>,
 }
 
+/// The exclusive right to work on one volume or target, until it is dropped.
 pub(super) struct Turn<'a>(&'a Volumes, String);
 
 impl Drop for Turn<'_> {
@@ -79,7 +80,7 @@ pub(super) fn path_of(directory: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
-/// An older release refuses the request, which is an answer too.
+/// True if the mount's process answers. An older release refuses the request, which is an answer too.
 pub(super) fn is_served(entry: &MountEntry) -> bool {
     !matches!(entry.ask(Control::Process, ANSWER_TIMEOUT), Err(Errno::NOTCONN | Errno::CONNABORTED | Errno::TIMEDOUT))
 }

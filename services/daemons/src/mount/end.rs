@@ -67,6 +67,7 @@ pub fn ask_commit(entry: &MountEntry, how_long: Wait, progress: &Progress) -> An
 
 /// Commits in the mount's own process, and tries again until `give_up` completes.
 pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<Uncommitted> {
+    // Changes that the mount still has are worth another attempt; lost ones are not.
     let is_kept = |left: &&Uncommitted| left.cause != Cause::Lost;
     let mut left = mount.commit(BRIEF).await;
     if let Some(left) = left.as_ref().filter(is_kept) {

@@ -72,8 +72,14 @@ impl Keeper<'_> {
                     ExitStatus::from_raw((self.program.exit_code)(ErrorKind::Other) << 8)
                 }
             };
+
+            // `None` stands for a crash: a signal or a panic.
             let code = status.code().filter(|code| *code != PANICKED);
             let is_reload = self.descriptors.contains_key(NEXT_PROGRAM);
+
+            // A worker that has served is replaced for a reload, or after a crash unless the mount was ending. A
+            // successor that has failed to start is replaced if it was a new program, and otherwise while there is
+            // time. If the very first worker fails to start, the mount fails.
             let goes_on = if self.is_ready {
                 served_until = Instant::now();
                 is_reload || (code.is_none() && !self.is_ending)
@@ -98,6 +104,8 @@ impl Keeper<'_> {
         }
     }
 
+    /// Starts a worker from the program `next`, or else from the one that has last served. Its stdin is the channel, in
+    /// which the descriptors and `Start` already wait.
     fn spawn(&self, next: Option<&OwnedFd>) -> anyhow::Result<(Child, Channel)> {
         let (channel, theirs) = Channel::pair()?;
         for (name, descriptor) in &self.descriptors {

@@ -1,4 +1,10 @@
 //! A mount's processes, and the procedures that unmount, remount, reload and synchronise a running mount.
+//!
+//! A mount has two processes. The *worker* serves the kernel's requests, and runs `serve`. Its parent, the *keeper*,
+//! holds `/dev/fuse` and other descriptors, and starts a new worker after a crash or for a *reload*, which switches to
+//! the installed program. That worker is a *successor*: it continues the existing mount instead of mounting.
+//!
+//! The *topology* is the cluster's own, current description of itself. The file `cluster.toml` may be older.
 
 pub mod background;
 mod channel;
@@ -102,16 +108,22 @@ pub fn only_region(file: &Cluster) -> Option<String> {
 pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location> {
     // The region may have been added after this file was written, or from another machine.
     let is_in_file = file.region(region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
-    // The process that serves must also know whether the region is a mirror.
+    // `present` is the newest description that this process needs. If no node answers, `topology::required` fails,
+    // whereas `topology::current` falls back to a saved topology or the file. The process that serves always asks,
+    // because it must also know whether the region is a mirror.
     let present = match file.region(region) {
+        // A tenant's file suffices only to start the background process, and only if it names the region.
         Ok(_) if file.tenant.is_some() && !will_serve => file.clone(),
         _ if file.tenant.is_some() => topology::required(file)?,
+        // The file names the region without a bucket, so only the topology can supply one.
         Ok(_) if !is_in_file => topology::required(file).map_err(|failure| {
             Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
         })?,
         Ok(_) if !will_serve => file.clone(),
         _ => topology::current(file.clone()),
     };
+
+    // The file is used if it describes a region that the topology lacks.
     let cluster = if is_in_file && present.region(region).is_err() { file.clone() } else { present.clone() };
     let own = present.region(region).or_else(|_| cluster.region(region))?;
     if own.lost.is_some() {
@@ -134,6 +146,8 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     if !is_successor {
         fs_fuse::check_mountpoint(&plan.point)?;
     }
+
+    // A successor inherits the listening socket from the keeper.
     let metrics = match worker.take("metrics") {
         Some(listener) => Some(Server::new(listener.into()).context("taking over the port of the metrics")?),
         None => plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?,
@@ -147,6 +161,8 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             log.reopen();
             worker.share_log();
         };
+
+        // Waits for a signal that asks the mount to end, and returns its name.
         let mut ended = async || {
             loop {
                 match signals.recv().await {
@@ -156,7 +172,9 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
                 }
             }
         };
-        // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
+        // umount(2) does not wait for a FUSE server, whose journals (changes that were answered before their commit)
+        // may not be committed yet. So the keeper holds a lock on the covered directory until it ends, and `globalfs
+        // umount` waits for that lock.
         let has_journals = plan.client_options.settings.durability == fs_client::Durability::Fsync;
         if has_journals
             && !is_successor
@@ -180,6 +198,9 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
                 return Err(Failure::new(ErrorKind::Interrupted, format!("received {signal} while mounting")));
             }
         };
+
+        // While this guard lives, the mount is listed in `/run/mount/utab`, so that umount(8) calls the helper that
+        // commits first. A successor takes over the existing entry.
         let _listed = has_journals.then(|| match is_successor {
             true => Some(UtabEntry(plan.point.clone())),
             false => UtabEntry::add(&plan.options.source, &plan.point),
@@ -224,6 +245,8 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         let is_removed = Arc::new(Notify::new());
         let removal = is_removed.clone();
         tokio::spawn(attachment.follow(plan.file.clone(), move || removal.notify_one()));
+
+        // Serve until a signal, a reload, the region's removal, or an unmount from outside, which sets `unmounted`.
         let mut unmounted = None;
         tokio::select! {
             signal = ended() => tracing::info!(signal, "unmounting"),
@@ -244,19 +267,24 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             }
         }
         worker.announce_end();
+
+        // The final commit is retried until this future completes.
         let give_up = async {
-            // Nobody waits for this process, and its journals may have the only copy of closed files.
+            // After an unmount from outside nobody waits for this process, and its journals may have the only copy of
+            // closed files. So the time limit begins only with a signal.
             if has_journals && unmounted.is_some() {
                 ended().await;
             }
-            // Without a margin, because closing makes another attempt.
+            // The limit is the bare deadline, without the margin that `Mount::commit_patience` adds, because closing
+            // makes another attempt.
             mount.exhaust_patience(plan.client_options.deadline).await;
         };
         let left = end::commit(&mount, give_up).await;
         program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
         let is_drained = mount.is_drained();
         let closed = mount.unmount().await;
-        // Closing makes a last attempt, but only for what has reached the client.
+        // `left` has the changes that were not committed. Closing makes a last attempt at them, but only at those that
+        // have reached the client: unless the mount is drained, the kernel may have more.
         if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err() || !is_drained) {
             return Err(end::last_words(&plan.point, &left));
         }
@@ -266,7 +294,7 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     })
 }
 
-/// Also returns warnings about the buckets.
+/// Connects to the cluster and mounts, or takes over the inherited mount. Also returns warnings about the buckets.
 async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);

@@ -90,7 +90,7 @@ pub fn check(plan: &Plan, format: u32) -> Result {
     }
 }
 
-/// A worker of format 2 does not say whether it does.
+/// Whether the mount may be one of a snapshot. A worker of format 2 does not say so, so any read-only mount counts.
 fn may_show_snapshot(entry: &MountEntry, format: u32) -> bool {
     entry.is_snapshot() || (format <= 2 && entry.is_read_only)
 }

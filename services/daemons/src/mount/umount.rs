@@ -15,7 +15,7 @@ use super::end::{self, Answer, Wait};
 
 /// How long a process that has given no report may take to commit its journals and end.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for a process that has nothing left to commit, or is not worth a long wait.
+/// How long a process may take to end if it has nothing left to commit, or is not worth a long wait.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How to treat a mount that is in use or has uncommitted changes.
@@ -66,6 +66,8 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
     if mode == Mode::Lazy || mounts::table()?.iter().any(|other| other.is_same_mount(entry)) {
         return Ok(());
     }
+
+    // For `UNMOUNT_WINDOW` after its commit the mount answers no change early, so the report is still true.
     let is_committed = report.is_some() && answered.elapsed() < UNMOUNT_WINDOW;
     let timeout = if is_committed || mode == Mode::Forced { CLOSE_TIMEOUT } else { FINISH_TIMEOUT };
     if mounts::wait_finished(&entry.point, timeout) || is_committed {

@@ -1,4 +1,8 @@
 //! A worker's relation to its [keeper](super::keeper): what it inherits, and what it leaves to its successor.
+//!
+//! The keeper is the parent process, which outlives workers and holds descriptors for them. A *successor* is a worker
+//! that continues the mount after a crash or a reload. It inherits `/dev/fuse` and the *records*: shared memory with
+//! the session and with all that the kernel knows of the mount.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -85,7 +89,8 @@ impl Worker {
     pub(super) fn bind_to_cluster(&self, Fingerprint(now): Fingerprint, mut restore: Option<u64>) -> Result {
         for record in self.handover.inherited() {
             let Record::Cluster { fingerprint, restored } = record else { continue };
-            // Only the topology and the operator's file are sure to have the number.
+            // Only the topology and the operator's file are sure to have the restore's number, so it is compared only
+            // if both sides know it.
             if fingerprint != now || restored.zip(restore).is_some_and(|(then, now)| then != now) {
                 // Otherwise the keeper would try further workers for a minute, while programs wait.
                 let _ = getppid().map(|keeper| kill_process(keeper, Signal::TERM));

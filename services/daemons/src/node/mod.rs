@@ -76,6 +76,8 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let cluster = live.cluster();
     let me = cluster.node(name)?;
     let mut config = NodeConfig { seed, ..node_config(&cluster, plan)? };
+
+    // A restore or a failover may have continued without this node, which must then accept no updates.
     let mut succession = Succession::load(me, &config.data_dir)?;
     runtime.block_on(succession.check_all(&cluster));
     config.superseded = succession.refusal(&cluster);
@@ -98,7 +100,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
         node.listen_tcp().map_err(rebuild::start_failure)?;
     }
     if is_seeded || (cluster.is_server() && cluster.topology_version > 0) {
-        // Only now: a start without it loads the groups that are still missing.
+        // The topology is saved only now, because a start without a saved one loads the groups that are still missing.
         live.topology().save(&data).with_context(|| format!("saving the topology in {}", data.display()))?;
     }
     // The node may have stopped before it had removed the replicas of deleted groups.
@@ -155,9 +157,11 @@ fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveC
     let data = plan.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
     let kept = data.as_ref().map(|data| Topology::load(data)).unwrap_or_default();
     // The file of a restored cluster need not number its regions and groups as their rows do.
-    // That of a server which has joined names only the global group.
+    // The file of a server which has joined names only the global group. Neither can start without a topology.
     let has_joined = file.enrolment.as_ref().is_some_and(|own| own.machine.token.is_some());
     let is_unknown = (file.volume.restored.is_some() || has_joined) && kept.version == 0;
+
+    // At its first start, a node of a restored cluster takes the topology and its groups' seed from the backup.
     if let (Some(number), Ok(me)) = (file.volume.restored, file.node(name))
         && is_unknown
         && !has_joined

@@ -31,7 +31,7 @@ const ASIDE: &str = "damaged-";
 pub enum Phase {
     /// The files are being moved into this subdirectory.
     SetAside(String),
-    /// The disk is new, and the node's membership is not yet known forevery group.
+    /// The disk is new, and the node's membership is not yet known for every group.
     NewDisk,
 }
 
@@ -90,7 +90,7 @@ pub fn prepare(data: &Path) -> Result {
     save_phase(data, &Phase::NewDisk)
 }
 
-/// Ends the reset, once the node's membership is known forevery group.
+/// Ends the reset, once the node's membership is known for every group.
 pub fn finish(data: &Path) -> Result {
     let path = data.join(NAME);
     fs::remove_file(&path).and_then(|()| sync(data)).with_context(|| path.display().to_string())?;

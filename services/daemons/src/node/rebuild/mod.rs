@@ -56,6 +56,8 @@ pub fn start(
     progress: &Progress,
 ) -> Result<RunningNode> {
     let data = &config.data_dir;
+
+    // First finish moving the files of an interrupted reset, or mark an empty directory as a new disk.
     let mut phase = folder::phase(data)?;
     if let Some(Phase::SetAside(into)) = &phase {
         let _lock = FolderLock::take(data).map_err(start_failure)?;
@@ -69,6 +71,8 @@ pub fn start(
         let first_start = if is_new { FirstStart::NewDisk } else { config.first_start };
         partition_replica::Node::start(NodeConfig { first_start, ..config.clone() })
     };
+
+    // Damage is known from the marker of the previous run, or shows when the node starts. Without any, this returns.
     let problem = match fs::read_to_string(data.join(MARKER)) {
         Ok(problem) => problem,
         Err(_) => match open(phase.is_some()) {
