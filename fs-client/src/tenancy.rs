@@ -2,8 +2,8 @@
 //!
 //! A tenant may use only certain subvolumes. Its client begins each connection with an *introduction*, and the node
 //! answers with a *welcome* (the session's id and the tenant's rights) or a *denial*. Nodes answer from a versioned
-//! *access document*, and learn of its changes at different times. So the client ignores answers from older versions
-//! than it has seen.
+//! *access document*, and learn of its changes at different times. So an answer from an older version than the client
+//! has seen neither changes its rights nor ends its access.
 //!
 //! A *voucher* proves that the tenant may fetch a blob of another subvolume, which a file of a clone may refer to.
 

@@ -14,7 +14,7 @@ use multicast::ids::LogIndex;
 const LIFETIME: Duration = Duration::from_secs(1);
 /// Most bookmarks that are remembered.
 const BOOKMARKS_MAX: usize = 16;
-/// Most modes that are remembered: enough for one directory in all snapshots.
+/// Most modes that are remembered. A full table is cleared.
 const MODES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]

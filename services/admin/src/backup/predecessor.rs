@@ -25,7 +25,7 @@ pub(super) async fn answering_nodes(Rebuilt { old, lost, sources, .. }: &Rebuilt
         return Ok(Vec::new());
     }
 
-    // A running node refuses this certificate of a new authority, but the refusal shows that the node is up.
+    // With a new authority the handshake fails, but any answer shows that the node is up.
     let throwaway_identity = &ClusterCa::create(&lost.name)?.issue(Role::Client, "restore")?;
     let dial_one = async |name: &str, target: SocketAddr| {
         let mut config = EndpointConfig::client(throwaway_identity.clone());
