@@ -2,14 +2,16 @@
 //! the system's.
 //!
 //! fuser and quinn allocate zeroed receive buffers of 16 MiB and more, and use a fraction of each. mimalloc clears
-//! recycled memory by writing to it, which would keep about 30 MiB of zeros resident in every mount.
+//! recycled memory by writing to it, which would keep about 30 MiB of zeros resident in every mount. So the pages of a
+//! large zeroed allocation are returned to the kernel, which supplies them again when they are first written.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
 
 use mimalloc::MiMalloc;
 
-/// Above the size of a blob, so that reads pay no system call.
+/// Zeroed allocations of at least this size give their pages back. It exceeds the size of a blob, so that the buffers
+/// of reads need no system call.
 const SPARSE_BYTES_MIN: usize = 8 << 20;
 
 /// Keeps RocksDB, which uses glibc's allocator, near its budget. By default each thread's arena grows to the most that

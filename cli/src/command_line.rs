@@ -153,6 +153,7 @@ pub fn parse(arguments: &[OsString]) -> std::result::Result<Cli, clap::Error> {
 
 /// Runs a command. An error has a code of its own; a command that worked may still have found problems.
 pub fn run(cli: Cli) -> Result<Exit> {
+    // A service runs until it is stopped. Any other command is a tool, which logs less by default.
     let service = match &cli.command {
         Command::Node(args) => args.is_service(),
         Command::Cache(args) => args.is_service(),
@@ -168,6 +169,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         _ => LOG_TOOL,
     };
     telemetry::init(cli.globals.log_format, filter);
+
     let globals = &cli.globals;
     match cli.command {
         Command::Up(args) => commands::up::run(globals, args),

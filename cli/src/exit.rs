@@ -2,7 +2,7 @@
 
 use cluster::error::ErrorKind;
 
-/// Exit codes. Scripts rely on the numbers: they are only ever added to.
+/// Exit codes. Scripts rely on the numbers, so codes may be added but never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// Done.

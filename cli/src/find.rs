@@ -1,4 +1,7 @@
 //! Locates the configuration file for a command.
+//!
+//! The file may lack regions, nodes and groups that were added later. The cluster keeps its own list of those, the
+//! *topology*. `cluster` returns only what the file says, and `current` also asks the nodes for the topology.
 
 use std::path::Path;
 
@@ -14,8 +17,8 @@ use crate::args::Globals;
 /// The default data directory of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
 
-/// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current directory, else
-/// of the default data directory, else of the package.
+/// Loads the first of these configuration files: `config` (from `--config` or `GLOBALFS_CONFIG`), that of the mount
+/// that holds `path`, that of the mount that holds the current directory, the one in `DATA_DEFAULT`, and `SYSTEM_FILE`.
 pub fn cluster(config: Option<&Path>, path: Option<&Path>) -> Result<Cluster> {
     cluster_and_region(config, path).map(|(cluster, _)| cluster)
 }

@@ -14,10 +14,13 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("This program", &["version", "man", "completion"]),
 ];
 
-/// Replaces clap's list. That hides the commands, so manual pages and completions must not be made from the result.
+/// Replaces clap's list of commands by the grouped one. This marks all commands as hidden, so manual pages and
+/// completions must not be made from the result.
 pub fn with_groups(cli: Command) -> Command {
     let (heading, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
     let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+
+    // A style is switched on by `{style}`, and off by `{style:#}`.
     let mut list = String::new();
     for (title, names) in GROUPS {
         list += &format!("{heading}{title}:{heading:#}\n");
@@ -27,6 +30,7 @@ pub fn with_groups(cli: Command) -> Command {
         }
         list += "\n";
     }
+
     let usage = format!("{literal}globalfs{literal:#} [OPTIONS] <COMMAND>");
     let template = format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{list}{{all-args}}{{after-help}}");
     cli.override_usage(usage).help_template(template).mut_subcommands(|command| command.hide(true))

@@ -1,4 +1,7 @@
 //! Terminal output: aligned tables, and colours on terminals only.
+//!
+//! `say!` and `say_all` print results on stdout, and `tell!` prints messages on stderr. None of them fails or panics.
+//! The first error on stdout is saved, and `crate::run` reports it when the command has ended.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -9,14 +12,14 @@ static COLORED: AtomicBool = AtomicBool::new(false);
 /// The first error from writing to stdout.
 static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
-/// What a binary that is not a release build says where users may measure it.
+/// The warning that `up` and `bench` print in a development build, where timings mislead. `None` in a release build.
 pub const DEV_BUILD_NOTE: Option<&str> = if cfg!(dev_build) {
     Some("this is a development build: for measurements, use the release build, as in `./x up --release`")
 } else {
     None
 };
 
-/// Prints a line on stdout. Unlike `println!` it does not panic on a write error: `main` reports that at the end.
+/// Prints a line on stdout. Unlike `println!` it does not panic on a write error, but saves that for `write_error`.
 macro_rules! say {
     ($($words:tt)*) => { $crate::output::answer(format_args!("{}\n", format_args!($($words)*))) };
 }
@@ -47,13 +50,15 @@ pub fn write_error() -> Option<io::Error> {
     WRITE_ERROR.lock().ok()?.take()
 }
 
+/// Set once any write to stdout has failed, also because the pipe is closed.
 static IS_UNREAD: AtomicBool = AtomicBool::new(false);
 
-/// False once writing to stdout has failed, so that a command without an end can stop.
+/// False once writing to stdout has failed, so that a command that would run forever can stop.
 pub fn is_read() -> bool {
     !IS_UNREAD.load(Ordering::Relaxed)
 }
 
+/// Records the failure of a write to stdout.
 fn note(written: io::Result<()>) {
     let Err(error) = written else { return };
     IS_UNREAD.store(true, Ordering::Relaxed);
@@ -99,6 +104,7 @@ pub fn bold(text: &str) -> String {
     paint("1", text)
 }
 
+/// Wraps `text` in the ANSI style with the SGR parameter `code`, if output is coloured.
 fn paint(code: &str, text: &str) -> String {
     if colored() { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into() }
 }
@@ -107,6 +113,7 @@ fn paint(code: &str, text: &str) -> String {
 #[derive(Debug, Default)]
 pub struct Table {
     rows: Vec<Vec<String>>,
+    /// The columns that are aligned to the right, counted from 0.
     right: Vec<usize>,
 }
 
@@ -139,6 +146,7 @@ impl Table {
         let widths: Vec<usize> = (0..columns)
             .map(|at| self.rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0))
             .collect();
+
         let mut lines = String::new();
         for row in &self.rows {
             let mut line = String::new();
@@ -160,6 +168,7 @@ impl Table {
 /// The width on the screen, excluding colour codes.
 fn width(cell: &str) -> usize {
     let mut width = 0;
+    // True within a colour code, which runs from ESC to `m`.
     let mut escaped = false;
     for c in cell.chars() {
         match (escaped, c) {

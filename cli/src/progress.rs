@@ -1,4 +1,6 @@
-//! Shows the progress of a service on stderr.
+//! Shows the progress of a service on stderr, and asks the user before the service destroys something.
+//!
+//! The crates in `services/` print nothing themselves. They send events to a `Progress` callback, which is made here.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -38,6 +40,7 @@ impl Consent {
 
 /// Prints notices, warnings and output. With `has_bar` it also prints steps and, on a terminal, draws counts as bars.
 pub fn on_terminal(has_bar: bool) -> Progress {
+    // The current bar. It stays hidden until a count begins, and always without `has_bar`.
     let bar = Mutex::new(ProgressBar::hidden());
     Progress::new(move |event| {
         let mut bar = bar.lock();

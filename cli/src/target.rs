@@ -1,4 +1,10 @@
 //! Resolves the path argument of a command.
+//!
+//! A path below a mount point is translated into a path in the volume, and also selects that mount's cluster and
+//! region. Any other path must be absolute, and is taken as a path in the volume.
+//!
+//! A command uses a client of its own, which may read a replica that lags behind the mount. `Target::await_seen` waits
+//! for that replica.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -25,19 +31,21 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 pub struct Target {
     /// The cluster that holds the path.
     pub cluster: Cluster,
-    /// The region of the mount, if the path is in one.
+    /// The region of the mount through which the cluster was found: the one with the path or the current directory.
     pub region: Option<String>,
-    /// The path in the volume.
+    /// The path in the volume, converted to UTF-8 with loss if necessary.
     pub path: String,
-    /// The point of the mount, if the path is in one.
+    /// The mount point, if the path is in a mount.
     pub mount: Option<PathBuf>,
     /// The path in the volume byte by byte, with a slash at its end if the argument has one.
     pub as_meant: PathBuf,
+    /// The path existed in the mount when it was resolved.
     seen_in_mount: bool,
 }
 
 impl Target {
-    /// A path in a mount, whose links are followed as by the kernel, or else an absolute path in the volume.
+    /// Resolves a path in a mount, following symbolic links as the kernel does, or else an absolute path in the volume.
+    /// Fails if the path in the volume is not UTF-8.
     pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
         let target = Target::find_any(globals, path)?;
         match target.as_meant.to_str() {
@@ -56,6 +64,7 @@ impl Target {
             let (region, config) = entry.origin().ok_or_else(|| {
                 Failure::new(ErrorKind::Config, "the mount that holds this path does not record its configuration file")
             })?;
+
             // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
             let recorded = fs::canonicalize(&config).ok();
             let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
@@ -69,6 +78,7 @@ impl Target {
                 );
                 return Err(Failure::new(ErrorKind::InvalidInput, problem));
             }
+
             let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
             let seen_in_mount = real.symlink_metadata().is_ok();
             let inside = mounts::any_volume_path(&entry, &real)?;
@@ -81,6 +91,7 @@ impl Target {
                 seen_in_mount,
             });
         }
+
         if !path.is_absolute() {
             let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
             return Err(Failure::new(ErrorKind::InvalidInput, problem));

@@ -19,7 +19,9 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::args::LogFormat;
 use crate::output::{self, tell};
 
+/// Traces are exported if one of these environment variables is set and not empty.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
+/// How long the end of a command waits for the last traces to be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 static TRACES: OnceLock<SdkTracerProvider> = OnceLock::new();
@@ -28,9 +30,11 @@ static REGION: OnceLock<String> = OnceLock::new();
 /// Starts logging with the filter of `RUST_LOG`, or else `default`.
 pub fn init(format: LogFormat, default: &str) {
     let chosen = std::env::var(EnvFilter::DEFAULT_ENV).ok().filter(|chosen| EnvFilter::try_new(chosen).is_ok());
-    // Warnings about the configuration, such as a key that others can read, show unless the filter names `cluster`.
-    // The S3 library would log every 404 as an error, and signatures at lower levels.
+    // The chosen filter comes last, so it can override two defaults. `cluster=warn` shows warnings about the
+    // configuration, such as a key that others can read. `s3s=off` silences the S3 library, which would log every 404
+    // as an error, and signatures at lower levels.
     let filter = EnvFilter::new(format!("cluster=warn,s3s=off,{}", chosen.as_deref().unwrap_or(default)));
+
     // An unwritable log (a full disk) must not stop a node, and the library panics when it reports such an error.
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
     // Log each enabled span's duration when it closes.
@@ -39,6 +43,7 @@ pub fn init(format: LogFormat, default: &str) {
         LogFormat::Text => lines.with_ansi(output::colored() && std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
+
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
     // A second call, which only tests make, leaves the first subscriber in place.
     let _ = match tracer() {
@@ -50,6 +55,7 @@ pub fn init(format: LogFormat, default: &str) {
     };
 }
 
+/// Starts the export of traces. `None` if no endpoint is configured, or if the exporter cannot be built.
 fn tracer() -> Option<SdkTracer> {
     ENDPOINTS.into_iter().find(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
     datastore::install_tls_provider();
@@ -79,7 +85,7 @@ pub fn set_region(region: &str) {
     REGION.get_or_init(|| region.to_owned());
 }
 
-/// The region is an attribute of each span, because the resource is fixed before the configuration is read.
+/// Adds the region to each span. It cannot be part of the resource, which is fixed before the configuration is read.
 #[derive(Debug)]
 struct AddRegion;
 

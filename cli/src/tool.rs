@@ -1,4 +1,4 @@
-//! The client of a command that ends by itself.
+//! Provides the client for a *tool*: a command that does one job and exits, as opposed to a daemon.
 
 use cluster::config::Cluster;
 use cluster::error::Result;

@@ -1,4 +1,6 @@
-//! `globalfs backup`.
+//! `globalfs backup`: switches the backup of the metadata on and off, and verifies or restores it.
+//!
+//! `on`, `off` and `status` talk to a running cluster. `verify` and `restore` read the buckets, and need no nodes.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -183,6 +185,7 @@ pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>
     let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
     let done = process::runtime()?.block_on(async {
         let mut signals = process::signals()?;
+        // Steps that compute for long without yielding cannot be ended by `select!`. They check this flag instead.
         let is_cancelled = plan.is_cancelled.clone();
         let signal = tokio::spawn(async move {
             signals.recv().await;
@@ -193,6 +196,8 @@ pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>
             _ = signal => Err(interrupted()),
         }
     });
+
+    // A step that has seen the flag fails with an error of its own, but the cause is the signal.
     done.map_err(|failure| if plan.is_cancelled.load(Ordering::Relaxed) { interrupted() } else { failure })
 }
 
@@ -214,6 +219,7 @@ fn describe(report: &Report) -> String {
     text
 }
 
+// Describes the state in the backup. `verb` completes the last line: "can be restored" or "was restored".
 pub(super) fn table(findings: &Findings, verb: &str) -> String {
     let mut table = Table::new(["GROUP", "INODES", "BYTES", "AS OF"]).right(&[1, 2]);
     for group in &findings.groups {
@@ -221,6 +227,7 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
         table.row(vec![group.group.clone(), group.inodes.to_string(), bytes, time]);
     }
     let mut text = table.render();
+
     for (region, count) in &findings.queued_copies {
         text += &yellow(&format!(
             "the bucket of {region} lacks {count} blobs, which a restored cluster copies from others\n"
@@ -231,11 +238,13 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
     if let Some(name) = &findings.common_snapshot {
         text += &format!("the snapshot {name} has the last state of all groups; delete it once nothing is missed\n");
     }
+
     let time = findings.time.as_deref().unwrap_or("an unknown time");
     let losses = if findings.losses.is_empty() { "" } else { ", with these losses" };
     text + &format!("snapshots: {}\nthe state of {time} {verb}{losses}\n", findings.snapshots)
 }
 
+// What the operator must do after a restore to start the new cluster.
 fn next_steps(Restored { cluster, old_tls, tenants, .. }: &Restored) -> String {
     let (file, name) = (cluster.file.display(), &cluster.nodes[0].name);
     let old = old_tls.iter().map(|old| format!("; the old ones are in {}", old.display())).collect::<String>();

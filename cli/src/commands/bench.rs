@@ -1,4 +1,5 @@
-//! `globalfs bench`: measures any file systems side by side; the lab is in [`super::bench_geo`].
+//! `globalfs bench`: dispatches to the benchmarks, and has `bench fs`, which measures any file systems side by side.
+//! The simulated experiments are in [`super::bench_geo`].
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -131,6 +132,7 @@ fn plan(args: &FsArgs) -> Result<Plan> {
     if args.time.0 < Duration::from_millis(10) || args.count == 0 {
         return Err(usage("--time must be at least 10ms and --count at least 1".into()));
     }
+
     let mut workloads = Vec::new();
     for name in &args.only {
         let unknown = || usage(format!("unknown workload {name:?}{}", hint::suggestion(name, Workload::names())));
@@ -139,11 +141,13 @@ fn plan(args: &FsArgs) -> Result<Plan> {
     if workloads.is_empty() {
         workloads = Workload::ALL.to_vec();
     }
+
     for dir in &args.dirs {
         if !dir.is_dir() {
             return Err(usage(format!("{} is not a directory", dir.display())));
         }
     }
+
     Ok(Plan {
         dirs: args.dirs.clone(),
         threads: args.threads.clone(),

@@ -1,4 +1,7 @@
-//! `globalfs bench geo`, `calibrate`, `report`: the geo-scalability lab.
+//! `globalfs bench geo`, `calibrate` and `report`: the *lab*, which simulates clusters over many regions.
+//!
+//! A *point* is one combination of settings, and an experiment's *sweep* lists the values that are combined. The
+//! *calibration* is the table of CPU, network and disk costs that the simulation charges.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -175,6 +178,8 @@ pub struct ReportArgs {
 pub fn run(args: &GeoArgs) -> Result<Exit> {
     let (calibration, measured) = calibration::load(args.calibration.as_deref(), &args.measured)?;
     let progress = progress::on_terminal(!args.quiet && std::io::stderr().is_terminal());
+
+    // Three modes: simulate saved measurements again (`--measured`), only simulate, or measure mounts (`--real`).
     let report = if !measured.is_empty() {
         let plan = RepeatPlan { measured, calibration, seed: args.seed, out: args.out.clone() };
         real::resimulate(plan, &progress)?
@@ -205,21 +210,25 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
         };
         real::run(&plan, &progress)?
     };
+
     say_all(&as_text(&report));
     say!("{}", args.out.join("report.html").display());
     Ok(if report.conditions.interrupted { Exit::Interrupted } else { Exit::Done })
 }
 
+// The experiments that `--experiment` names, or else one that is made of the other options.
 fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     if !args.experiment.is_empty() {
         return args.experiment.iter().map(|name| experiments::find(name).or_kind(ErrorKind::InvalidInput)).collect();
     }
+
     let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
     let asked = ops(args)?;
     let ops = if asked.is_empty() { vec![Op::Read, Op::Create, Op::Write] } else { asked };
     let elsewhere = Scope::by_name(&args.elsewhere).filter(|scope| matches!(scope, Scope::Remote | Scope::Global));
     let elsewhere =
         elsewhere.ok_or_else(|| usage(format!("--elsewhere {}: must be remote or global", args.elsewhere)))?;
+
     let base = Point {
         size: usize::try_from(args.size.0).unwrap_or(usize::MAX),
         elsewhere,
@@ -249,6 +258,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
         base,
         sweep,
     };
+
     let points = experiment.points().or_kind(ErrorKind::InvalidInput)?;
     if points.is_empty() {
         return Err(usage("nothing to run: these settings need more than one region".into()));
@@ -283,6 +293,7 @@ fn operations_table(part: &Section) -> Table {
     table
 }
 
+// A share is a region's throughput relative to that of a cluster with one region.
 fn shares_table(part: &Section) -> Table {
     let heading = ["metadata", "regions", "ops/s/region", "share", "over the seeds"];
     let mut table = Table::new(heading).right(&[1, 2, 3, 4]);
@@ -317,6 +328,8 @@ fn as_text(report: &Report) -> String {
             text.push_str(&format!("{}\n", seeds_table(part).render()));
         }
     }
+
+    // Measurements of real mounts, each beside its simulation.
     if !report.validation.is_empty() {
         let heading = [
             "network",
@@ -350,6 +363,8 @@ fn as_text(report: &Report) -> String {
                 format!("{:.2}", line.throughput_ratio()),
             ]);
         }
+
+        // Counts the lines whose ratio differs from 1 by at most `most`.
         let within = |ratio: fn(&Validation) -> f64, most: f64| {
             report.validation.iter().filter(|line| (ratio(line) - 1.0).abs() <= most).count()
         };
@@ -393,6 +408,7 @@ pub fn report(args: &ReportArgs) -> Result<Exit> {
         say!("{}", serde_json::json!({ "schema": 1, "lines": lines }));
         return Ok(Exit::Done);
     }
+
     let heading = ["point", "ops/s A", "ops/s B", "B/A", "p50 A", "p50 B", "B/A", "p99 A", "p99 B", "B/A"];
     let mut table = Table::new(heading).right(&[1, 2, 3, 4, 5, 6, 7, 8, 9]);
     for line in lines {

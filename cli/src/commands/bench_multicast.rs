@@ -1,4 +1,6 @@
-//! `globalfs bench multicast`: the ordering protocol alone, on real processes.
+//! `globalfs bench multicast`: measures the ordering protocol alone, on real processes.
+//!
+//! A *point* is one combination of settings. A *member* is a replica process, which is this program started again.
 
 use std::path::PathBuf;
 
@@ -97,6 +99,7 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
     let plan = Plan { points: &points, runs: args.runs, member_args: &MEMBER, dir: &dir };
     let progress = if args.output.json { Progress::default() } else { progress::on_terminal(false) };
     let Report { figures, load_before, load_after } = series::run(&plan, &progress)?;
+
     if args.output.json {
         let rows: Vec<_> = points
             .iter()
@@ -111,9 +114,11 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
+// All combinations of the options that take a list.
 fn points(args: &MulticastArgs) -> Vec<Point> {
     let mut points = Vec::new();
     let ms = |time: TimeSpan| u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
+    // (commands in flight per process, commands per second). With a rate, the first number has no effect on the load.
     let loads: Vec<(usize, Option<f64>)> = match args.rate.as_slice() {
         [] => args.outstanding.iter().map(|&outstanding| (outstanding, None)).collect(),
         rates => rates.iter().map(|&rate| (1, Some(rate))).collect(),
@@ -144,6 +149,7 @@ fn points(args: &MulticastArgs) -> Vec<Point> {
     points
 }
 
+// `figures` has the results of all runs for each of `points`.
 fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
     let headings = [
         "destinations",

@@ -22,6 +22,7 @@ use crate::exit::Exit;
 use crate::output::{Table, green, red, say, say_all};
 use crate::{find, tool};
 
+// Limit for one request to a node or cache node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A smaller cache holds too few blobs to be of use.
 const SIZE_MIN: ByteSize = ByteSize(8 << 20);
@@ -128,12 +129,14 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         )?;
         return Ok(Exit::Done);
     };
+
     let cluster = topology::current(file.clone());
     let client_options = match action {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         Action::Add { .. } | Action::Remove { .. } => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
     let client_options = ClientOptions { emulated: false, ..client_options };
+
     let work = async |client: &Client| match action {
         Action::Add { name, region, address, weight, output } => {
             let entry =
@@ -192,6 +195,7 @@ async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> 
         });
         table.row(row);
     }
+
     match (json, rows.is_empty()) {
         (true, _) => say!("{}", json!({ "schema": 1, "caches": rows })),
         (false, true) => say!("there are no cache nodes; `globalfs cache add` creates one"),

@@ -1,4 +1,6 @@
-//! `globalfs clock`: passes causality from one mount to another.
+//! `globalfs clock`: makes one mount show all that another has written and seen.
+//!
+//! `get` prints the first mount's vector clock as a *token*. `wait` returns when the second mount has reached that.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,5 @@
-//! `globalfs clone` and `globalfs restore`.
+//! `globalfs clone` and `globalfs restore`. Both copy a tree's metadata and share its blobs: a restore is a clone of a
+//! past state onto the same path.
 
 use std::path::{Path, PathBuf};
 
@@ -60,6 +61,7 @@ pub struct RestoreArgs {
 
 #[derive(Debug, Args)]
 struct Options {
+    // In Unix seconds.
     /// Copy the state of this time in the history window
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "from")]
     at: Option<u32>,
@@ -85,6 +87,7 @@ pub fn restore(globals: &Globals, args: &RestoreArgs) -> Result<Exit> {
     copy(globals, &args.path, &args.path, &args.options, false, "restored")
 }
 
+// `verb` begins the summary: "cloned" or "restored".
 fn copy(
     globals: &Globals,
     source: &Path,
@@ -98,6 +101,7 @@ fn copy(
         let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
+
     let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
     let existing = if options.replace { Existing::Replace } else { Existing::Refuse };
     let plan = Plan { source: &from.as_meant, state, target: &to.as_meant, existing, as_subvolume };

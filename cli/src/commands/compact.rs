@@ -1,4 +1,4 @@
-//! `globalfs compact`.
+//! `globalfs compact`: rewrites fragmented files into new blobs, in this process instead of on a node.
 
 use std::path::PathBuf;
 
@@ -50,11 +50,13 @@ pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
     fs_client::connect::refuse_tenant(&target.cluster)?;
     let (cluster, plan) = (&target.cluster, Plan { path: &target.path, is_dry_run: args.dry_run });
     let options = ClientOptions::tool(cluster, target.region.as_deref(), args.deadline.0)?;
+
     let Report { files, compacted_files, pieces, blobs, bytes, problems } = process::runtime()?.block_on(async {
         let (client, _) = compactor::connect(cluster, &options)?;
         target.await_seen(&client).await;
         connect::finish(&client, compact::run(&client, cluster, &plan, &on_terminal(!args.output.json)).await).await
     })?;
+
     if args.output.json {
         say!(
             "{}",

@@ -1,4 +1,5 @@
-//! `globalfs copy`: trees between local directories, foreign buckets and the file system.
+//! `globalfs copy`: copies trees between local directories, the volume and *foreign buckets*, which are object stores
+//! that do not belong to the cluster.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ use crate::find;
 use crate::output::{say, tell};
 use crate::progress::Consent;
 
+// A heading in `--help`.
 const BUCKETS: &str = "Options for foreign buckets";
 const MEMORY_MIN: ByteSize = ByteSize(64 << 20);
 
@@ -73,6 +75,7 @@ pub struct CopyArgs {
     /// Name of the client certificate to use [default: a joined machine's, else the region's]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     identity: Option<String>,
+    // The URL, and whether it came from the command line or the environment.
     /// The server, unless it is the cloud's own; the variable applies only to s3://
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", hide_env_values = true, help_heading = BUCKETS)]
     #[arg(value_parser = WithSource)]
@@ -114,8 +117,10 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         }
         (Some(cluster), args.region.or(region))
     } else {
+        // The copy needs no cluster. If there is one, it is passed on so that its buckets are protected.
         (find::current(globals).ok().map(|(cluster, _)| cluster), None)
     };
+
     let CopyArgs { delete, dry_run, parallel, json, endpoint, credentials_file, profile, anonymous, identity, .. } =
         args;
     let (endpoint, endpoint_source) = endpoint.unzip();
@@ -129,9 +134,11 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         allow_http: true,
         ..BucketConfig::default()
     };
+
     let (progress, filter) = (args.consent.progress(!json), Filter { include: args.include, exclude: args.exclude });
     let on_action = (args.verbose || dry_run).then(|| printer(progress.clone(), json));
     let options = Options { filter, delete, dry_run, parallel, memory: args.memory.0, on_action };
+    // `AWS_ENDPOINT_URL` names an S3 server, which must not get the data and tokens of other clouds.
     let is_endpoint_only_for_s3 = endpoint_source == Some(ValueSource::EnvVariable);
     let plan = Plan {
         source,
@@ -144,6 +151,7 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         trusts_upload_times: args.trust_upload_times,
         options,
     };
+
     let report = bulk_copy::run(&plan, &progress)?;
     print(&report, dry_run, json);
     let (exit, advice) = match report {
@@ -189,6 +197,7 @@ fn refuse_own_mount(cluster: &Cluster, path: &OsStr) -> Result {
     Ok(())
 }
 
+// Prints each change through `progress`, which hides its bar meanwhile.
 fn printer(progress: Progress, json: bool) -> OnAction {
     Arc::new(move |action, path| match json {
         true => progress.output(json!({ "schema": 1, "action": action, "path": path })),
@@ -202,6 +211,7 @@ fn print(report: &Report, dry_run: bool, json: bool) {
         (all["schema"], all["dry_run"]) = (json!(1), json!(dry_run));
         return say!("{all}");
     }
+
     let Report { copied, bytes, updated, unchanged, deleted, ignored, failed, .. } = *report;
     let others = [
         (updated, "updated"),

@@ -1,4 +1,4 @@
-//! `globalfs debug`.
+//! `globalfs debug`: collects configuration, status and logs into an archive for a bug report.
 
 use std::path::PathBuf;
 

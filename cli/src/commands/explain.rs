@@ -59,6 +59,8 @@ fn as_text(report: &Report<'_>) -> String {
         regions => format!("; followed in {regions}"),
     };
     let mut text = format!("{}  {}{followers}\n\n", bold(&plain(report.path)), report.lives());
+
+    // What each action costs from each region.
     let regions = report.cluster.region_names();
     let heading: Vec<String> = regions.iter().map(|region| format!("from {region}")).collect();
     let mut costs = Table::with_heading(["action", "groups"].map(String::from).into_iter().chain(heading).collect());
@@ -72,6 +74,8 @@ fn as_text(report: &Report<'_>) -> String {
         costs.row(row);
     }
     text.push_str(&costs.render());
+
+    // Whether each action still works when one region is lost.
     text.push_str(&format!("\n{}\n", bold("in the other regions, if one region is lost")));
     let mut losses = Table::with_heading(
         std::iter::once("action".to_owned()).chain(regions.iter().map(|region| format!("without {region}"))).collect(),
@@ -86,6 +90,7 @@ fn as_text(report: &Report<'_>) -> String {
         losses.row(row);
     }
     text.push_str(&losses.render());
+
     text.push_str(&format!("\n{}\n", report.describe_content()));
     text.extend(report.promises.iter().map(|promise| format!("Now {promise}.\n")));
     if !report.emulated {

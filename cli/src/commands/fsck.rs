@@ -93,6 +93,7 @@ fn show(report: &Report, as_json: bool) {
     if as_json {
         return say!("{}", report.json());
     }
+
     for (group, node, index, rows) in &report.groups {
         say!("group {group}: {rows} rows of {node} at index {index}");
     }
@@ -105,6 +106,7 @@ fn show(report: &Report, as_json: bool) {
     for missing in &report.missing {
         say!("{}", yellow(&format!("not checked: {missing}")));
     }
+
     say_some(&yellow("Possible errors (unfinished updates can cause these):"), &report.uncertain);
     say_some(&red(&format!("Errors ({}):", report.problems.len())), &report.problems);
     for repair in &report.repairs {
@@ -115,6 +117,7 @@ fn show(report: &Report, as_json: bool) {
     }
 }
 
+// Prints the heading and the first `SHOWN_MAX` problems, or nothing if there are none.
 fn say_some(heading: &str, problems: &[Problem]) {
     if problems.is_empty() {
         return;

@@ -1,4 +1,4 @@
-//! `globalfs gateway`: an S3 endpoint, and its keys.
+//! `globalfs gateway`: serves directories of the volume as S3 buckets, and manages the access keys of S3 clients.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -170,6 +170,7 @@ fn domain(text: &str) -> std::result::Result<String, &'static str> {
         .ok_or("write a host name without a scheme or a port, such as s3.example.com")
 }
 
+// Parses a value of `--bucket` into the bucket's name and its path in the volume.
 fn export(text: &str) -> std::result::Result<(String, String), &'static str> {
     let (name, path) =
         text.split_once('=').ok_or("write a name and a path in the volume, such as models=/eu/models")?;
@@ -193,6 +194,7 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     if let Some(Action::Key(action)) = args.action {
         return manage(&keys, action).map(|()| Exit::Done);
     }
+
     args.parent.bind()?;
     let (Address(address), named) = (args.listen, BTreeMap::from_iter(args.bucket.clone()));
     if !address.ip().is_loopback() && args.cert.is_none() && !args.allow_http {
@@ -203,15 +205,17 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     if named.len() < args.bucket.len() {
         return Err(usage("--bucket: each name may be given only once"));
     }
+
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     let memory = Memory::divide(args.memory.0, &keys::load(&keys)?);
     let mut client =
         ConnectOptions::of_program("gateway", args.region.unwrap_or_default(), args.identity).memory(memory.own);
-    // Without the disk cache, which has one user.
+    // Cloned before the disk cache is added, because only one client can use that.
     let tenant_clients = client.clone();
     if let Some(directory) = args.cache_dir {
         client = client.disk_cache(directory, args.cache_size.or(cluster.limits.cache).unwrap_or(SMALL_CACHE).0);
     }
+
     let settings = Settings {
         tenant_clients,
         memory,

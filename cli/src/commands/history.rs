@@ -1,4 +1,7 @@
-//! `globalfs history`.
+//! `globalfs history`: switches history on and off, and shows its *window*: the recent time of which every second stays
+//! readable.
+//!
+//! This file also has `Common`, the options and the client that many other commands share.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -154,6 +157,7 @@ fn show(report: &Report, with_groups: bool) {
     if !with_groups {
         return;
     }
+
     if let Some(oldest) = &report.oldest {
         say!("oldest time: {oldest}");
     }

@@ -139,6 +139,7 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
         say!("{}", json!({ "schema": 1, "authorities": authorities, "certificates": certificates }));
         return Ok(exit);
     }
+
     let mut table = Table::new(["certificate", "days left", "serial number", "state"]).right(&[1]);
     for (hash, facts) in &authorities {
         let name = format!("authority {}", short(*hash));
@@ -163,6 +164,7 @@ fn days_left(facts: &CertificateInfo) -> String {
     (facts.expires_unix_s.saturating_sub(now) / 86_400).to_string()
 }
 
+// The beginning of a fingerprint, as messages show it.
 fn short(hash: Fingerprint) -> String {
     hash.to_string().chars().take(12).collect()
 }

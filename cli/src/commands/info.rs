@@ -56,6 +56,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
             );
             return Ok(Exit::Done);
         }
+
         say!("{}  {kind}, inode {}, {} bytes, {} links", bold(&plain(path)), attr.ino.0, attr.size, attr.nlink);
         let learners = if learners.is_empty() { "none".into() } else { learners.join(", ") };
         say!("metadata: group {group}; voters: {}; learners: {learners}", voters.join(", "));

@@ -68,6 +68,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     })?;
     let cluster =
         if args.encrypt { init::create_encrypted(&args.dir, &plan)? } else { init::create(&args.dir, &plan, false)? };
+
     if args.encrypt {
         tell!("globalfs: {}", admin::access::keys::warning(&cluster));
     }
@@ -78,17 +79,20 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     {
         tell!("globalfs: nodes and mounts refuse an http:// endpoint: add `allow_http = true` in cluster.toml");
     }
+
     if args.output.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
         say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));
         return Ok(Exit::Done);
     }
+
     say!("{}", cluster.file.display());
     say!("certificates are in {}; keep ca.key secret", cluster.tls.display());
     if !plan.is_on_one_machine() && plan.buckets.is_empty() {
         say!("before mounting, edit cluster.toml to give each region a bucket that all machines can reach, such as");
         say!("  bucket = {}", template::EXAMPLE_S3);
     }
+
     let single = cluster.groups.iter().filter(|group| group.voters.len() == 1).map(|group| group.name.as_str());
     let single = single.collect::<Vec<_>>().join(", ");
     if !single.is_empty() {
@@ -97,6 +101,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
              three"
         );
     }
+
     let name = &cluster.nodes[0].name;
     say!(
         "next, the first time on each machine: globalfs node --config {} --name {name} --found",

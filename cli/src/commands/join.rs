@@ -1,4 +1,8 @@
-//! `globalfs join`.
+//! `globalfs join`: adds this machine to a cluster, with the token on stdin.
+//!
+//! There are two kinds of token, whose types are both named `Invitation`. That of `globalfs token` makes a server or a
+//! client, which this command also starts. That of `globalfs tenant token` makes a tenant's machine, which only gets
+//! its files. On a server or client that has joined already, the same token or an empty input starts it again.
 
 use std::io::{self, IsTerminal};
 
@@ -58,10 +62,13 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     let text = packed::read(io::stdin())?;
     let name = &args.name.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
     let site = &args.site.site();
+    // Only a command without a token may move an existing server to a new `--address`.
     setup::new_address::learn(site, text.is_empty())?;
 
+    // `None` if the input is not a token for a server or client: it may be a tenant's, or empty.
     let token = setup::token::Invitation::parse(&text)?;
     let repeated = |token| process::runtime()?.block_on(setup::join::repeated(site, token));
+    // The cluster that this machine has joined before, if the command repeats that join.
     let earlier = match &token {
         Some(token) => repeated(Some(token))?,
         None if text.is_empty() && site.home.0.join(ENROLMENT).exists() => repeated(None)?,

@@ -1,4 +1,5 @@
-//! `globalfs key`.
+//! `globalfs key`: rotates the master key of encrypted files, in two steps. `add` writes a new key into this machine's
+//! key file. Once all nodes have that key, `activate` makes new contents use it.
 
 use std::path::Path;
 
@@ -52,6 +53,7 @@ pub fn run(globals: &Globals, KeyArgs { action, common }: &KeyArgs) -> Result<Ex
         false => say!("{verb} master key {key}"),
     };
     let Action::Activate { key_saved } = *action else {
+        // `key add`. On a server of `globalfs setup`, this also sends the key to the other servers.
         let cluster = find::cluster(globals.config.as_deref(), None)?;
         report("added", keys::add(&cluster)?.to_string());
         if cluster.is_server() {
@@ -63,7 +65,9 @@ pub fn run(globals: &Globals, KeyArgs { action, common }: &KeyArgs) -> Result<Ex
         tell!("globalfs: {}; then run `globalfs key activate --key-saved`", keys::warning(&cluster));
         return Ok(Exit::Done);
     };
+
     common.with_client(globals, Path::new("/"), async |client, cluster| {
+        // `late` names the nodes that have not confirmed the change.
         let (key, late) = keys::activate(client, cluster, key_saved).await?;
         report("activated", key.to_string());
         confirmed(&late)

@@ -1,4 +1,10 @@
-//! One file per subcommand.
+//! One module per subcommand, with its arguments and its output, and a few modules that subcommands share.
+//!
+//! Conventions:
+//! - `file` is the cluster as the configuration file describes it. A `cluster` beside it adds the topology.
+//! - `ClientOptions::tool` uses the admin certificate, and `ClientOptions::read_only` any that this machine has.
+//! - `emulated: false` exempts a client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
+//! - `"schema": 1` in JSON output is the version of its format.
 
 pub mod backup;
 pub mod bench;

@@ -1,4 +1,11 @@
-//! `globalfs mount` and `mount.globalfs`.
+//! `globalfs mount`, and `mount.globalfs`, the helper that mount(8) calls.
+//!
+//! Up to three processes run this command for one mount, and `run` finds out which of them it is in:
+//! - The user's process checks the options, starts the keeper in the background (`--detached`), and exits when the
+//!   mount answers. With `--foreground` it is the keeper itself.
+//! - The *keeper* holds the connection to the kernel. It starts the worker with its own arguments, and replaces it in a
+//!   reload or after a crash.
+//! - The *worker* serves the file system.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -108,25 +115,30 @@ impl MountArgs {
 
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
+    // Before a reload, the new program is asked whether it could take the mount over.
     if let Some(format) = args.check_handover {
         return reload::check(&plan(globals, args)?, format).map(|()| Exit::Done);
     }
     if let Some(worker) = Worker::of_this_process()? {
         return mount::serve(plan(globals, args)?, &worker, args.detached, &service::program()).map(|()| Exit::Done);
     }
+
     args.parent.bind()?;
     if args.detached {
         program::leave_terminal()?;
     }
+
     if all_options(args, OptionList::default())?.remount {
         let entry = mounts::ours_at(&args.mountpoint)?;
         warn_of_fixed_options(&entry, args.settings.as_options().chain(args.options.iter().cloned()));
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
+
     if args.is_service() {
-        // The worker has reported its own failure.
+        // This is the keeper. It only passes the exit code on, because the worker has reported its own failure.
         return Ok(Exit::from_code(keeper::run(args.detached, &service::program())?).unwrap_or(ErrorKind::Other.into()));
     }
+
     let plan = plan(globals, args)?;
     fs_fuse::check_mountpoint(&plan.point)?;
     background::start(background_command(globals, args, &plan), plan.client_options.deadline, &service::program())?;
@@ -135,6 +147,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
 
 /// Merges the options. `-o` overrides long options, which override the environment.
 fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
+    // `flags` supplies the initial values of the flags: in a remount, those of the running mount.
     let mut list = OptionList { settings: args.settings.parsed.clone(), ..flags };
     for options in &args.options {
         list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
@@ -154,6 +167,7 @@ fn running_options(entry: &MountEntry) -> Option<OptionList> {
 
 /// Warns if a remount asks for a change that it cannot make. mount(8) passes on all options from fstab, changed or not.
 fn warn_of_fixed_options(entry: &MountEntry, options: impl Iterator<Item = String>) {
+    // The options that a remount cannot change. The region is not compared.
     let fixed =
         |list: &OptionList| (Settings { region: None, ..list.settings.clone() }, list.sync, list.dirsync, list.only_me);
     let running = running_options(entry).unwrap_or_default();
@@ -171,9 +185,11 @@ fn warn_of_fixed_options(entry: &MountEntry, options: impl Iterator<Item = Strin
     }
 }
 
+// Validates the options, finds the cluster and the region, and applies the defaults.
 fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let list = all_options(args, OptionList::default())?;
     let settings = list.settings;
+    // A tenant's configuration takes precedence over `-o config=`, and that over `--config`.
     let joined = settings.tenant.as_deref().map(cluster::config::tenant::config_file).transpose()?;
     let config = joined.or(list.config.clone()).or_else(|| globals.config.clone());
     if settings.snapshot.is_some() && (settings.subvolume.is_some() || settings.subdir.is_some()) {
@@ -182,6 +198,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             "snapshot= has a path of its own, as in /eu/app@v1: leave out subvolume= and subdir=",
         ));
     }
+
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region.or_else(|| mount::only_region(&file)) else {
         let regions = file.region_names().join(", ");
@@ -189,6 +206,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     };
     telemetry::set_region(&region);
     let Location { cluster, is_mirror } = mount::locate(&file, &region, args.is_service())?;
+
     let read_only = list.read_only || is_mirror || settings.snapshot.is_some();
     let point = cluster::paths::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.or(cluster.limits.cache);
@@ -234,12 +252,14 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         handover: Handover::default(),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
+        // There is none if its size is 0, or if it would be inside this mount.
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
             .filter(|place| cache_size.is_none_or(|size| size.0 > 0) && !place.starts_with(&point))
             .map(|place| (place, cache_size)),
         region,
         emulated: true,
     };
+
     let default = MountOptions::default();
     let is_private_by_default = !list.only_me && !list.allow_other && !host::may_allow_other();
     let options = MountOptions {
@@ -254,8 +274,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
         read_ahead_bytes: settings.read_ahead.map(|size| size.0),
+        // An eighth of the mount's memory, and at least 1 MiB.
         inode_bytes_max: usize::try_from((client_options.memory.0 / 8).max(1 << 20)).unwrap_or(usize::MAX),
     };
+
     let Settings { log, replicate, metrics, access_log, .. } = settings;
     let access_log = access_log.as_deref().map(cluster::paths::absolute);
     if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
@@ -264,6 +286,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             "the access log must be outside the mount, or it would log its own writes",
         ));
     }
+
     Ok(Plan {
         file,
         cluster,
@@ -292,8 +315,9 @@ fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Comma
         command.arg("-o").arg(options);
     }
     command.arg(&plan.point);
-    // A mount from fstab ignores these variables and inherits the others. `globalfs mount` has passed all of them on
-    // as arguments.
+
+    // The background process would read these variables, which a mount from fstab must ignore; it does inherit the
+    // others. `globalfs mount` loses nothing by this, because it has passed all its settings on as arguments.
     command.env_remove("GLOBALFS_DEADLINE").env_remove("GLOBALFS_MEMORY").env_remove("GLOBALFS_IDENTITY");
     if plan.client_options.cache.is_some() {
         command.env_remove("GLOBALFS_CACHE_DIR").env_remove("GLOBALFS_CACHE_SIZE");
@@ -314,10 +338,13 @@ const HELPER_USAGE: &str = "usage: mount.globalfs REGION@CONFIG DIR [-sfnv] [-o 
 /// The arguments that mount(8) passes to its helper.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct HelperCall {
+    // The first field of fstab: `REGION@CONFIG`, or only `CONFIG`.
     spec: String,
     dir: PathBuf,
     options: Vec<String>,
+    // `-s`: ignore unknown options.
     sloppy: bool,
+    // `-f`: check the options, but do not mount.
     fake: bool,
 }
 
@@ -365,6 +392,7 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
                     match flag {
                         's' => call.sloppy = true,
                         'f' => call.fake = true,
+                        // "No mtab" and "verbose" have no effect here.
                         'n' | 'v' => {}
                         _ => return Err(format!("unknown flag -{flag}")),
                     }
@@ -373,6 +401,7 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
             _ => positional.push(text.to_owned()),
         }
     }
+
     let [spec, dir] = positional.try_into().map_err(|_| "a source and a directory are required".to_owned())?;
     Ok(HelperCall { spec, dir: dir.into(), ..call })
 }
@@ -384,9 +413,10 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     }
     let (region, config) = match mounts::parse_source(&call.spec) {
         Some((region, config)) => (Some(region), config),
-        // A bare configuration; the region is an option then.
+        // The source is only a configuration file, so the region must come from the options.
         None => (None, PathBuf::from(&call.spec)),
     };
+
     if call.fake {
         return Ok(Exit::Done);
     }
@@ -396,6 +426,7 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
         warn_of_fixed_options(&entry, call.options.iter().cloned());
         return remount::run(&entry, &list);
     }
+
     let globals = Globals { config: Some(config), no_color: true, log_format: LogFormat::Text };
     let known = call.options.iter().map(|options| only_known(options)).collect();
     let args = MountArgs {

@@ -244,6 +244,7 @@ impl Settings {
         Settings::command().get_arguments().map(|setting| setting.get_id().to_string()).collect()
     }
 
+    // Sets one field from `-o name=value`, by having clap parse it as the long option.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let option = long_option(name, value.as_ref());
         let matches = Settings::command().try_get_matches_from([option]).map_err(|error| describe(&error))?;
@@ -402,6 +403,7 @@ const SHOWN: [&str; 5] = ["user_id", "group_id", "default_permissions", "max_rea
 impl OptionList {
     /// Adds a list such as `ro,deadline=10s`. With `sloppy`, unknown options are ignored.
     pub fn add(&mut self, list: &str, sloppy: bool) -> Result<(), String> {
+        // Looked for first, because it also permits the `SHOWN` options that precede it in the list.
         self.remount |= list.split(',').any(|option| option == "remount");
         for option in list.split(',').map(str::trim).filter(|option| !option.is_empty()) {
             let (key, value) = match option.split_once('=') {
@@ -424,6 +426,7 @@ impl OptionList {
             }
             return self.settings.set(key, value);
         }
+
         if FLAGS.contains(&key) && value.is_none() {
             self.set_flag(key);
             return Ok(());
@@ -432,6 +435,7 @@ impl OptionList {
             self.no_atime = key == "noatime";
             return Ok(());
         }
+
         if IGNORED.contains(&key)
             || (self.remount && SHOWN.contains(&key))
             || key.starts_with("x-")
@@ -463,6 +467,7 @@ impl OptionList {
             "allow_other" => (self.only_me, self.allow_other) = (false, true),
             "remount" => self.remount = true,
             _ => {
+                // `defaults`, the only one of `FLAGS` that is left.
                 (self.read_only, self.no_dev, self.no_suid, self.no_exec) = (false, false, false, false);
                 (self.no_symlinks, self.sync, self.dirsync) = (false, false, false);
             }

@@ -97,6 +97,8 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     }
     let name = args.name()?;
     args.parent.bind()?;
+
+    // `setup` and `join` start the systemd unit once as a test (a *rehearsal*), before it has a configuration.
     if daemons::launch::answer_rehearsal(globals.config.as_deref(), &service::program())? {
         return Ok(Exit::Done);
     }

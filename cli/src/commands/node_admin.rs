@@ -19,6 +19,7 @@ use crate::output::say;
 use crate::progress::on_terminal;
 use crate::{find, tool};
 
+// Limit for one request to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The subcommands of `globalfs node`.
@@ -147,6 +148,7 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
     }
 }
 
+// Runs `work` with the admin certificate. `timeout` is how long a new member may take to catch up.
 fn with_operator(
     cluster: &Cluster,
     timeout: TimeSpan,
@@ -161,6 +163,7 @@ fn with_operator(
     }))
 }
 
+// `known` is `file` with the current topology applied.
 fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
     let new = NewNode {
         name: &args.node,

@@ -63,6 +63,7 @@ pub fn run(args: &ProfileArgs) -> Result<Exit> {
             process::runtime()?.block_on(watch(&mut profile, path.as_deref().unwrap_or(Path::new(".")), args))?
         }
     }
+
     if args.json {
         let [operations, paths, processes] = profile.costliest(args.rows);
         let Profile { missed, pauses, unreadable, .. } = profile;
@@ -89,11 +90,14 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
     profile.check_log()
 }
 
+// Polls the mount for its latest requests, which it supplies as the value of an extended attribute.
 async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result {
     let entry = mounts::holding(path)?;
     let point = entry
         .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is not in a GlobalFS mount", path.display())))?
         .point;
+
+    // `after` is the mount's position at the end of the previous answer, and is appended to the attribute's name.
     let (mut signals, mut after) = (process::signals()?, String::new());
     let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
     let mut asked = began;
@@ -102,6 +106,7 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         let value = observe::attribute(&point, &format!("{ACCESSES_ATTRIBUTE}{after}"))
             .with_context(|| point.display().to_string())?;
         after = profile.add_batch(&value, std::mem::replace(&mut asked, Instant::now()).elapsed(), args.depth)?;
+
         if is_live && (is_last || drawn.elapsed() >= REDRAW_INTERVAL) {
             say_all(&format!("{CLEAR}{}", if is_last { String::new() } else { render(profile, args.rows) }));
             drawn = Instant::now();
@@ -109,6 +114,8 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         if is_last {
             return Ok(());
         }
+
+        // After a large answer more requests may be waiting, so the next poll follows at once.
         if value.len() < ATTRIBUTE_BYTES_MAX / 2 {
             tokio::time::sleep(observe::POLL_INTERVAL).await;
         }
@@ -134,6 +141,7 @@ fn render(profile: &Profile, rows: usize) -> String {
         }
         table.render()
     };
+
     let tables: Vec<String> =
         ["operation", "path", "process"].into_iter().zip(profile.costliest(rows)).map(table).collect();
     let mut text = tables.join("\n");

@@ -1,4 +1,4 @@
-//! `globalfs purge`.
+//! `globalfs purge`: erases what was deleted from the nodes' files and the buckets' blobs.
 
 use std::time::Duration;
 
@@ -34,6 +34,7 @@ It waits until what was deleted has left the window and the buckets, and then ha
 deletes nothing that can still be read. Snapshots, the backup and caches need steps of their own: see \"Purging a \
 secret\" in the manual. It needs the admin certificate and all nodes. Exit code 6 if removed files are still open.")]
 pub struct PurgeArgs {
+    // In Unix seconds.
     /// Only what was deleted and closed before this time or age [default: now]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<u32>,
@@ -56,6 +57,7 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
         let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, progress };
         let Report { snapshots, open_inodes } =
             purge::run(&operator, &client_options, args.before, args.discard_uploads).await?;
+
         let open: Vec<String> = open_inodes.iter().map(|ino| ino.0.to_string()).collect();
         if args.output.json {
             say!("{}", json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open }));
@@ -65,6 +67,7 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
                 say!("these snapshots keep what they show: {}", some_of(&snapshots));
             }
         }
+
         if open.is_empty() {
             return Ok(Exit::Done);
         }
@@ -77,6 +80,7 @@ pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
+// Joins the first `SHOWN_MAX` names, and counts the rest.
 fn some_of(all: &[String]) -> String {
     match all.split_at_checked(SHOWN_MAX).filter(|(_, rest)| !rest.is_empty()) {
         Some((first, rest)) => format!("{} and {} more", first.join(", "), rest.len()),

@@ -1,4 +1,4 @@
-//! `globalfs quota`.
+//! `globalfs quota`: limits the bytes and inodes of a subvolume.
 
 use std::path::PathBuf;
 

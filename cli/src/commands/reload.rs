@@ -1,4 +1,4 @@
-//! `globalfs reload`.
+//! `globalfs reload`: switches running mounts to the installed program, without unmounting them.
 
 use std::path::PathBuf;
 
@@ -33,13 +33,16 @@ pub struct ReloadArgs {
 pub fn run(args: &ReloadArgs) -> Result<Exit> {
     let named = args.mountpoints.iter().map(|point| mounts::ours_at(point)).collect::<anyhow::Result<Vec<_>>>()?;
     let entries = if named.is_empty() { reload::own_mounts()? } else { named };
+
     let (counter, mut outcomes) = (on_terminal(!args.output.json).count("mounts"), Vec::new());
     counter.set_total(entries.len() as u64);
     for entry in &entries {
         outcomes.push((entry.point.display().to_string(), reload::run(entry)));
         counter.advance(1);
     }
+    // Removes the progress bar before the results are printed.
     drop(counter);
+
     let mut rows = Vec::new();
     for (point, outcome) in &outcomes {
         match outcome {
@@ -56,6 +59,7 @@ pub fn run(args: &ReloadArgs) -> Result<Exit> {
     } else if entries.is_empty() {
         say!("you have no GlobalFS mount on this machine");
     }
+
     Ok(match outcomes.iter().find_map(|(_, outcome)| outcome.as_ref().err()) {
         None => Exit::Done,
         Some(_) if outcomes.iter().any(|(_, outcome)| outcome.is_ok()) => Exit::Partly,

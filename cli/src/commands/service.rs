@@ -1,4 +1,4 @@
-//! What the commands that run a daemon share.
+//! What the commands that run a daemon share: the tie to a supervising parent, the ready line and the exit codes.
 
 use std::io::Write;
 use std::sync::Arc;

@@ -102,6 +102,7 @@ impl SiteArgs {
     }
 }
 
+// Prints who this machine is, and the next steps. `has_new_keys` is set if `--bucket` was given.
 fn report(cluster: &Cluster, has_new_keys: bool, json: bool) {
     let Some(own) = &cluster.enrolment else { return };
     let name = &own.machine.name;

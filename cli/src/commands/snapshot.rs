@@ -1,4 +1,5 @@
-//! `globalfs snapshot`.
+//! `globalfs snapshot`: takes, lists, compares, deletes and schedules snapshots, which are named past states of the
+//! whole volume.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -115,19 +116,24 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
     | Action::Diff { path, .. }
     | Action::Delete { path, .. }
     | Action::Schedule { path, .. }) = &args.action;
+
+    // A command that uses the present state must include the mount's buffered writes, so those are committed first.
     let needs_present = matches!(args.action, Action::Create { .. } | Action::Diff { to: None, .. });
     let is_in_mount = needs_present && commit_mount(path)?.is_some();
+
     let progress = on_terminal(!args.common.json);
     let target = Target::find(globals, path)?;
     if !matches!(args.action, Action::List { .. } | Action::Diff { .. }) {
         fs_client::connect::refuse_tenant(&target.cluster)?;
     }
+
     args.common.with_target(&target, async |client, cluster| {
         let (object, text) = match &args.action {
             Action::Create { name, at, expires, .. } => {
                 let plan = Plan { name, at: *at, lifetime: expires.map(|span| span.0) };
+                // `silent` names the groups that did not answer.
                 let silent = snapshots::create(client, cluster, &plan, &progress).await?;
-                // The user's next command may look into `.snapshots` through this mount.
+                // The mount must know the snapshot, because the user's next command may look into `.snapshots`.
                 if is_in_mount
                     && silent.is_empty()
                     && let Ok(token) = client.clock_token().await
@@ -173,6 +179,7 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
     })
 }
 
+// Parses `@TIME`, or else the name of a snapshot.
 fn parse_state(text: &str) -> std::result::Result<Bookmark, String> {
     if text.starts_with('@') { parse_time(text).map(Bookmark::Second) } else { Ok(Bookmark::Snapshot(text.into())) }
 }

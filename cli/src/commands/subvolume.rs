@@ -1,4 +1,8 @@
-//! `globalfs subvolume`.
+//! `globalfs subvolume`: manages subvolumes, which are directory trees with their own totals and quotas.
+//!
+//! This file also has `run_on` and its wrappers, with which several commands work on a path in the volume. A command
+//! has a client of its own, so it exchanges clock tokens with the path's mount: before the work, to see the mount's
+//! writes, and after it, so that the mount sees the result.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -180,14 +184,17 @@ pub fn run_on(
     let mount = target.mount.clone();
     let token = mount.as_deref().map(commit_mount).transpose()?.flatten();
     common.with_target(target, async |client, cluster| {
+        // If the wait fails or exceeds `CATCH_UP`, the work is done anyway, and the mount is not made to wait for it.
         let is_caught_up = match &token {
             Some(token) => matches!(tokio::time::timeout(CATCH_UP, client.await_token(token)).await, Ok(Ok(()))),
             None => false,
         };
+
         let (mut object, text) = work(client, cluster, &target.path).await?;
         if let Some(mount) = mount.filter(|_| is_caught_up) {
             daemons::mount::sync::await_token(&mount, &client.clock_token().await.map_err(client_failure)?)?;
         }
+
         object["schema"] = 1.into();
         if common.json {
             say!("{object}")

@@ -1,4 +1,4 @@
-//! `globalfs tenant`.
+//! `globalfs tenant`: manages tenants, which are teams or partners whose machines may use only certain subvolumes.
 
 use std::path::Path;
 
@@ -134,9 +134,12 @@ impl GrantArgs {
             .map(|(uid, gid)| Owners::Fixed(uid, gid))
             .or(self.root.then_some(Owners::Any))
             .or(self.squash.then_some(Owners::Squashed));
+
+        // A right of `None` takes the subvolume away. `first` is the first path, whose cluster all others must share.
         let (mut rights, mut first) = (Vec::new(), None);
         for (paths, right) in [(&self.write[..], Some(Right::Write)), (&self.read, Some(Right::Read)), (remove, None)] {
             for path in paths {
+                // `--remove` also accepts a subvolume's id, which is not resolved as a path.
                 if right.is_none() && path.parse::<u32>().is_ok() {
                     rights.push((path.clone(), right));
                     continue;
@@ -164,10 +167,12 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
     };
     let target = target.map_or_else(|| Target::find(globals, Path::new("/")), Ok)?;
     fs_client::connect::refuse_tenant(&target.cluster)?;
+
     common.with_target(&target, async |client, cluster| {
         for warning in tenant::warnings(client, &change).await {
             tell!("globalfs: {warning}");
         }
+
         let (name, verb, changed) = match action {
             Action::Create { name, .. } => (
                 name,
@@ -199,6 +204,7 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
                 return Ok(());
             }
         };
+
         let Changed { ends_clients, unconfirmed } = changed;
         match common.json {
             true => say!(
@@ -210,6 +216,8 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
             }
             false => say!("{verb} tenant {name}"),
         }
+
+        // A missing confirmation is an error only if clients were to lose their access. Otherwise it is a warning.
         match confirmed(&unconfirmed) {
             Err(failure) if !ends_clients => tell!("globalfs: {}", failure.message()),
             result => result?,

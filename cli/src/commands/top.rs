@@ -1,4 +1,6 @@
-//! `globalfs top`: regions, groups and this machine's mounts, live.
+//! `globalfs top`: shows regions, groups and this machine's mounts, live.
+//!
+//! Nodes and mounts report running totals. Each screen (a *frame*) shows the rates between two samples of those.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -58,6 +60,7 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
             format!("--interval must be at least {}", TimeSpan(INTERVAL_MIN)),
         ));
     }
+
     let (cluster, region) = find::current(globals)?;
     let options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), NODE_TIMEOUT)? };
@@ -98,11 +101,13 @@ fn render(frame: &Frame) -> String {
         let (up, lag) = (format!("{}/{}", row.nodes_up, row.nodes), format!("{:.1} s", row.lag_seconds));
         regions.row(vec![row.name.clone(), up, whole(row.reads_per_second), whole(row.updates_per_second), lag]);
     }
+
     let mut groups = Table::new(["group", "primary", "log entries/s", "unfinished"]).right(&[2, 3]);
     for row in &frame.groups {
         let primary = row.primary.clone().unwrap_or_else(|| red("none"));
         groups.row(vec![row.name.clone(), primary, whole(row.updates_per_second), row.unfinished.to_string()]);
     }
+
     let mut mounts =
         Table::new(["mount", "operations/s", "round trips/s", "read/s", "written/s", "cross-region/s", "unread"])
             .right(&[1, 2, 3, 4, 5, 6]);
@@ -121,6 +126,7 @@ fn render(frame: &Frame) -> String {
             ],
         });
     }
+
     let mut operations = Table::new(["busiest", "per second", "mean", "on"]).right(&[1, 2]);
     for row in frame.operations.iter().take(OPERATIONS_SHOWN) {
         operations.row(vec![
@@ -130,6 +136,7 @@ fn render(frame: &Frame) -> String {
             plain(&row.point),
         ]);
     }
+
     let alarm = |alarm: &Value| {
         let [what, action] = ["what", "action"].map(|key| plain(alarm[key].as_str().unwrap_or_default()));
         format!("{}. {action}\n", if alarm["is_problem"] == true { red(&what) } else { yellow(&what) })

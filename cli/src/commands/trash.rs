@@ -1,4 +1,4 @@
-//! `globalfs trash`.
+//! `globalfs trash`: lists what was removed or replaced within the window of history, and can therefore be restored.
 
 use std::path::PathBuf;
 
@@ -62,6 +62,7 @@ pub fn run(globals: &Globals, args: &TrashArgs) -> Result<Exit> {
     })
 }
 
+// The time to pass to `restore --at`: the last second at whose beginning the file or tree was whole.
 fn time(one: &Trashed) -> String {
     format_time(i64::from(one.second) * 1_000_000_000)
 }

@@ -1,4 +1,4 @@
-//! `globalfs umount` and `umount.fuse.globalfs`.
+//! `globalfs umount`, and `umount.fuse.globalfs`, the helper that umount(8) calls.
 
 use std::ffi::OsString;
 use std::os::fd::AsFd;
@@ -93,6 +93,7 @@ fn unmount_for_helper(call: &HelperCall) -> Result<Exit> {
         let entered = std::fs::File::open(path).and_then(enter);
         entered.with_context(|| format!("entering the mount namespace {}", path.display()))?;
     }
+
     let mode = match (call.force, call.lazy) {
         (true, _) => Mode::Forced,
         (false, true) => Mode::Lazy,
@@ -101,6 +102,7 @@ fn unmount_for_helper(call: &HelperCall) -> Result<Exit> {
     unmount(&call.mountpoint, mode, call.read_only)
 }
 
+// With `or_read_only`, a mount that is in use (`ErrorKind::Conflict`) is made read-only instead.
 fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
     let entry = mounts::ours_at(point)?;
     match umount::run(&entry, point, mode, &progress::on_terminal(false)) {

@@ -1,4 +1,4 @@
-//! `globalfs up`: an embedded cluster on this machine, kept running.
+//! `globalfs up`: starts a whole cluster and its mounts on this machine, and supervises their processes.
 
 use std::path::PathBuf;
 
@@ -116,6 +116,7 @@ fn check_options(options: &[String]) -> Result<OptionList> {
             "-o remount changes a running mount; use it with `globalfs mount`",
         ));
     }
+
     let settings = &list.settings;
     let own = [
         ("region", settings.region.is_some()),
@@ -133,6 +134,7 @@ fn check_options(options: &[String]) -> Result<OptionList> {
     }
 }
 
+// Prints that the cluster is ready. Unlike `say!`, this fails if stdout cannot be written.
 fn announce(running: Running<'_>, json: bool, console: Option<u16>) -> Result {
     use std::io::Write;
     let text = if json {
@@ -147,6 +149,7 @@ fn announce(running: Running<'_>, json: bool, console: Option<u16>) -> Result {
 }
 
 fn as_json(Running { children, layout, cluster, gateway }: Running<'_>) -> serde_json::Value {
+    // The process id of a child.
     let child = |kind: &Kind, name: &str| {
         children.iter().find(|child| child.spec.kind == *kind && child.spec.name == name).and_then(|child| child.pid)
     };
@@ -198,6 +201,7 @@ fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &
         table.row(vec![child.spec.name.clone(), child.spec.region.clone(), pid, place]);
     }
     let mut text = table.render();
+
     for placement in &cluster.placements {
         text.push_str(&format!("{} is placed on group {}\n", placement.path, cluster.group_name(placement.group)));
     }
@@ -213,6 +217,7 @@ fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &
             key.access_key, key.secret_key
         ));
     }
+
     let mounts = match cluster.regions.len() {
         1 => "the mount answers".to_owned(),
         mounts => format!("{mounts} mounts answer"),

@@ -1,4 +1,5 @@
-//! `globalfs upgrade`: raises the groups' level once all nodes support it.
+//! `globalfs upgrade`: raises the groups' level once all nodes support it. A group's *level* is its feature version: it
+//! decides what the log may contain and what the records do.
 
 use std::time::Duration;
 

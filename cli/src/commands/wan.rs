@@ -1,4 +1,5 @@
-//! `globalfs wan`: the emulated network between regions, changed while everything runs.
+//! `globalfs wan`: shows and changes the emulated network between regions while everything runs. The command only edits
+//! a file, which all processes of the cluster poll.
 
 use std::path::Path;
 use std::time::Duration;
@@ -131,7 +132,7 @@ pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
         return Ok(Exit::Done);
     }
     change(&file, &args.action)?;
-    // The user's next command must see the changed network.
+    // Wait until all processes have polled the file, so that the user's next command sees the changed network.
     std::thread::sleep(2 * wan::POLL_INTERVAL);
     Ok(Exit::Done)
 }
@@ -179,6 +180,7 @@ fn show(matrix: &Matrix, json: bool) {
         say!("{}", json!({ "schema": 1, "regions": regions, "links": rtts, "cuts": matrix.cuts() }));
         return;
     }
+
     let mut table = Table::new(["link", "round trip", "jitter", "loss", "bandwidth"]).right(&[1, 2, 3, 4]);
     for (a, b) in pairs(regions) {
         let rtt = rtt_ms(matrix, a, b).map_or_else(|| cut(matrix, a, b), |ms| format!("{ms} ms"));
@@ -191,6 +193,7 @@ fn show(matrix: &Matrix, json: bool) {
     say_all(&table.render());
 }
 
+// Says in which directions a link is cut.
 fn cut(matrix: &Matrix, a: &str, b: &str) -> String {
     red(&match (matrix.is_cut(a, b), matrix.is_cut(b, a)) {
         (true, false) => format!("cut from {a} to {b}"),
@@ -203,6 +206,7 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_nanos() as f64 / 1e6
 }
 
+// Each unordered pair of regions once, including each region with itself.
 fn pairs(regions: &[String]) -> impl Iterator<Item = (&String, &String)> {
     regions.iter().enumerate().flat_map(|(at, a)| regions[at..].iter().map(move |b| (a, b)))
 }

@@ -1,4 +1,4 @@
-//! `globalfs warmup`.
+//! `globalfs warmup`: loads files into a mount's cache or its region's cache nodes, checks them there, or evicts them.
 
 use std::path::PathBuf;
 
@@ -64,6 +64,8 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
     } else {
         Warm::Load
     };
+
+    // With `--evict`, `cached` counts the evicted bytes.
     let Report { files, bytes, cached, problems } =
         warmup::run(&paths, action, args.threads, &on_terminal(!args.output.json))?;
     if args.output.json {
@@ -77,6 +79,7 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
             tell!("globalfs: {problem}");
         }
     }
+
     match action {
         _ if !problems.is_empty() => Ok(Exit::Partly),
         Warm::Load if cached < bytes => Err(Failure::new(

@@ -1,4 +1,7 @@
-//! `globalfs watch`, and how changes are printed.
+//! `globalfs watch`: prints the changes of a tree in order (its *feed*). `snapshot diff` prints its changes alike.
+//!
+//! The feed comes in *batches*, each from one consistent state to the next. A *cursor* is a position in it. The cursor
+//! file is saved only after its batch has been printed, so a restart may repeat changes but never skips any.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -53,9 +56,11 @@ pub fn run(globals: &Globals, args: &WatchArgs) -> Result<Exit> {
     process::runtime()?.block_on(tool::with_any_client(&target.cluster, &options, async |client| {
         let mut signals = process::signals()?;
         target.await_seen(client).await;
+        // Refuses `link/`, because symbolic links are not followed in a path of the volume.
         if let Ok(found) = client.stat(&target.path).await {
             admin::history::clone::check_slash(&target.as_meant, &found)?;
         }
+
         // Printing a batch and saving its cursor do not yield, so no signal comes between them.
         tokio::select! {
             ended = follow(client, &target.path, cursor, args) => ended,
@@ -69,6 +74,7 @@ async fn follow(client: &Client, path: &str, cursor: Option<Cursor>, args: &Watc
     let save = |cursor: Cursor| args.cursor.as_deref().map_or(Ok(()), |file| save(file, cursor));
     save(feed.cursor())?;
     tell!("watching {}", escaped(path.as_bytes()));
+
     loop {
         match feed.next().await {
             Ok(batch) => {
@@ -87,6 +93,7 @@ async fn follow(client: &Client, path: &str, cursor: Option<Cursor>, args: &Watc
     }
 }
 
+// Turns the error numbers of a feed into messages.
 fn explain(path: &str, error: Error) -> Failure {
     let (kind, problem) = match error {
         Error::Posix(Errno::EOPNOTSUPP) => (ErrorKind::Conflict, "the feed needs history: run `globalfs history on`"),
@@ -100,6 +107,7 @@ fn explain(path: &str, error: Error) -> Failure {
     Failure::new(kind, format!("{path}: {problem}"))
 }
 
+// Reads a cursor file. `None` if it is missing or empty.
 fn load(file: &Path) -> Result<Option<Cursor>> {
     let about = || format!("cursor file {}", file.display());
     match std::fs::read_to_string(file) {
@@ -114,6 +122,7 @@ fn load(file: &Path) -> Result<Option<Cursor>> {
     }
 }
 
+// Replaces the cursor file atomically.
 fn save(file: &Path, cursor: Cursor) -> Result {
     let mut unfinished = file.as_os_str().to_owned();
     unfinished.push(".new");
@@ -122,6 +131,7 @@ fn save(file: &Path, cursor: Cursor) -> Result {
         .or_kind_with(ErrorKind::Other, || format!("cursor file {}", file.display()))
 }
 
+// One line for each change, with the cursor that resumes after it, and a last line for the batch unless it is empty.
 fn json_lines(batch: &ChangeBatch) -> String {
     let mut text = String::new();
     for (at, change) in batch.changes.iter().enumerate() {
@@ -169,6 +179,7 @@ pub fn type_name(kind: FileKind) -> &'static str {
     }
 }
 
+// Formats a change's path, which is relative to the watched path and is empty for that itself.
 fn shown(path: &[u8]) -> String {
     if path.is_empty() { ".".into() } else { escaped(path) }
 }

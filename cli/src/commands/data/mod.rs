@@ -1,4 +1,7 @@
-//! `globalfs data`: in which regions file contents are kept.
+//! `globalfs data`: shows and changes *data policies*, and checks that the buckets obey them.
+//!
+//! A blob is stored in the bucket of the region that wrote it. The policy of its group, and that of its file, name the
+//! further regions that keep a copy.
 
 mod scrub;
 mod set;
@@ -101,17 +104,20 @@ doubling intervals of up to an hour.")]
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     let runtime = process::runtime()?;
-    // A replica that lags could call copies complete that are not.
+    // Reads are linearizable, because a replica that lags could report missing copies as complete.
     let at_primaries = |mut options: ClientOptions| {
         options.settings.consistency = Consistency::Linearizable;
         options
     };
+
+    // `set` finds the cluster through its path, so it connects separately.
     if let Action::Set(set_args) = &args.action {
         let target = Target::find(globals, &set_args.path)?;
         let options = at_primaries(ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?);
         let work = async |client: &Client| set::run(client, &target, set_args, args.json).await;
         return runtime.block_on(with_client(&target.cluster, &options, work));
     }
+
     let (cluster, region) = find::current(globals)?;
     let options = match args.action {
         Action::Scrub(_) | Action::Trim(_) => ClientOptions::tool(&cluster, region.as_deref(), args.deadline.0)?,

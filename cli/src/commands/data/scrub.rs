@@ -1,4 +1,7 @@
-//! `globalfs data scrub` and `globalfs data trim`.
+//! `globalfs data scrub` and `globalfs data trim`. A *scrub* compares a bucket with the metadata. A *trim* is a scrub
+//! that also deletes the *unwanted* copies: those that no policy requires.
+//!
+//! A bucket is compared in parts (*shards*), so that an interrupted scrub can resume.
 
 use admin::data::scrub::{self, Plan, Scrubbed};
 use admin::operator::Operator;
@@ -48,6 +51,7 @@ pub async fn run(
     } else {
         show(&all, trims);
     }
+
     let stopped = all.iter().filter_map(|Scrubbed { region, findings, problem }| {
         Some(format!(
             "bucket of {}: {}; to resume, name that region and pass --from {}",
@@ -79,6 +83,7 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
         table.row(first.into_iter().chain(counts.map(|count| count.to_string())).collect());
     }
     say_all(&table.render());
+
     let named = all.iter().flat_map(|one| one.findings.named.iter().map(move |finding| (one.region, finding)));
     for (region, Finding { blob, kind, files }) in named.take(SHOWN_MAX) {
         say!(
@@ -87,6 +92,8 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
             files.first().map_or_else(String::new, |file| format!(" of {}", plain(file)))
         );
     }
+
+    // One line of advice for each kind of finding.
     let any = |count: fn(&Findings) -> u64| all.iter().any(|one| count(&one.findings) > 0);
     if any(|found| found.lost + found.damaged) {
         say!("lost and damaged blobs are copied again from other buckets: see `globalfs data status --wait`");

@@ -1,4 +1,7 @@
-//! `globalfs data set`.
+//! `globalfs data set`: changes a data policy, which names the regions that keep copies of file contents.
+//!
+//! The root and placed directories stand for whole groups. Any other path, and any path with `--tree`, gets the policy
+//! only on its inodes. `Report::groups` is then empty.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -58,6 +61,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         checks_buckets: !args.no_check,
     };
     let report = set::run(client, cluster, &plan, &on_terminal(!json)).await?;
+
     if json {
         let regions = report.groups.first().map_or(&report.regions, |policy| &policy.regions);
         let groups: Vec<&String> = report.groups.iter().map(|policy| &policy.group).collect();
@@ -69,6 +73,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         say!("{document}");
         return Ok(Exit::Done);
     }
+
     show_policies(cluster, path, &report);
     show_other_trees(path, &report);
     if !report.dropped.is_empty() {
@@ -90,6 +95,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     Ok(Exit::Done)
 }
 
+// If the policy of exactly one group was set, names the group's other trees, which it affects too.
 fn show_other_trees(path: &str, report: &Report) {
     const NAMED_MAX: usize = 10;
     let [GroupPolicy { group, .. }] = &report.groups[..] else { return };
@@ -117,6 +123,7 @@ fn show_policies(cluster: &Cluster, path: &str, report: &Report) {
         alike.entry((numbers(regions), regions)).or_default().push(group);
     }
     if alike.is_empty() {
+        // The policy was set on inodes. The empty list of groups makes the line name the path.
         alike.insert((Vec::new(), &report.regions), Vec::new());
     }
     for ((_, regions), groups) in alike {

@@ -1,4 +1,4 @@
-//! `globalfs data status`.
+//! `globalfs data status`: shows the copies of blobs that data policies require and that are still missing.
 
 use admin::data::status::{self, FailedCopy, Plan, Report};
 use admin::operator::Operator;
@@ -43,6 +43,7 @@ pub async fn run(
             "a blob without a file may be of a removed or changed one that history keeps: see `globalfs history status`"
         );
     }
+
     if !report.problems.is_empty() {
         return Err(Failure::new(ErrorKind::Unavailable, report.problems.join("; ")));
     }
@@ -59,6 +60,7 @@ fn show(report: &Report) {
         }
         return;
     }
+
     let mut table = Table::new(["group", "region", "missing blobs", "bytes", "lag", "failed"]).right(&[2, 3, 4, 5]);
     for row in &report.rows {
         let missing = format!("{}{}", if row.scanning { "at least " } else { "" }, row.missing);
@@ -66,6 +68,7 @@ fn show(report: &Report) {
         table.row(vec![row.group.clone(), row.region.clone(), missing, bytes, lag, row.failed.to_string()]);
     }
     say_all(&table.render());
+
     for FailedCopy { blob, region, files, reason, .. } in report.failures.iter().take(SHOWN_MAX) {
         let of = files.first().map_or_else(String::new, |file| format!(" of {file}"));
         say!("{region} lacks blob {blob}{of}: {reason}");

@@ -1,4 +1,7 @@
 //! `globalfs group`: shows and changes the membership of running groups.
+//!
+//! A group is the set of replicas that store one part of the namespace. Its *voters* count in quorums, and its
+//! *learners* only follow its log.
 
 mod founding;
 mod list;
@@ -153,15 +156,18 @@ struct ChangeOptions {
 pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::current(file.clone());
+
     // An emulated cut must not hide nodes from the operator.
     let client_options = match args.action {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
     let client_options = ClientOptions { emulated: false, ..client_options };
+
     let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
         let (quiet, verbose) = (on_terminal(false), on_terminal(true));
+        // With the options of a change, the operator waits for `--timeout`, and shows progress unless it prints JSON.
         let operator = |options: Option<&ChangeOptions>| Operator {
             cluster: &cluster,
             client,
@@ -205,6 +211,7 @@ async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Re
     conclude(operator, group, &change.options, &added(change, wanted)).await
 }
 
+// `group auto`: lets the servers choose the members again, of one group or of all.
 async fn release(operator: &Operator<'_>, name: Option<&str>, json: bool) -> Result<Exit> {
     let group = name.map(|name| operator.cluster.group(name)).transpose()?;
     admin::roster::release(operator.client, operator.cluster, group).await?;

@@ -1,4 +1,4 @@
-//! `globalfs group recover`.
+//! `globalfs group recover`: continues a group that has lost a quorum for good, from one surviving replica.
 
 use std::io::{IsTerminal, Write};
 
@@ -48,8 +48,11 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
     let Recovery { survivor, keep, warning } = recover::plan(operator, group, from, &args.keep).await?;
     tell!("{warning}");
     confirm(group, args.yes)?;
+
     recover::force(operator, group, from, &survivor, &keep).await?;
+    // The group may have lost updates that involved other groups, so names and inodes may disagree.
     let tree = tree::reconcile(operator, client_options).await;
+
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
     match args.output.json {
         true => say!(
@@ -72,6 +75,7 @@ pub fn confirm(group: &Group, yes: bool) -> Result {
         let problem = "nothing was changed: standard input is not a terminal, so pass --yes to confirm";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
+
     let mut stderr = std::io::stderr();
     let _ = write!(stderr, "Type the group's name to continue: ").and_then(|()| stderr.flush());
     let mut typed = String::new();

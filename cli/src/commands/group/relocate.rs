@@ -1,4 +1,4 @@
-//! `globalfs group move`.
+//! `globalfs group move`: moves a group to another region by replacing its voters.
 
 use admin::group::relocate;
 use admin::operator::Operator;

@@ -1,4 +1,5 @@
-//! `globalfs group skip`.
+//! `globalfs group skip`: lets a group continue past a log entry that its replicas cannot execute, and before which
+//! they wait (are *halted*).
 
 use admin::group::skip;
 use admin::operator::Operator;
@@ -36,10 +37,13 @@ pub struct SkipArgs {
 /// Checks that no replica has executed the entry, asks for confirmation, and waits until the group has continued.
 pub async fn run(operator: &Operator<'_>, args: &SkipArgs) -> Result<Exit> {
     let (group, entry) = (operator.cluster.group(&args.group)?, args.entry);
+    // There is no warning if the group has skipped the entry already.
     if let Some(warning) = skip::check(operator, group, entry).await? {
         tell!("{warning}");
         confirm(group, args.yes)?;
     }
+
+    // `next` is set if the group has halted again, at a later entry.
     let next = skip::skip(operator, group, entry).await?;
     match (args.output.json, &next) {
         (true, _) => say!("{}", json!({ "schema": 1, "group": group.name, "skipped": entry, "halt": next })),

@@ -1,4 +1,5 @@
-//! `globalfs place advise`.
+//! `globalfs place advise`: shows which regions update which directories, and proposes moves that would save waiting
+//! for other regions.
 
 use std::time::Duration;
 
@@ -62,6 +63,7 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
+// The first three cells of a table row: the path, where it lives, and the updates by region, the most first.
 fn cells(Subtree { path, group, region, updates, .. }: &Subtree) -> Vec<String> {
     let mut writers = Vec::from_iter(updates);
     writers.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
@@ -86,6 +88,7 @@ fn print(report: &Report) {
         say_all(&table.render());
         print_moves(&report.moves);
     }
+
     for (region, rate) in &report.busy_followers {
         say!(
             "the learners in {region} apply {} updates a second, which slows its own groups down: give them nodes of \
@@ -113,6 +116,8 @@ fn print_moves(moves: &[Move]) {
         table.row([cells(&one.tree), vec![duration(one.saves_seconds), takes]].concat());
     }
     say_all(&format!("\n{}\n", table.render()));
+
+    // The commands, with their caveats as shell comments.
     for one in moves {
         say!("{}", one.command);
         for (region, seconds) in one.costs_seconds.iter().filter(|(_, seconds)| **seconds >= 1.0) {

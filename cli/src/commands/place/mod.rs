@@ -1,4 +1,7 @@
-//! `globalfs place`: where subtrees live.
+//! `globalfs place`: shows and changes which groups hold which subtrees.
+//!
+//! An inode's *home* is the group that holds it. A directory's *placement* is the home that it gives to the inodes that
+//! are created in it. A *rule* of `place auto` places each new directory at some depth in its creator's region.
 
 pub(super) mod advise;
 mod set;
@@ -158,6 +161,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         say!("{}", json!({ "schema": 1, "placements": rows, "rules": rules }));
         return Ok(Exit::Done);
     }
+
     let mut table = Table::new(["path", "children live on", "lives on", "regions"]);
     let members = Members::ask(client, cluster).await;
     for placed in &placed {
@@ -169,6 +173,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         ]);
     }
     say_all(&table.render());
+
     for rules::Shown { path, depth, groups } in &rules {
         match path {
             Some(path) => say!("{}", rule_in_words(path, *depth, groups)),
@@ -178,6 +183,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
     Ok(Exit::Done)
 }
 
+// `groups` maps each region of the rule to the group on which its new directories are placed.
 fn rule_in_words(path: &str, depth: u8, groups: &BTreeMap<String, String>) -> String {
     let pattern = format!("{}{}", plain(path.trim_end_matches('/')), "/*".repeat(depth.into()));
     let name = |(region, group): (&String, &String)| match region == group {
@@ -191,10 +197,12 @@ fn rule_in_words(path: &str, depth: u8, groups: &BTreeMap<String, String>) -> St
 }
 
 async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<Exit> {
+    // No depth means that the rule is removed.
     let (path, depth) = (&target.path, (!args.off).then_some(args.depth));
     let plan = auto::Plan { path, regions: &args.regions, depth, creates: args.create, is_dry_run: args.dry_run };
     let auto::Report { groups, kept_regions } =
         auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
+
     if args.output.json {
         let document = json!({
             "schema": 1, "path": path, "depth": depth, "groups": groups, "kept_regions": kept_regions,
@@ -203,6 +211,7 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
         say!("{document}");
         return Ok(Exit::Done);
     }
+
     match depth {
         Some(depth) => say!("{}\neach is unavailable while its region is", rule_in_words(path, depth, &groups)),
         None => say!("new directories below {} inherit their group", plain(path)),

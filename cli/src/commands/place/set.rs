@@ -1,4 +1,4 @@
-//! `globalfs place set`.
+//! `globalfs place set`: places a directory on a group. With `--survive`, that group gets voters in three regions.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -62,9 +62,11 @@ pub struct SetArgs {
 
 pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Duration) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
+    // `None` with `--survive`, whose group may not exist yet.
     let group =
         args.group.as_ref().filter(|_| args.survive.is_empty()).map(|name| target.cluster.group(name)).transpose()?;
     group.map_or(Ok(()), |group| place::check(&target.path, group, !args.no_move))?;
+
     let options = ClientOptions::tool(&target.cluster, target.region.as_deref(), deadline)?;
     runtime.block_on(tool::with_client(&target.cluster, &options, async |client| {
         target.await_seen(client).await;
@@ -89,6 +91,7 @@ fn say_estimate(takes: Estimate) {
     }
 }
 
+// `--dry-run` without `--survive`: prints an estimate of the move.
 async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let takes = Some(estimate::of_path(client, cluster, path, Some(group)).await?).filter(|_| !args.no_move);
     if args.output.json {
@@ -113,6 +116,7 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
         say!("{document}");
         return Ok(());
     }
+
     say!("{} is placed on group {}; {} moved", plain(path), group.name, counted(moved, "inode"));
     if kept > 0 {
         say!(
@@ -130,6 +134,7 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
     Ok(())
 }
 
+// `--survive`, with or without `--dry-run`. The report's estimate, `takes`, is set only in a dry run.
 async fn spread(
     client: &Client,
     options: &ClientOptions,
@@ -148,6 +153,7 @@ async fn spread(
         say!("{document}");
         return Ok(());
     }
+
     let (path, voters) = (plain(path), voters.join(", "));
     match takes {
         Some(_) => say!("{path} would be placed on group {group}, with voters on {voters}"),

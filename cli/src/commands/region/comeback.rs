@@ -1,4 +1,5 @@
-//! `globalfs region return`.
+//! `globalfs region return`: takes back a region that a failover has given up. Its old replicas may hold updates that
+//! the cluster has lost, so the command lists those, and can save their files, before it deletes the replicas.
 
 use std::path::PathBuf;
 
@@ -41,6 +42,7 @@ pub async fn run(
     let plan = Plan { region, save: args.save.as_deref(), discards: args.discard, is_confirmed: args.yes };
     let Report { updates, problems, has_returned: returns, failure } =
         comeback::run(operator, file, client_options, &plan).await?;
+
     if args.output.json {
         let report = json!({
             "schema": 1,
@@ -57,6 +59,8 @@ pub async fn run(
         }
         show(operator.cluster, region, &updates, returns);
     }
+
+    // The report is printed even if the command has failed.
     failure.map_or(Ok(Exit::Done), Err)
 }
 
@@ -82,6 +86,7 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
     tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
     for group in comeback::displaced_groups(cluster, region) {
+        // The servers of `globalfs setup` move a group themselves, unless an operator has chosen its members.
         match cluster.roster.as_ref().is_some_and(|roster| !roster.pinned.contains(group)) {
             true => tell!("the servers move group {group} back"),
             false => tell!("`globalfs group move {group} --to {name}` moves group {group} back"),

@@ -1,4 +1,5 @@
-//! `globalfs region failover`.
+//! `globalfs region failover`: continues without a lost region. A group that has no quorum elsewhere is *forced*: it
+//! continues from its most advanced replica in another region, as the only voter.
 
 use std::path::PathBuf;
 
@@ -51,6 +52,7 @@ pub async fn run(
     for promise in &plan.suspension.promises {
         tell!("after the failover, {promise}");
     }
+
     if !args.yes {
         match args.output.json {
             true => say!("{}", plan.as_json()),
@@ -67,6 +69,7 @@ pub async fn run(
         }
         return Ok(Exit::Done);
     }
+
     let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
     let Outcome { region, risk: after, rescued, unfenced, tree, document } =
         failover::run(operator, file, client_options, &plan, &list).await?;
@@ -82,6 +85,7 @@ pub async fn run(
             counted(rescued, "blob"),
             list.display()
         );
+        // A surviving replica lacks log entries of the lost region, or may lack some because that does not answer.
         if plan.forced().any(|one| one.behind() != Some(0)) {
             tell!(
                 "keep the disks of {0}: `globalfs region return {0}` can save the files of later updates",

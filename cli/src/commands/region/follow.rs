@@ -1,4 +1,4 @@
-//! `globalfs region follow`.
+//! `globalfs region follow`: gives a region learners (non-voting replicas) of groups, so that it reads them locally.
 
 use admin::follow::{self, Replica};
 use admin::operator::Operator;
@@ -31,6 +31,7 @@ pub struct FollowArgs {
 pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
     let region = &args.region;
     let replicas = follow::add_learners(operator, region, &args.groups, !args.no_wait).await?;
+    // In a selective region, the planner keeps only the learners that are read.
     if operator.cluster.region(region)?.is_selective {
         operator.progress.warn(format!(
             "learners that {region} does not read are dropped after {}; `globalfs region set {region} --follow true` keeps them",

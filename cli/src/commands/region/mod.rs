@@ -26,6 +26,7 @@ use crate::output::{Table, say, say_all, tell};
 use crate::progress::on_terminal;
 use crate::{find, tool};
 
+// Limit for one request to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Command-line arguments.
@@ -191,21 +192,26 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     if let Action::List { output } = args.action {
         return Ok(list(&topology::current(file), output.json));
     }
+
     let cluster = topology::required(&file)?;
     let options =
         if matches!(args.action, Action::Risk { .. }) { ClientOptions::read_only } else { ClientOptions::tool };
     let mut client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
     if matches!(args.action, Action::Return(_) | Action::Set(_)) {
-        // An old replica that has not heard of its removal would answer with the very updates that the others lack. A
-        // scrub needs the newest state too.
+        // `return` compares the old replicas with the cluster's state. A causal read could reach an old replica that
+        // has not heard of its removal, and show the very updates that the others lack. The scrub in `set` needs the
+        // newest state too.
         client_options.settings.consistency = fs_client::Consistency::Linearizable;
     }
+
     let progress = on_terminal(!args.action.is_json());
     let work = async |client: &fs_client::Client| {
         let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &progress };
         match &args.action {
+            // Handled above, without a client.
             Action::List { .. } => Ok(Exit::Done),
             Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, output } => {
+                // `None` if neither flag is given.
                 let follow = (*follow || *no_follow).then(|| (*follow).into());
                 let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
                 let new = NewRegion { name: region, bucket, follow, access: *access, is_checked: !no_check };
@@ -260,6 +266,7 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
         say!("{}", json!({ "schema": 1, "regions": regions, "topology_unknown": cluster.is_topology_unknown }));
         return Exit::Done;
     }
+
     let mut table = Table::new(["region", "bucket", "nodes", "follows", "cloud"]);
     for region in &cluster.regions {
         let state = match region {

@@ -10,6 +10,8 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     for path in &risk.paths {
         say!("{path}");
     }
+
+    // What becomes of each group. `outside` has its replicas in other regions, the most advanced first.
     let mut table =
         Table::new(["group", "without the region", "best replica elsewhere", "log index", "log entries behind"])
             .right(&[3, 4]);
@@ -29,7 +31,9 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
         let behind = one.behind().map_or_else(|| "unknown".into(), |behind| behind.to_string());
         table.row(vec![one.group.name.clone(), fate.into(), node, index, behind]);
     }
+
     let (count, bytes) = (risk.paths.len(), indicatif::HumanBytes(risk.bytes()));
+    // A horizon is the point up to which other regions know a group that cannot continue without this one.
     let (name, (horizons, is_complete)) = (&region.name, risk.horizons(region));
     let extent = if is_complete { "" } else { "at least " };
     tell!("{}{extent}{count} files and directories are only in {name}, with {bytes} in its bucket", table.render());

@@ -1,4 +1,4 @@
-//! `globalfs region set`.
+//! `globalfs region set`: changes one setting of a region: its learners, cloud, access, bucket, or the bucket's keys.
 
 use std::path::{Path, PathBuf};
 
@@ -93,6 +93,7 @@ async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, args: &
     Ok(exit_after(&rotated))
 }
 
+// A change of keys is only partly done while machines lack the new keys, or other regions still use the old ones.
 fn exit_after(Rotated { lacking, sharing, .. }: &Rotated) -> Exit {
     if lacking.is_empty() && sharing.is_empty() { Exit::Done } else { Exit::Partly }
 }
@@ -137,6 +138,7 @@ async fn set_bucket(
     region: &Region,
     args: &SetArgs,
 ) -> Result<Exit> {
+    // A bucket of `--bucket` is prepared first. `rotated` is set if only its keys change, and the bucket stays.
     let prepared = match &args.bucket {
         Some(bucket) => Some(rotation::prepare_bucket(operator, region, bucket, args.keys.as_deref()).await?),
         None => None,
@@ -160,6 +162,7 @@ async fn set_bucket(
         );
         return Ok(exit);
     }
+
     if let Some(rotated) = &rotated {
         show_rotation(name, rotated);
     }

@@ -57,6 +57,7 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     // An emulated cut must not hide nodes from the operator.
     let client_options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
+
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
         let nodes = status::ask(client, &cluster, args.timeout.0).await;
@@ -74,7 +75,8 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
                 let failed: BTreeSet<BlobId> = failures.map(|(blob, _)| *blob).collect();
                 let operator =
                     Operator { cluster: &cluster, client, timeout: args.timeout.0, progress: &on_terminal(false) };
-                // The search reads the whole namespace, so a large one is left to `data status`.
+                // Finding the files of failed copies reads the whole namespace. If that times out, only the blobs are
+                // named, and `data status` can find the files.
                 let files =
                     tokio::time::timeout(args.timeout.0, usage::files_of(&operator, &client_options, &failed)).await;
                 say_all(&as_tables(&cluster, &nodes, &groups, &files.unwrap_or_default()));
@@ -87,6 +89,7 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     }))
 }
 
+// The exit code. Alarms that are only warnings do not change it.
 fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], promises: &Assessment<'_>) -> Exit {
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
@@ -98,6 +101,7 @@ fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
     }
 }
 
+// `files` has the paths of the blobs whose copies have failed.
 fn as_tables(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -110,10 +114,14 @@ fn as_tables(
     text.push_str(&remarks::following_regions(cluster, groups));
     text.push_str(&remarks::used_and_stored(nodes, groups));
     text.push_str(&remarks::backup(cluster, groups));
+
+    // A region that is down has an alarm of its own, so the lags that it causes are left out.
     let (outage, mut lags) = (status::outage::Outage::of(cluster, nodes, groups), lag::all(cluster, nodes, groups));
     lags.retain(|lag| !outage.has_region(lag.region) && !outage.has_stopped(lag.group));
     text.push_str(&remarks::lags(cluster, &lags));
     text.push_str(&remarks::missing_copies(cluster, nodes, groups, files));
+
+    // `best` is the status of the replica that speaks for the group. `held` commands wait for an unfinished one.
     let unfinished: Vec<_> = groups
         .iter()
         .filter_map(|view| Some((view, view.best?)))
@@ -123,6 +131,7 @@ fn as_tables(
         text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and the commands that they block")));
         text.push_str(&unfinished_table(cluster, &unfinished).render());
     }
+
     text.push_str(&lines_table(nodes).map(|table| format!("\n{}", table.render())).unwrap_or_default());
     text.push_str(&remarks::silences(cluster, groups));
     text.push_str(&remarks::transfers(cluster, nodes));
@@ -167,6 +176,8 @@ fn nodes_table(nodes: &[NodeReport<'_>]) -> Table {
 
 /// The busiest and the worst lines between regions; `--json` has all.
 fn lines_table(nodes: &[NodeReport<'_>]) -> Option<Table> {
+    // A line is all traffic from one region to another. Those with the most loss, then the most traffic, are kept, and
+    // shown in the order of their regions' names.
     let mut lines = Vec::from_iter(status::links::lines(nodes));
     lines.sort_by(|(_, a), (_, b)| {
         b.loss.total_cmp(&a.loss).then(b.sent_bytes_per_second.cmp(&a.sent_bytes_per_second))

@@ -24,7 +24,8 @@ use crate::output::{red, yellow};
 /// Shorter lags are not worth a line.
 const LAG_SHOWN_MIN: Duration = Duration::from_secs(2);
 
-/// Commands that are held and not listed, and groups that do not answer others.
+/// For each group: how many blocked commands the table of unfinished ones leaves out, and which other groups do not
+/// answer it.
 pub fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     let mut text = String::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
@@ -72,7 +73,7 @@ pub fn no_answer(nodes: &[NodeReport<'_>]) -> String {
     format!("\n{}\n", yellow(hint))
 }
 
-/// Reports late replicas, postponed compaction and pending garbage.
+/// For each node: replicas that did not report in time, postponed compaction, and blobs that wait for deletion.
 pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
@@ -123,7 +124,8 @@ pub fn backup(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     }
 }
 
-/// One line for each region that lacks copies of a group, and for each scrub that has something to say.
+/// One line for each region that lacks copies of a group's blobs, and for each scrub that is postponed or has found
+/// something. `files` has the paths of the blobs whose copies have failed.
 pub fn missing_copies(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -154,7 +156,7 @@ pub fn missing_copies(
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
-/// Names the following regions, and warns of each one that lacks a replica.
+/// Names the regions that are set to have a replica of every group, and warns of each one that lacks a replica.
 pub fn following_regions(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     let following: Vec<&Region> = cluster.regions.iter().filter(|region| region.follows()).collect();
     if following.is_empty() {
@@ -218,6 +220,7 @@ pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
     alarms(&assessment.alarms()) + &format!("\n{summary}: see `globalfs doctor`\n")
 }
 
+/// Formats an elapsed time.
 pub fn since(elapsed_ms: u64) -> String {
     TimeSpan(Duration::from_millis(elapsed_ms)).to_string()
 }
