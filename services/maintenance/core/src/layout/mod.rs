@@ -234,6 +234,8 @@ impl<'a> Planner<'a> {
         // region, and then one is removed from the shared region.
         let is_crowded = self.spreads && regions < self.voters.len();
         let are_all_live = self.voters.iter().all(|voter| self.is_live(*voter));
+
+        // A sole voter grows to three. An even number means that a change is half done, and the next step completes it.
         let step = match self.voters.len() {
             1 => self.grow(REDUNDANT - 1),
             REDUNDANT if is_crowded && are_all_live => self.grow(REDUNDANT - regions),
@@ -357,7 +359,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The best server of a region that is not in `taken`: one that is a member already, or else the one with the least
-    /// work. `None` while half of the region is down.
+    /// work. With `must_vote`, only servers that may vote qualify. `None` while half of the region is down.
     fn candidate(&self, region: u16, taken: &[ReplicaId], must_vote: bool) -> Option<ReplicaId> {
         let is_fit = |server: &Server| {
             server.region == region
